@@ -22,16 +22,16 @@ fn main() {
         name: Some("alice".to_owned()),
         canonical_id: None,
     };
-    let plain_policies = policies(
+    let plain_policies = build_policies(
         r#""Resource": "arn:aws:s3:::bucket-N/*""#,
         r#""Resource": "arn:aws:s3:::data/*""#,
     );
-    let conditional_policies = policies(
+    let conditional_policies = build_policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/N/*", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
     // All statements match the user's home prefix, so only their conditions distinguish them.
-    let home_dir_policies = policies(
+    let home_dir_policies = build_policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
     );
@@ -76,28 +76,28 @@ fn main() {
 
 /// Builds ten identity policies and a bucket policy, of ten statements each. Only the last
 /// statement of the last identity policy allows a benchmarked request.
-fn policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPolicy>> {
-    let statement = |policy: usize, number: usize| {
-        let resource = if (policy, number) == (9, 9) {
+fn build_policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPolicy>> {
+    let statement = |policy_number: usize, statement_number: usize| {
+        let resource = if (policy_number, statement_number) == (9, 9) {
             last_resource.to_owned()
         } else {
-            other_resource.replace('N', &format!("{policy}{number}"))
+            other_resource.replace('N', &format!("{policy_number}{statement_number}"))
         };
-        let effect = if number.is_multiple_of(5) {
+        let effect = if statement_number.is_multiple_of(5) {
             "Deny"
         } else {
             "Allow"
         };
-        let principal = if policy == 10 {
+        let principal = if policy_number == 10 {
             r#""Principal": "*","#
         } else {
             ""
         };
         format!(
-            r#"{{"Sid": "S{number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource}}}"#
+            r#"{{"Sid": "S{statement_number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource}}}"#
         )
     };
-    let policy = |policy: usize| {
+    let build_policy = |policy: usize| {
         let statements: Vec<String> = (0..10).map(|number| statement(policy, number)).collect();
         let text = format!(
             r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
@@ -113,7 +113,7 @@ fn policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPolicy>> 
             policy: parse(&text).expect("valid policy"),
         })
     };
-    (0..=10).map(policy).collect()
+    (0..=10).map(build_policy).collect()
 }
 
 fn context() -> Context {

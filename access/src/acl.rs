@@ -23,7 +23,7 @@ pub enum Permission {
 }
 
 /// The S3 names of the permissions.
-const PERMISSIONS: [(Permission, &str); 5] = [
+const PERMISSION_NAMES: [(Permission, &str); 5] = [
     (Permission::Read, "READ"),
     (Permission::Write, "WRITE"),
     (Permission::ReadAcp, "READ_ACP"),
@@ -43,7 +43,7 @@ pub enum Group {
 }
 
 /// The S3 URIs of the groups.
-const GROUPS: [(Group, &str); 3] = [
+const GROUP_URIS: [(Group, &str); 3] = [
     (
         Group::AllUsers,
         "http://acs.amazonaws.com/groups/global/AllUsers",
@@ -74,7 +74,7 @@ pub struct Grant {
 
 /// The kind of resource that an ACL is attached to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AclTarget {
+pub enum AclResource {
     Bucket,
     /// An object or object version.
     Object,
@@ -91,65 +91,67 @@ pub struct Acl {
 
 impl Permission {
     pub fn from_name(name: &str) -> Option<Self> {
-        PERMISSIONS
+        PERMISSION_NAMES
             .iter()
-            .find(|(_, known)| *known == name)
+            .find(|(_, permission_name)| *permission_name == name)
             .map(|(permission, _)| *permission)
     }
 
     pub fn name(self) -> &'static str {
-        PERMISSIONS
+        PERMISSION_NAMES
             .iter()
-            .find(|(known, _)| *known == self)
+            .find(|(permission, _)| *permission == self)
             .map_or("", |(_, name)| name)
     }
 
     /// Whether this permission covers `action`, according to Amazon's table "Mapping of ACL
     /// permissions and access policy permissions".
-    pub fn permits(self, target: AclTarget, action: &str) -> bool {
+    pub fn permits(self, resource: AclResource, action: &str) -> bool {
         let is_one_of = |actions: &[&str]| {
             actions
                 .iter()
-                .any(|known| known.eq_ignore_ascii_case(action))
+                .any(|candidate| candidate.eq_ignore_ascii_case(action))
         };
-        match (self, target) {
-            (Self::Read, AclTarget::Bucket) => is_one_of(&[
+        match (self, resource) {
+            (Self::Read, AclResource::Bucket) => is_one_of(&[
                 "s3:ListBucket",
                 "s3:ListBucketVersions",
                 "s3:ListBucketMultipartUploads",
             ]),
-            (Self::Read, AclTarget::Object) => is_one_of(&["s3:GetObject", "s3:GetObjectVersion"]),
+            (Self::Read, AclResource::Object) => {
+                is_one_of(&["s3:GetObject", "s3:GetObjectVersion"])
+            }
             // Amazon limits overwrites and deletes to the owners of the bucket and the object. This
             // implementation ignores the object's owner.
-            (Self::Write, AclTarget::Bucket) => is_one_of(&["s3:PutObject", "s3:DeleteObject"]),
-            (Self::Write, AclTarget::Object) => false,
-            (Self::ReadAcp, AclTarget::Bucket) => is_one_of(&["s3:GetBucketAcl"]),
-            (Self::ReadAcp, AclTarget::Object) => {
+            (Self::Write, AclResource::Bucket) => is_one_of(&["s3:PutObject", "s3:DeleteObject"]),
+            (Self::Write, AclResource::Object) => false,
+            (Self::ReadAcp, AclResource::Bucket) => is_one_of(&["s3:GetBucketAcl"]),
+            (Self::ReadAcp, AclResource::Object) => {
                 is_one_of(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"])
             }
-            (Self::WriteAcp, AclTarget::Bucket) => is_one_of(&["s3:PutBucketAcl"]),
-            (Self::WriteAcp, AclTarget::Object) => {
+            (Self::WriteAcp, AclResource::Bucket) => is_one_of(&["s3:PutBucketAcl"]),
+            (Self::WriteAcp, AclResource::Object) => {
                 is_one_of(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"])
             }
             (Self::FullControl, _) => [Self::Read, Self::Write, Self::ReadAcp, Self::WriteAcp]
                 .iter()
-                .any(|permission| permission.permits(target, action)),
+                .any(|permission| permission.permits(resource, action)),
         }
     }
 }
 
 impl Group {
     pub fn from_uri(uri: &str) -> Option<Self> {
-        GROUPS
+        GROUP_URIS
             .iter()
-            .find(|(_, known)| *known == uri)
+            .find(|(_, group_uri)| *group_uri == uri)
             .map(|(group, _)| *group)
     }
 
     pub fn uri(self) -> &'static str {
-        GROUPS
+        GROUP_URIS
             .iter()
-            .find(|(known, _)| *known == self)
+            .find(|(group, _)| *group == self)
             .map_or("", |(_, uri)| uri)
     }
 
@@ -190,7 +192,7 @@ impl Acl {
     pub fn private(owner: &str) -> Self {
         Self {
             owner: owner.to_owned(),
-            grants: vec![full_control(owner)],
+            grants: vec![full_control_grant(owner)],
         }
     }
 
@@ -208,34 +210,34 @@ impl Acl {
 
     /// Returns the reason for the decision if the ACL allows the requester to perform `action`. A
     /// requester without a `canonical_id` can match only group grants.
-    pub fn allows(
+    pub fn allow_reason(
         &self,
-        target: AclTarget,
+        resource: AclResource,
         (principal, canonical_id): (&Principal, Option<&str>),
         action: &str,
         ignores_public: bool,
     ) -> Option<String> {
-        let target_name = match target {
-            AclTarget::Bucket => "bucket",
-            AclTarget::Object => "object",
+        let resource_name = match resource {
+            AclResource::Bucket => "bucket",
+            AclResource::Object => "object",
         };
         let owner_permissions = [Permission::ReadAcp, Permission::WriteAcp];
         if canonical_id == Some(&*self.owner)
             && owner_permissions
                 .iter()
-                .any(|permission| permission.permits(target, action))
+                .any(|permission| permission.permits(resource, action))
         {
             return Some(format!(
-                "the {target_name}'s owner may read and change its ACL"
+                "the {resource_name}'s owner may read and change its ACL"
             ));
         }
         let grant = self.grants.iter().find(|grant| {
-            grant.permission.permits(target, action)
+            grant.permission.permits(resource, action)
                 && grant.grantee.includes(principal, canonical_id)
                 && !(ignores_public && grant.grantee.is_public())
         })?;
         Some(format!(
-            "the {target_name}'s ACL grants {} to {}",
+            "the {resource_name}'s ACL grants {} to {}",
             grant.permission.name(),
             grant.grantee
         ))
@@ -244,7 +246,7 @@ impl Acl {
     /// Serializes the grants for storage with the bucket or object. Returns `None` for the default
     /// ACL.
     pub fn to_text(&self) -> Option<String> {
-        let is_default = self.grants == [full_control(&self.owner)];
+        let is_default = self.grants == [full_control_grant(&self.owner)];
         // Serializing strings and enum variants cannot fail.
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
@@ -261,7 +263,7 @@ impl Acl {
     }
 }
 
-pub fn full_control(user: &str) -> Grant {
+pub fn full_control_grant(user: &str) -> Grant {
     Grant {
         grantee: Grantee::User(user.to_owned()),
         permission: Permission::FullControl,
@@ -316,12 +318,12 @@ mod tests {
             "s3:*",
             "*",
         ];
-        let permitted = |permission: Permission, target| -> Vec<usize> {
+        let permitted_actions = |permission: Permission, resource| -> Vec<usize> {
             (0..actions.len())
-                .filter(|index| permission.permits(target, actions[*index]))
+                .filter(|index| permission.permits(resource, actions[*index]))
                 .collect()
         };
-        for (permission, bucket, object) in [
+        for (permission, bucket_actions, object_actions) in [
             (Permission::Read, vec![0, 1, 2], vec![6, 7]),
             (Permission::Write, vec![3, 12], vec![]),
             (Permission::ReadAcp, vec![4], vec![8, 9]),
@@ -333,13 +335,13 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                permitted(permission, AclTarget::Bucket),
-                bucket,
+                permitted_actions(permission, AclResource::Bucket),
+                bucket_actions,
                 "{permission:?}"
             );
             assert_eq!(
-                permitted(permission, AclTarget::Object),
-                object,
+                permitted_actions(permission, AclResource::Object),
+                object_actions,
                 "{permission:?}"
             );
             assert_eq!(Permission::from_name(permission.name()), Some(permission));
@@ -349,13 +351,13 @@ mod tests {
     #[test]
     fn grants_apply_to_their_grantees() {
         let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
-        let principals = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
+        let requesters = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
         let can_read = |grantee: Grantee, ignores_public| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
-            principals.map(|principals| {
-                acl.allows(
-                    AclTarget::Object,
-                    principals,
+            requesters.map(|requester| {
+                acl.allow_reason(
+                    AclResource::Object,
+                    requester,
                     "s3:GetObject",
                     ignores_public,
                 )
@@ -392,9 +394,9 @@ mod tests {
     #[test]
     fn owner_can_manage_empty_acl() {
         let (alice, bob) = (user("alice"), user("bob"));
-        let is_allowed = |principals, action| {
+        let is_allowed = |requester, action| {
             acl_with(&[])
-                .allows(AclTarget::Object, principals, action, false)
+                .allow_reason(AclResource::Object, requester, action, false)
                 .is_some()
         };
         let actions = ["s3:GetObjectAcl", "s3:PutObjectVersionAcl", "s3:GetObject"];
@@ -410,20 +412,23 @@ mod tests {
 
     #[test]
     fn acl_text_round_trips() {
-        let private = Acl::private("alice");
-        assert_eq!((private.to_text(), private.is_private()), (None, true));
-        assert_eq!(Acl::from_text("alice", None), private);
-        let shared = acl_with(&[
+        let private_acl = Acl::private("alice");
+        assert_eq!(
+            (private_acl.to_text(), private_acl.is_private()),
+            (None, true)
+        );
+        assert_eq!(Acl::from_text("alice", None), private_acl);
+        let shared_acl = acl_with(&[
             (Grantee::User("b\"o\nb".into()), Permission::FullControl),
             (Grantee::Group(Group::AllUsers), Permission::ReadAcp),
         ]);
-        let text = shared.to_text().unwrap();
+        let text = shared_acl.to_text().unwrap();
         assert!(
             text.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#),
             "{text}"
         );
-        assert_eq!(Acl::from_text("alice", Some(&text)), shared);
+        assert_eq!(Acl::from_text("alice", Some(&text)), shared_acl);
         assert_eq!(Acl::from_text("alice", Some("[{")), acl_with(&[]));
-        assert!(acl_with(&[]).is_private() && !shared.is_private());
+        assert!(acl_with(&[]).is_private() && !shared_acl.is_private());
     }
 }

@@ -1,6 +1,8 @@
 //! Parses the ACL specified in a request, and validates it against the bucket's settings.
 
-use crate::acl::{Acl, AclTarget, GRANTS_MAX, Grant, Grantee, Group, Permission, full_control};
+use crate::acl::{
+    Acl, AclResource, GRANTS_MAX, Grant, Grantee, Group, Permission, full_control_grant,
+};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -19,7 +21,7 @@ const BUCKET_OWNER_FULL_CONTROL: &str = "bucket-owner-full-control";
 
 /// Whether the lower-case header `name` specifies an ACL.
 pub fn is_acl_header(name: &str) -> bool {
-    name == CANNED_ACL_HEADER || GRANT_HEADERS.iter().any(|(known, _)| *known == name)
+    name == CANNED_ACL_HEADER || GRANT_HEADERS.iter().any(|(header, _)| *header == name)
 }
 
 /// Why a requested ACL is rejected.
@@ -91,14 +93,14 @@ impl RequestedAcl {
     pub fn from_headers<'a>(
         headers: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, AclError> {
-        let (mut canned, mut grants) = (None, Vec::new());
+        let (mut canned_name, mut grants) = (None, Vec::new());
         for (name, value) in headers {
             if name == CANNED_ACL_HEADER {
-                if canned.replace(value.to_owned()).is_some() {
+                if canned_name.replace(value.to_owned()).is_some() {
                     return Err(AclError::InvalidHeader);
                 }
             } else if let Some((_, permission)) =
-                GRANT_HEADERS.iter().find(|(known, _)| *known == name)
+                GRANT_HEADERS.iter().find(|(header, _)| *header == name)
             {
                 for grantee in parse_grantees(value)? {
                     grants.push(Grant {
@@ -108,7 +110,7 @@ impl RequestedAcl {
                 }
             }
         }
-        match canned {
+        match canned_name {
             Some(_) if !grants.is_empty() => Err(AclError::CannedAndGrants),
             Some(name) => Ok(Self::Canned(name)),
             None if grants.is_empty() => Ok(Self::Unspecified),
@@ -139,7 +141,12 @@ impl RequestedAcl {
     }
 
     /// Expands the request into the ACL of a resource owned by `owner`.
-    fn to_acl(&self, target: AclTarget, owner: &str, bucket_owner: &str) -> Result<Acl, AclError> {
+    fn to_acl(
+        &self,
+        resource: AclResource,
+        owner: &str,
+        bucket_owner: &str,
+    ) -> Result<Acl, AclError> {
         let mut acl = Acl::private(owner);
         let name = match self {
             Self::Unspecified => return Ok(acl),
@@ -151,7 +158,7 @@ impl RequestedAcl {
             }
             Self::Canned(name) => name.as_str(),
         };
-        let mut grant = |grantee, permission| {
+        let mut add_grant = |grantee, permission| {
             acl.grants.push(Grant {
                 grantee,
                 permission,
@@ -160,24 +167,26 @@ impl RequestedAcl {
         match name {
             // `aws-exec-read` grants access to EC2, which does not exist here.
             "private" | "aws-exec-read" => {}
-            "public-read" => grant(Grantee::Group(Group::AllUsers), Permission::Read),
+            "public-read" => add_grant(Grantee::Group(Group::AllUsers), Permission::Read),
             "public-read-write" => {
-                grant(Grantee::Group(Group::AllUsers), Permission::Read);
-                grant(Grantee::Group(Group::AllUsers), Permission::Write);
+                add_grant(Grantee::Group(Group::AllUsers), Permission::Read);
+                add_grant(Grantee::Group(Group::AllUsers), Permission::Write);
             }
             "authenticated-read" => {
-                grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read);
+                add_grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read);
             }
-            "log-delivery-write" if target == AclTarget::Bucket => {
-                grant(Grantee::Group(Group::LogDelivery), Permission::Write);
-                grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
+            "log-delivery-write" if resource == AclResource::Bucket => {
+                add_grant(Grantee::Group(Group::LogDelivery), Permission::Write);
+                add_grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
             // S3 ignores these canned ACLs for buckets, and they are redundant if the bucket owner
             // owns the object.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
-                if target == AclTarget::Bucket || owner == bucket_owner => {}
-            BUCKET_OWNER_READ => grant(Grantee::User(bucket_owner.to_owned()), Permission::Read),
-            BUCKET_OWNER_FULL_CONTROL => grant(
+                if resource == AclResource::Bucket || owner == bucket_owner => {}
+            BUCKET_OWNER_READ => {
+                add_grant(Grantee::User(bucket_owner.to_owned()), Permission::Read);
+            }
+            BUCKET_OWNER_FULL_CONTROL => add_grant(
                 Grantee::User(bucket_owner.to_owned()),
                 Permission::FullControl,
             ),
@@ -200,8 +209,8 @@ impl RequestedAcl {
         }
     }
 
-    fn is_canned(&self, canned: &str) -> bool {
-        matches!(self, Self::Canned(name) if name == canned)
+    fn is_canned(&self, canned_name: &str) -> bool {
+        matches!(self, Self::Canned(name) if name == canned_name)
     }
 }
 
@@ -212,8 +221,9 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
         let (kind, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
         let value = value.trim_start();
         let (value, remainder) = match value.strip_prefix('"') {
-            Some(quoted) => {
-                let (value, remainder) = quoted.split_once('"').ok_or(AclError::InvalidHeader)?;
+            Some(after_quote) => {
+                let (value, remainder) =
+                    after_quote.split_once('"').ok_or(AclError::InvalidHeader)?;
                 let remainder = remainder.trim_start();
                 (
                     value,
@@ -268,7 +278,7 @@ impl Ownership {
             Self::ObjectWriter,
         ]
         .into_iter()
-        .find(|known| known.name() == name)
+        .find(|ownership| ownership.name() == name)
     }
 
     pub fn name(self) -> &'static str {
@@ -297,10 +307,10 @@ impl AclControls {
     }
 
     /// Validates the requested ACL of a bucket and returns it.
-    pub fn bucket_acl(&self, requested: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
+    pub fn bucket_acl(&self, requested_acl: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
         self.validate(
-            requested,
-            requested.to_acl(AclTarget::Bucket, owner, owner)?,
+            requested_acl,
+            requested_acl.to_acl(AclResource::Bucket, owner, owner)?,
             owner,
         )
     }
@@ -308,13 +318,13 @@ impl AclControls {
     /// Validates the requested ACL of an existing object and returns it. The owner does not change.
     pub fn object_acl(
         &self,
-        requested: &RequestedAcl,
+        requested_acl: &RequestedAcl,
         owner: &str,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
         self.validate(
-            requested,
-            requested.to_acl(AclTarget::Object, owner, bucket_owner)?,
+            requested_acl,
+            requested_acl.to_acl(AclResource::Object, owner, bucket_owner)?,
             bucket_owner,
         )
     }
@@ -323,35 +333,35 @@ impl AclControls {
     /// owner.
     pub fn new_object_acl(
         &self,
-        requested: &RequestedAcl,
+        requested_acl: &RequestedAcl,
         writer: Option<&str>,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
         let is_owned_by_bucket_owner = match self.ownership {
             Ownership::BucketOwnerEnforced => true,
-            Ownership::BucketOwnerPreferred => requested.is_canned(BUCKET_OWNER_FULL_CONTROL),
+            Ownership::BucketOwnerPreferred => requested_acl.is_canned(BUCKET_OWNER_FULL_CONTROL),
             Ownership::ObjectWriter => false,
         };
         let owner = writer
             .filter(|_| !is_owned_by_bucket_owner)
             .unwrap_or(bucket_owner);
-        self.object_acl(requested, owner, bucket_owner)
+        self.object_acl(requested_acl, owner, bucket_owner)
     }
 
     fn validate(
         &self,
-        requested: &RequestedAcl,
+        requested_acl: &RequestedAcl,
         acl: Acl,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
         if !self.acls_enabled() {
             // With ACLs disabled, accept only requests that are equivalent to the default.
-            let is_default = match requested {
+            let is_default = match requested_acl {
                 RequestedAcl::Unspecified => true,
                 RequestedAcl::Canned(name) => {
                     ["private", BUCKET_OWNER_FULL_CONTROL].contains(&name.as_str())
                 }
-                RequestedAcl::Grants(grants) => *grants == [full_control(bucket_owner)],
+                RequestedAcl::Grants(grants) => *grants == [full_control_grant(bucket_owner)],
             };
             return if is_default {
                 Ok(Acl::private(bucket_owner))
@@ -396,7 +406,7 @@ mod tests {
     /// Amazon's table of canned ACLs, for an object that bob writes to alice's bucket.
     #[test]
     fn canned_acls_match_aws_table() {
-        for (name, object, bucket) in [
+        for (name, extra_object_grants, extra_bucket_grants) in [
             ("private", "", ""),
             ("public-read", ", AllUsers READ", ", AllUsers READ"),
             (
@@ -418,7 +428,7 @@ mod tests {
                 .unwrap();
             assert_eq!(
                 (acl.owner.as_str(), describe(&acl)),
-                ("bob", format!("bob FULL_CONTROL{object}")),
+                ("bob", format!("bob FULL_CONTROL{extra_object_grants}")),
                 "{name}"
             );
             let acl = PERMISSIVE_CONTROLS
@@ -426,7 +436,7 @@ mod tests {
                 .unwrap();
             assert_eq!(
                 describe(&acl),
-                format!("alice FULL_CONTROL{bucket}"),
+                format!("alice FULL_CONTROL{extra_bucket_grants}"),
                 "{name}"
             );
         }
@@ -448,7 +458,7 @@ mod tests {
     #[test]
     fn grant_headers_are_parsed() {
         let all_users = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
-        let requested = parse(&[
+        let requested_acl = parse(&[
             (
                 "x-amz-grant-read",
                 &format!("id=\"b,o=b\" , {all_users},id=carol"),
@@ -457,7 +467,7 @@ mod tests {
             ("x-amz-meta-grant", "id=x"),
         ]);
         let acl = PERMISSIVE_CONTROLS
-            .new_object_acl(&requested.clone().unwrap(), Some("dave"), "alice")
+            .new_object_acl(&requested_acl.clone().unwrap(), Some("dave"), "alice")
             .unwrap();
         assert_eq!(
             describe(&acl),
@@ -465,7 +475,7 @@ mod tests {
         );
         assert_eq!(acl.owner, "dave");
         assert_eq!(
-            requested.unwrap().users().collect::<Vec<_>>(),
+            requested_acl.unwrap().users().collect::<Vec<_>>(),
             ["b,o=b", "carol", "alice"]
         );
         assert_eq!(parse(&[("x-amz-date", "d")]), Ok(RequestedAcl::Unspecified));
@@ -490,42 +500,42 @@ mod tests {
             );
         }
         assert!(parse(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok());
-        let both = parse(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
-        assert_eq!(both.unwrap_err().code(), "InvalidRequest");
-        let twice = parse(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
-        assert_eq!(twice.unwrap_err().code(), "InvalidArgument");
+        let canned_with_grants = parse(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
+        assert_eq!(canned_with_grants.unwrap_err().code(), "InvalidRequest");
+        let repeated_header = parse(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
+        assert_eq!(repeated_header.unwrap_err().code(), "InvalidArgument");
     }
 
     #[test]
     fn bucket_owner_enforced_disables_acls() {
-        let acls_disabled = AclControls {
+        let owner_enforced_controls = AclControls {
             ownership: Ownership::BucketOwnerEnforced,
             ..PERMISSIVE_CONTROLS
         };
         let owner_grant = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
-        for requested in [
+        for requested_acl in [
             RequestedAcl::Unspecified,
             canned("private"),
             canned("bucket-owner-full-control"),
             owner_grant,
         ] {
             assert_eq!(
-                acls_disabled.new_object_acl(&requested, Some("bob"), "alice"),
+                owner_enforced_controls.new_object_acl(&requested_acl, Some("bob"), "alice"),
                 Ok(Acl::private("alice")),
-                "{requested:?}"
+                "{requested_acl:?}"
             );
             assert_eq!(
-                acls_disabled.bucket_acl(&requested, "alice"),
+                owner_enforced_controls.bucket_acl(&requested_acl, "alice"),
                 Ok(Acl::private("alice")),
-                "{requested:?}"
+                "{requested_acl:?}"
             );
         }
         let grants = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
-        for requested in [canned("public-read"), canned("bucket-owner-read"), grants] {
+        for requested_acl in [canned("public-read"), canned("bucket-owner-read"), grants] {
             assert_eq!(
-                acls_disabled.new_object_acl(&requested, Some("bob"), "alice"),
+                owner_enforced_controls.new_object_acl(&requested_acl, Some("bob"), "alice"),
                 Err(AclError::NotSupported),
-                "{requested:?}"
+                "{requested_acl:?}"
             );
         }
     }
@@ -539,14 +549,14 @@ mod tests {
             [true, false]
         );
         assert!(!canned("public-read").is_default(true));
-        for requested in [
+        for requested_acl in [
             RequestedAcl::Unspecified,
             canned("private"),
             owner_full_control,
             canned("bucket-owner-read"),
         ] {
             assert_eq!(
-                PERMISSIVE_CONTROLS.new_object_acl(&requested, Some("alice"), "alice"),
+                PERMISSIVE_CONTROLS.new_object_acl(&requested_acl, Some("alice"), "alice"),
                 Ok(Acl::private("alice"))
             );
         }
@@ -554,20 +564,23 @@ mod tests {
 
     #[test]
     fn ownership_setting_determines_object_owner() {
-        let preferred = AclControls {
+        let preferred_controls = AclControls {
             ownership: Ownership::BucketOwnerPreferred,
             ..PERMISSIVE_CONTROLS
         };
-        let owner = |controls: AclControls, requested: &RequestedAcl, writer| {
+        let owner = |controls: AclControls, requested_acl: &RequestedAcl, writer| {
             controls
-                .new_object_acl(requested, writer, "alice")
+                .new_object_acl(requested_acl, writer, "alice")
                 .unwrap()
                 .owner
         };
         let full_control_acl = canned("bucket-owner-full-control");
-        assert_eq!(owner(preferred, &full_control_acl, Some("bob")), "alice");
         assert_eq!(
-            owner(preferred, &RequestedAcl::Unspecified, Some("bob")),
+            owner(preferred_controls, &full_control_acl, Some("bob")),
+            "alice"
+        );
+        assert_eq!(
+            owner(preferred_controls, &RequestedAcl::Unspecified, Some("bob")),
             "bob"
         );
         assert_eq!(
@@ -590,7 +603,7 @@ mod tests {
 
     #[test]
     fn public_acls_can_be_blocked() {
-        let blocked = AclControls {
+        let blocking_controls = AclControls {
             blocks_public: true,
             ..PERMISSIVE_CONTROLS
         };
@@ -601,14 +614,16 @@ mod tests {
             ("bucket-owner-read", false),
         ] {
             assert_eq!(
-                blocked
+                blocking_controls
                     .new_object_acl(&canned(name), Some("bob"), "alice")
                     .is_err(),
                 is_public,
                 "{name}"
             );
             assert_eq!(
-                blocked.bucket_acl(&canned(name), "alice").is_err(),
+                blocking_controls
+                    .bucket_acl(&canned(name), "alice")
+                    .is_err(),
                 is_public,
                 "{name}"
             );

@@ -46,11 +46,14 @@ mod tests {
 
     #[test]
     fn defaults_match_s3_unless_overridden() {
-        let open = BucketDefaults {
+        let permissive_defaults = BucketDefaults {
             object_ownership: Ownership::ObjectWriter,
             public_access_block: false,
         };
-        assert_eq!(BucketDefaults::from_document(Some(&open.to_text())), open);
+        assert_eq!(
+            BucketDefaults::from_document(Some(&permissive_defaults.to_text())),
+            permissive_defaults
+        );
         let defaults = BucketDefaults::default();
         assert!(
             defaults.public_access_block

@@ -12,7 +12,7 @@ pub struct BuiltinPolicy {
 
 const ARN_PREFIX: &str = "arn:aws:iam::aws:policy/";
 
-const ALL: [BuiltinPolicy; 6] = [
+const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
     BuiltinPolicy {
         name: "AdministratorAccess",
         description: "Provides full access to all actions and resources.",
@@ -118,13 +118,13 @@ const ALL: [BuiltinPolicy; 6] = [
 
 /// Returns all built-in policies, sorted by name.
 pub fn all() -> &'static [BuiltinPolicy] {
-    &ALL
+    &BUILTIN_POLICIES
 }
 
 /// Looks up a built-in policy by name or ARN.
 pub fn find(name: &str) -> Option<&'static BuiltinPolicy> {
     let name = name.strip_prefix(ARN_PREFIX).unwrap_or(name);
-    ALL.iter().find(|policy| policy.name == name)
+    BUILTIN_POLICIES.iter().find(|policy| policy.name == name)
 }
 
 impl BuiltinPolicy {
@@ -146,7 +146,7 @@ mod tests {
             assert_eq!(find(&policy.arn()), Some(policy));
             assert_eq!(find(policy.name), Some(policy));
         }
-        assert!(ALL.is_sorted_by_key(|policy| policy.name));
+        assert!(BUILTIN_POLICIES.is_sorted_by_key(|policy| policy.name));
         assert_eq!(
             find("arn:aws:iam::000000000000:policy/AdministratorAccess"),
             None

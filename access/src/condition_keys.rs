@@ -40,27 +40,27 @@ const GENERAL_KEYS: &[&str] = &[
     "s3:x-amz-content-sha256",
 ];
 
-const CREATE: &[&str] = &["s3:CreateBucket"];
-const PUT: &[&str] = &["s3:PutObject"];
-const LIST: &[&str] = &[
+const CREATE_ACTIONS: &[&str] = &["s3:CreateBucket"];
+const PUT_ACTIONS: &[&str] = &["s3:PutObject"];
+const LIST_ACTIONS: &[&str] = &[
     "s3:ListBucket",
     "s3:ListBucketVersions",
     "s3:ListBucketMultipartUploads",
 ];
-const ACL: &[&str] = &[
+const ACL_ACTIONS: &[&str] = &[
     "s3:CreateBucket",
     "s3:PutBucketAcl",
     "s3:PutObject",
     "s3:PutObjectAcl",
     "s3:PutObjectVersionAcl",
 ];
-const TAGGING: &[&str] = &[
+const TAGGING_ACTIONS: &[&str] = &[
     "s3:PutObject",
     "s3:PutObjectTagging",
     "s3:PutObjectVersionTagging",
 ];
-const RETENTION: &[&str] = &["s3:PutObject", "s3:PutObjectRetention"];
-const EXISTING_OBJECT: &[&str] = &[
+const RETENTION_ACTIONS: &[&str] = &["s3:PutObject", "s3:PutObjectRetention"];
+const EXISTING_OBJECT_ACTIONS: &[&str] = &[
     "s3:DeleteObjectTagging",
     "s3:DeleteObjectVersionTagging",
     "s3:GetObject",
@@ -76,7 +76,7 @@ const EXISTING_OBJECT: &[&str] = &[
     "s3:PutObjectVersionAcl",
     "s3:PutObjectVersionTagging",
 ];
-const VERSION: &[&str] = &[
+const VERSION_ACTIONS: &[&str] = &[
     "s3:DeleteObjectVersion",
     "s3:DeleteObjectVersionTagging",
     "s3:GetObjectLegalHold",
@@ -94,44 +94,47 @@ const VERSION: &[&str] = &[
 /// Keys that are supplied only for the listed actions. Other operations ignore the corresponding
 /// header or parameter, so a client could set the key to any value.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
-    ("s3:ExistingObjectTag/", EXISTING_OBJECT),
-    ("s3:ObjectCreationOperation", PUT),
-    ("s3:RequestObjectTag/", TAGGING),
-    ("s3:RequestObjectTagKeys", TAGGING),
-    ("s3:VersionId", VERSION),
-    ("s3:delimiter", LIST),
+    ("s3:ExistingObjectTag/", EXISTING_OBJECT_ACTIONS),
+    ("s3:ObjectCreationOperation", PUT_ACTIONS),
+    ("s3:RequestObjectTag/", TAGGING_ACTIONS),
+    ("s3:RequestObjectTagKeys", TAGGING_ACTIONS),
+    ("s3:VersionId", VERSION_ACTIONS),
+    ("s3:delimiter", LIST_ACTIONS),
     (
         "s3:if-match",
         &["s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"],
     ),
-    ("s3:if-none-match", PUT),
-    ("s3:locationconstraint", CREATE),
-    ("s3:max-keys", LIST),
+    ("s3:if-none-match", PUT_ACTIONS),
+    ("s3:locationconstraint", CREATE_ACTIONS),
+    ("s3:max-keys", LIST_ACTIONS),
     (
         "s3:object-lock-legal-hold",
         &["s3:PutObject", "s3:PutObjectLegalHold"],
     ),
-    ("s3:object-lock-mode", RETENTION),
-    ("s3:object-lock-remaining-retention-days", RETENTION),
-    ("s3:object-lock-retain-until-date", RETENTION),
-    ("s3:prefix", LIST),
-    ("s3:x-amz-acl", ACL),
-    ("s3:x-amz-copy-source", PUT),
-    ("s3:x-amz-grant-full-control", ACL),
-    ("s3:x-amz-grant-read", ACL),
-    ("s3:x-amz-grant-read-acp", ACL),
-    ("s3:x-amz-grant-write", ACL),
-    ("s3:x-amz-grant-write-acp", ACL),
-    ("s3:x-amz-metadata-directive", PUT),
-    ("s3:x-amz-object-ownership", CREATE),
-    ("s3:x-amz-server-side-encryption", PUT),
-    ("s3:x-amz-server-side-encryption-aws-kms-key-id", PUT),
+    ("s3:object-lock-mode", RETENTION_ACTIONS),
+    ("s3:object-lock-remaining-retention-days", RETENTION_ACTIONS),
+    ("s3:object-lock-retain-until-date", RETENTION_ACTIONS),
+    ("s3:prefix", LIST_ACTIONS),
+    ("s3:x-amz-acl", ACL_ACTIONS),
+    ("s3:x-amz-copy-source", PUT_ACTIONS),
+    ("s3:x-amz-grant-full-control", ACL_ACTIONS),
+    ("s3:x-amz-grant-read", ACL_ACTIONS),
+    ("s3:x-amz-grant-read-acp", ACL_ACTIONS),
+    ("s3:x-amz-grant-write", ACL_ACTIONS),
+    ("s3:x-amz-grant-write-acp", ACL_ACTIONS),
+    ("s3:x-amz-metadata-directive", PUT_ACTIONS),
+    ("s3:x-amz-object-ownership", CREATE_ACTIONS),
+    ("s3:x-amz-server-side-encryption", PUT_ACTIONS),
+    (
+        "s3:x-amz-server-side-encryption-aws-kms-key-id",
+        PUT_ACTIONS,
+    ),
     (
         "s3:x-amz-server-side-encryption-customer-algorithm",
         &["s3:PutObject", "s3:GetObject", "s3:GetObjectVersion"],
     ),
-    ("s3:x-amz-storage-class", PUT),
-    ("s3:x-amz-website-redirect-location", PUT),
+    ("s3:x-amz-storage-class", PUT_ACTIONS),
+    ("s3:x-amz-website-redirect-location", PUT_ACTIONS),
 ];
 
 /// Maps a request's main action to the additional actions that it may require. These are authorized
@@ -233,7 +236,7 @@ const ABSENT_KEYS: &[&str] = &[
 
 /// Amazon supplies these for buckets with attribute-based access control, which cannot be enabled
 /// here.
-const BUCKET_TAGS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
+const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
 /// The web identity claims that a session exposes as condition keys, named `ISSUER:CLAIM`.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
@@ -283,18 +286,18 @@ pub(crate) fn is_provider_key(key: &str) -> bool {
 
 /// Returns which requests supply the key, or `None` if it is not an S3 condition key.
 pub fn availability(key: &str) -> Option<Availability> {
-    let is_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
+    let is_listed_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
     let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
         is_provider_key(key)
             && SESSION_CLAIMS
                 .iter()
                 .any(|name| name.eq_ignore_ascii_case(claim))
     });
-    if is_claim || is_in(GENERAL_KEYS) {
+    if is_claim || is_listed_in(GENERAL_KEYS) {
         Some(Availability::General)
-    } else if is_in(ABSENT_KEYS) {
+    } else if is_listed_in(ABSENT_KEYS) {
         Some(Availability::Absent)
-    } else if is_in(BUCKET_TAGS) {
+    } else if is_listed_in(BUCKET_TAG_KEYS) {
         Some(Availability::BucketTag)
     } else {
         actions_for_key(key).map(Availability::Actions)
@@ -308,13 +311,15 @@ pub fn applies_to(key: &str, action: &str) -> bool {
 }
 
 /// Returns the given actions, followed by their dependent actions.
-pub fn with_dependents(actions: &'static [&'static str]) -> impl Iterator<Item = &'static str> {
-    let dependent = DEPENDENT_ACTIONS
+pub fn with_dependent_actions(
+    actions: &'static [&'static str],
+) -> impl Iterator<Item = &'static str> {
+    let dependencies = DEPENDENT_ACTIONS
         .iter()
-        .filter(move |(main, _)| actions.contains(main));
+        .filter(move |(main_action, _)| actions.contains(main_action));
     actions
         .iter()
-        .chain(dependent.flat_map(|(_, actions)| *actions))
+        .chain(dependencies.flat_map(|(_, actions)| *actions))
         .copied()
 }
 

@@ -8,7 +8,7 @@ impl Context {
     /// Adds a value to a key, such as `aws:SourceIp`.
     pub fn add(&mut self, key: &str, value: impl Into<String>) {
         let key = key.to_ascii_lowercase();
-        match self.0.iter_mut().find(|(known, _)| *known == key) {
+        match self.0.iter_mut().find(|(name, _)| *name == key) {
             Some((_, values)) => values.push(value.into()),
             None => self.0.push((key, vec![value.into()])),
         }
@@ -16,20 +16,20 @@ impl Context {
 
     /// Removes all values of a key.
     pub fn remove(&mut self, key: &str) {
-        self.0.retain(|(known, _)| !known.eq_ignore_ascii_case(key));
+        self.0.retain(|(name, _)| !name.eq_ignore_ascii_case(key));
     }
 
     /// Keeps only the keys for which `predicate` returns true. Names are passed to it in lower
     /// case.
-    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
-        self.0.retain(|(key, _)| keep(key));
+    pub fn retain(&mut self, predicate: impl Fn(&str) -> bool) {
+        self.0.retain(|(key, _)| predicate(key));
     }
 
     /// Returns the values of a key, or `None` if the request does not have it.
     pub fn get(&self, key: &str) -> Option<&[String]> {
         self.0
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(key))
+            .find(|(name, _)| name.eq_ignore_ascii_case(key))
             .map(|(_, values)| values.as_slice())
     }
 
@@ -37,7 +37,7 @@ impl Context {
     pub(crate) fn get_lowercase(&self, key: &str) -> Option<&[String]> {
         self.0
             .iter()
-            .find(|(known, _)| known == key)
+            .find(|(name, _)| name == key)
             .map(|(_, values)| values.as_slice())
     }
 }

@@ -81,7 +81,9 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     if is_root && policies.session.is_empty() {
         return Decision::allowed("root has full access");
     }
-    let decision = with_prepared_request(request, |query| evaluate(policies, is_root, query));
+    let decision = with_prepared_request(request, |prepared_request| {
+        evaluate(policies, is_root, prepared_request)
+    });
     let issuer = request
         .principal
         .issuer
@@ -93,9 +95,9 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     // The issuer chooses the session's name, and with it `aws:username`, `aws:userid` and
     // `aws:PrincipalArn`. The request is therefore also evaluated for the issuer.
     let is_named_directly = request.context.get(UNAUTHORIZED_NAME).is_none()
-        && with_prepared_request(request, |query| {
+        && with_prepared_request(request, |prepared_request| {
             matches!(
-                policies.find_resource_allow(query),
+                policies.find_resource_allow(prepared_request),
                 Some((PrincipalMatch::Direct, _))
             )
         });
@@ -108,11 +110,11 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
             principal: issuer,
             ..*request
         },
-        |query| {
+        |prepared_request| {
             if is_named_directly {
-                policies.find_explicit_deny(query)
+                policies.find_explicit_deny(prepared_request)
             } else {
-                Some(evaluate(&policies, false, query))
+                Some(evaluate(&policies, false, prepared_request))
             }
         },
     );
@@ -132,7 +134,7 @@ pub struct MatchedStatement<'a> {
     /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
     pub statement: &'a str,
     /// Whether the statement's effect is `Allow`.
-    pub allows: bool,
+    pub is_allow: bool,
 }
 
 /// Returns the statements of `policies` that match the request.
@@ -140,19 +142,19 @@ pub fn matching_statements<'a>(
     policies: impl IntoIterator<Item = &'a NamedPolicy>,
     request: &Request<'_>,
 ) -> Vec<MatchedStatement<'a>> {
-    let matches_in = |named_policy: &'a NamedPolicy, query: &PreparedRequest<'_>| {
-        let matching = named_policy.policy.matching_statements(query);
-        let matched = matching.map(|(statement, allows)| MatchedStatement {
+    let matches_in = |named_policy: &'a NamedPolicy, prepared_request: &PreparedRequest<'_>| {
+        let statements = named_policy.policy.matching_statements(prepared_request);
+        let matches = statements.map(|(statement, is_allow)| MatchedStatement {
             policy: &named_policy.name,
             statement,
-            allows,
+            is_allow,
         });
-        matched.collect::<Vec<_>>()
+        matches.collect::<Vec<_>>()
     };
-    with_prepared_request(request, |query| {
+    with_prepared_request(request, |prepared_request| {
         policies
             .into_iter()
-            .flat_map(|named_policy| matches_in(named_policy, query))
+            .flat_map(|named_policy| matches_in(named_policy, prepared_request))
             .collect()
     })
 }
@@ -160,7 +162,7 @@ pub fn matching_statements<'a>(
 /// Normalizes the request for matching and passes it to `callback`.
 fn with_prepared_request<T>(
     request: &Request<'_>,
-    evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T,
+    callback: impl FnOnce(&PreparedRequest<'_>) -> T,
 ) -> T {
     let mut buffer = [0; 64];
     let action = to_lowercase(request.action, &mut buffer);
@@ -169,7 +171,7 @@ fn with_prepared_request<T>(
         "*" if action.starts_with("s3:") => "arn:aws:s3:::*",
         resource => resource,
     };
-    evaluate_fn(&PreparedRequest::new(Request {
+    callback(&PreparedRequest::new(Request {
         action: &action,
         resource,
         ..*request
@@ -179,41 +181,43 @@ fn with_prepared_request<T>(
 fn evaluate(
     policies: &ApplicablePolicies<'_>,
     is_root: bool,
-    query: &PreparedRequest<'_>,
+    prepared_request: &PreparedRequest<'_>,
 ) -> Decision {
-    if !is_root && let Some(denial) = policies.find_explicit_deny(query) {
+    if !is_root && let Some(denial) = policies.find_explicit_deny(prepared_request) {
         return denial;
     }
     if is_root
         && let Some(denial) = policies
             .session
             .iter()
-            .find_map(|policy| denial(policy, query))
+            .find_map(|policy| find_denial(policy, prepared_request))
     {
         return denial;
     }
     let allow_reason = if is_root {
         Ok("root has full access".into())
     } else {
-        policies.find_allow(query)
+        policies.find_allow(prepared_request)
     };
     match allow_reason {
         Err(decision) => decision,
-        Ok(reason) => policies.check_limits(query).unwrap_or(Decision {
-            is_allowed: true,
-            reason,
-        }),
+        Ok(reason) => policies
+            .check_boundary_and_session_policies(prepared_request)
+            .unwrap_or(Decision {
+                is_allowed: true,
+                reason,
+            }),
     }
 }
 
 /// Does not allocate if the action fits in `buffer`, as all known actions do.
 fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
-    let Some(copy) = buffer.get_mut(..action.len()) else {
+    let Some(lowercase) = buffer.get_mut(..action.len()) else {
         return action.to_ascii_lowercase().into();
     };
-    copy.copy_from_slice(action.as_bytes());
-    copy.make_ascii_lowercase();
-    String::from_utf8_lossy(copy)
+    lowercase.copy_from_slice(action.as_bytes());
+    lowercase.make_ascii_lowercase();
+    String::from_utf8_lossy(lowercase)
 }
 
 /// Names a statement and its policy in the reason for a decision.
@@ -227,25 +231,25 @@ impl fmt::Display for StatementRef<'_> {
     }
 }
 
-fn denial(policy: &NamedPolicy, query: &PreparedRequest<'_>) -> Option<Decision> {
-    let statement = policy.policy.find_deny(query)?;
+fn find_denial(policy: &NamedPolicy, prepared_request: &PreparedRequest<'_>) -> Option<Decision> {
+    let statement = policy.policy.find_deny(prepared_request)?;
     Some(Decision::denied(
         StatementRef(statement, &policy.name).to_string(),
     ))
 }
 
-fn find_allowing<'a>(
+fn find_allowing_statement<'a>(
     policy: &'a NamedPolicy,
-    query: &PreparedRequest<'_>,
+    prepared_request: &PreparedRequest<'_>,
 ) -> Option<(PrincipalMatch, StatementRef<'a>)> {
-    let (principal_match, statement) = policy.policy.find_allow(query)?;
+    let (principal_match, statement) = policy.policy.find_allow(prepared_request)?;
     Some((principal_match, StatementRef(statement, &policy.name)))
 }
 
 impl ApplicablePolicies<'_> {
     /// Returns the first explicit deny in any of the policies.
-    fn find_explicit_deny(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
-        let identity = self
+    fn find_explicit_deny(&self, prepared_request: &PreparedRequest<'_>) -> Option<Decision> {
+        let identity_and_session_policies = self
             .identity
             .iter()
             .chain(self.session)
@@ -253,31 +257,34 @@ impl ApplicablePolicies<'_> {
         self.resource
             .into_iter()
             .chain(self.boundary)
-            .chain(identity)
-            .find_map(|policy| denial(policy, query))
+            .chain(identity_and_session_policies)
+            .find_map(|policy| find_denial(policy, prepared_request))
     }
 
     /// Returns the reason for an allow that is still subject to the boundary and session policies,
     /// or `Err` with a final decision.
-    fn find_allow(&self, query: &PreparedRequest<'_>) -> Result<String, Decision> {
+    fn find_allow(&self, prepared_request: &PreparedRequest<'_>) -> Result<String, Decision> {
         // Assuming a role requires its trust policy: the requester's own policies do not suffice.
         // `sts:TagSession` also applies to federated users, which have no trust policy.
         let needs_trust_policy = TRUST_ACTIONS
             .iter()
-            .any(|action| query.request.action.starts_with(action))
-            && !query.request.resource.starts_with("arn:aws:sts::");
-        let resource_match = self.find_resource_allow(query);
+            .any(|action| prepared_request.request.action.starts_with(action))
+            && !prepared_request
+                .request
+                .resource
+                .starts_with("arn:aws:sts::");
+        let resource_match = self.find_resource_allow(prepared_request);
         match resource_match {
-            Some((PrincipalMatch::Direct | PrincipalMatch::Wildcard, source))
-                if self.names_session(query) =>
+            Some((PrincipalMatch::Direct | PrincipalMatch::Wildcard, statement))
+                if self.grants_to_session(prepared_request) =>
             {
-                return Err(Decision::allowed(source.to_string()));
+                return Err(Decision::allowed(statement.to_string()));
             }
             Some((
-                PrincipalMatch::Direct | PrincipalMatch::Wildcard | PrincipalMatch::Role,
-                source,
+                PrincipalMatch::Direct | PrincipalMatch::Wildcard | PrincipalMatch::RoleOrIssuer,
+                statement,
             )) => {
-                return Ok(source.to_string());
+                return Ok(statement.to_string());
             }
             None if needs_trust_policy => {
                 return Err(Decision::denied(
@@ -286,7 +293,7 @@ impl ApplicablePolicies<'_> {
             }
             _ => {}
         }
-        if query
+        if prepared_request
             .request
             .principal
             .issuer
@@ -298,17 +305,17 @@ impl ApplicablePolicies<'_> {
         if self.is_owner && !needs_trust_policy {
             return Ok("the bucket owner has full access".to_owned());
         }
-        if let Some(source) = self
+        if let Some(allow_match) = self
             .identity
             .iter()
-            .find_map(|policy| find_allowing(policy, query))
+            .find_map(|policy| find_allowing_statement(policy, prepared_request))
         {
-            return Ok(source.1.to_string());
+            return Ok(allow_match.1.to_string());
         }
         match (self.acl_grant, resource_match) {
             (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
-            (_, Some((_, source))) => Err(Decision::denied(format!(
-                "no policy allows it: {source} delegates to the requester's identity policies"
+            (_, Some((_, statement))) => Err(Decision::denied(format!(
+                "no policy allows it: {statement} delegates to the requester's identity policies"
             ))),
             _ => Err(Decision::denied("no policy allows it")),
         }
@@ -318,21 +325,22 @@ impl ApplicablePolicies<'_> {
     /// this requester.
     fn find_resource_allow(
         &self,
-        query: &PreparedRequest<'_>,
+        prepared_request: &PreparedRequest<'_>,
     ) -> Option<(PrincipalMatch, StatementRef<'_>)> {
         let policy = self.resource?;
-        let is_restricted = self.restricts_public && !query.request.principal.is_in_account();
+        let is_restricted =
+            self.restricts_public && !prepared_request.request.principal.is_in_account();
         if is_restricted && policy.policy.is_public() {
             None
         } else {
-            find_allowing(policy, query)
+            find_allowing_statement(policy, prepared_request)
         }
     }
 
     /// Whether a resource policy that matches the requester grants access to the session itself,
     /// rather than to the underlying user.
-    fn names_session(&self, query: &PreparedRequest<'_>) -> bool {
-        let kind = query.request.principal.kind;
+    fn grants_to_session(&self, prepared_request: &PreparedRequest<'_>) -> bool {
+        let kind = prepared_request.request.principal.kind;
         self.session.is_empty()
             || matches!(
                 kind,
@@ -341,21 +349,25 @@ impl ApplicablePolicies<'_> {
     }
 
     /// Returns a denial if the boundary or the session policies do not allow the request.
-    fn check_limits(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
-        let allows = |policy: &NamedPolicy| policy.policy.find_allow(query).is_some();
-        if let Some(boundary) = self.boundary.filter(|boundary| !allows(boundary)) {
+    fn check_boundary_and_session_policies(
+        &self,
+        prepared_request: &PreparedRequest<'_>,
+    ) -> Option<Decision> {
+        let is_allowed_by =
+            |policy: &NamedPolicy| policy.policy.find_allow(prepared_request).is_some();
+        if let Some(boundary) = self.boundary.filter(|boundary| !is_allowed_by(boundary)) {
             return Some(Decision::denied(format!(
                 "the permissions boundary ({}) does not allow it",
                 boundary.name
             )));
         }
-        let session = self
+        let session_policy = self
             .session
             .first()
-            .filter(|_| !self.session.iter().any(|policy| allows(policy)))?;
+            .filter(|_| !self.session.iter().any(|policy| is_allowed_by(policy)))?;
         Some(Decision::denied(format!(
             "{} does not allow it",
-            session.name
+            session_policy.name
         )))
     }
 }
@@ -377,24 +389,24 @@ mod tests {
         }
     }
 
-    fn named(name: &str, policy: Result<Policy, crate::PolicyError>) -> Arc<NamedPolicy> {
+    fn named_policy(name: &str, policy: Result<Policy, crate::PolicyError>) -> Arc<NamedPolicy> {
         Arc::new(NamedPolicy {
             name: name.to_owned(),
             policy: policy.unwrap(),
         })
     }
 
-    fn identity(statement: &str) -> Arc<NamedPolicy> {
+    fn identity_policy(statement: &str) -> Arc<NamedPolicy> {
         let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement}]}}"#);
-        named("policy P of the user alice", Policy::parse_identity(&text))
+        named_policy("policy P of the user alice", Policy::parse_identity(&text))
     }
 
-    fn bucket(statement: &str) -> Arc<NamedPolicy> {
+    fn bucket_policy(statement: &str) -> Arc<NamedPolicy> {
         let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{statement}]}}"#);
-        named("the bucket policy", Policy::parse_bucket(&text, "data"))
+        named_policy("the bucket policy", Policy::parse_bucket(&text, "data"))
     }
 
-    fn get(policies: &ApplicablePolicies<'_>, principal: &Principal) -> Decision {
+    fn decide_get_object(policies: &ApplicablePolicies<'_>, principal: &Principal) -> Decision {
         let (context, resource) = (Context::default(), "arn:aws:s3:::data/a");
         decide(
             policies,
@@ -409,10 +421,10 @@ mod tests {
 
     #[test]
     fn reasons_name_the_statement() {
-        let read =
+        let read_statement =
             r#"{"Sid": "ReadOnly", "Effect": "Allow", "Action": "s3:Get*", "Resource": "*"}"#;
-        let policies = [identity(read)];
-        let decision = get(
+        let policies = [identity_policy(read_statement)];
+        let decision = decide_get_object(
             &ApplicablePolicies {
                 identity: &policies,
                 ..ApplicablePolicies::default()
@@ -423,8 +435,8 @@ mod tests {
             decision.to_string(),
             r#"allowed: statement "ReadOnly" of policy P of the user alice"#
         );
-        let deny = r#"{"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}"#;
-        let policy = bucket(deny);
+        let deny_statement = r#"{"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}"#;
+        let policy = bucket_policy(deny_statement);
         let policies = ApplicablePolicies {
             identity: &policies,
             resource: Some(&policy),
@@ -432,16 +444,16 @@ mod tests {
             ..ApplicablePolicies::default()
         };
         assert_eq!(
-            get(&policies, &user("alice")).to_string(),
+            decide_get_object(&policies, &user("alice")).to_string(),
             "denied: statement 1 of the bucket policy"
         );
         let root = Principal {
             kind: PrincipalKind::Root,
             ..user("root")
         };
-        assert!(get(&policies, &root).is_allowed);
+        assert!(decide_get_object(&policies, &root).is_allowed);
         assert_eq!(
-            get(&ApplicablePolicies::default(), &user("alice")).to_string(),
+            decide_get_object(&ApplicablePolicies::default(), &user("alice")).to_string(),
             "denied: no policy allows it"
         );
     }

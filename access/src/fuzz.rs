@@ -12,23 +12,23 @@ pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
     };
-    let identity = Policy::parse_identity(text);
-    let resource = Policy::parse_resource(text);
+    let identity_policy = Policy::parse_identity(text);
+    let resource_policy = Policy::parse_resource(text);
     assert!(
-        identity.is_err() || resource.is_err(),
+        identity_policy.is_err() || resource_policy.is_err(),
         "a policy cannot be both an identity and a resource policy"
     );
     let bucket_policy = Policy::parse_bucket(text, "data");
     assert!(
-        bucket_policy.is_err() || bucket_policy == resource,
+        bucket_policy.is_err() || bucket_policy == resource_policy,
         "bucket validation must not change the parsed policy"
     );
-    let is_policy = identity.is_ok() || resource.is_ok();
+    let is_policy = identity_policy.is_ok() || resource_policy.is_ok();
     for principal in [anonymous(), user()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
             check_invariants(
-                identity.as_ref().ok(),
-                resource.as_ref().ok(),
+                identity_policy.as_ref().ok(),
+                resource_policy.as_ref().ok(),
                 &principal,
                 action,
             );
@@ -42,15 +42,15 @@ fn anonymous() -> Principal {
 }
 
 fn user() -> Principal {
-    let text = |text: &str| text.to_owned();
+    let owned = |text: &str| text.to_owned();
     Principal {
         kind: PrincipalKind::User,
-        arn: text("arn:aws:iam::000000000000:user/alice"),
+        arn: owned("arn:aws:iam::000000000000:user/alice"),
         role: None,
         issuer: None,
-        id: text("AIDAALICE"),
-        name: Some(text("alice")),
-        canonical_id: Some(text("alice")),
+        id: owned("AIDAALICE"),
+        name: Some(owned("alice")),
+        canonical_id: Some(owned("alice")),
     }
 }
 
@@ -91,12 +91,12 @@ fn check_invariants(
     };
     let decision = decide(&applicable_policies, &request);
     assert_eq!(decide(&applicable_policies, &request), decision);
-    let uppercase = action.to_uppercase();
+    let uppercase_action = action.to_uppercase();
     assert_eq!(
         decide(
             &applicable_policies,
             &Request {
-                action: &uppercase,
+                action: &uppercase_action,
                 ..request
             }
         ),
@@ -142,24 +142,24 @@ mod tests {
 
     #[test]
     fn corpus_satisfies_invariants() {
-        let builtin = crate::builtin::find("AmazonS3ReadOnlyAccess").unwrap().text;
-        let home = r#"{"Version": "2012-10-17", "Statement": [
+        let builtin_policy = crate::builtin::find("AmazonS3ReadOnlyAccess").unwrap().text;
+        let home_policy = r#"{"Version": "2012-10-17", "Statement": [
             {"Sid": "List", "Effect": "Allow", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::data",
              "Condition": {"StringLike": {"s3:prefix": ["", "home/", "home/${aws:username}/"]}, "Bool": {"aws:SecureTransport": true}}},
             {"Effect": "Deny", "NotAction": ["s3:Get*", "s3:?ist*"], "NotResource": "arn:aws:s3:::data/home/${aws:username, 'nobody'}/*",
              "Condition": {"ForAnyValue:StringNotEqualsIfExists": {"aws:TagKeys": "a"}, "Null": {"aws:TokenIssueTime": "true"}}}]}"#;
-        let bucket = r#"{"Version": "2008-10-17", "Id": "P", "Statement": {"Effect": "Allow",
+        let bucket_policy = r#"{"Version": "2008-10-17", "Id": "P", "Statement": {"Effect": "Allow",
             "Principal": {"AWS": ["000000000000", "arn:aws:iam::000000000000:user/alice"], "CanonicalUser": "bob"},
             "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*",
             "Condition": {"IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "2001:db8::/32"]}, "DateLessThan": {"aws:CurrentTime": "2030-01-01T00:00:00Z"},
              "NumericLessThanEquals": {"s3:max-keys": 10}, "ArnNotLike": {"aws:SourceArn": "arn:aws:*:::x"}, "BinaryEquals": {"a:b": "YQ=="}}}}"#;
-        let trust = r#"{"Statement": [{"Effect": "Allow", "Principal": {"Federated": "id.example.com"}, "Action": "sts:AssumeRoleWithWebIdentity",
+        let trust_policy = r#"{"Statement": [{"Effect": "Allow", "Principal": {"Federated": "id.example.com"}, "Action": "sts:AssumeRoleWithWebIdentity",
             "Condition": {"StringEquals": {"id.example.com:aud": "sts.amazonaws.com"}}}]}"#;
         let seeds = [
-            ("builtin", builtin),
-            ("home", home),
-            ("bucket", bucket),
-            ("trust", trust),
+            ("builtin", builtin_policy),
+            ("home", home_policy),
+            ("bucket", bucket_policy),
+            ("trust", trust_policy),
         ];
         let seeds = seeds.map(|(name, text)| (name, text.as_bytes().to_vec()));
         replay("access_policy", policy, &seeds);

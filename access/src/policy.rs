@@ -69,7 +69,7 @@ impl Policy {
     pub fn parse_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
         let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
-            bucket::check(statement, name)
+            bucket::check_statement(statement, name)
                 .map_err(|error| error.with_location(&statement.label))?;
         }
         Ok(policy)
@@ -79,13 +79,13 @@ impl Policy {
         limits::check_document_size(text)?;
         let json = Json::parse(text)?;
         let Json::Object(elements) = &json else {
-            let text = match kind {
+            let message = match kind {
                 PolicyKind::Resource => {
                     "Policies must be valid JSON and the first byte must be '{'"
                 }
                 PolicyKind::Identity | PolicyKind::Trust => "Syntax errors in policy.",
             };
-            return Err(PolicyError(text.to_owned()));
+            return Err(PolicyError(message.to_owned()));
         };
         let (mut has_variables, mut statements) = (false, None);
         for (name, value) in elements {
@@ -95,8 +95,8 @@ impl Policy {
                 }
                 ("Version", Json::String(version)) if version == "2008-10-17" => {}
                 ("Version", _) => {
-                    let text = "Policy document must be version 2012-10-17 or greater.";
-                    return Err(PolicyError(text.to_owned()));
+                    let message = "Policy document must be version 2012-10-17 or greater.";
+                    return Err(PolicyError(message.to_owned()));
                 }
                 ("Id", Json::String(_)) if kind != PolicyKind::Identity => {}
                 ("Statement", value) => statements = Some(value),
@@ -119,27 +119,31 @@ impl Policy {
         if statements.is_empty() {
             return Err(ParseError::new("Statement is empty!"));
         }
-        let mut parsed: Vec<Statement> = Vec::with_capacity(statements.len());
+        let mut parsed_statements: Vec<Statement> = Vec::with_capacity(statements.len());
         for (position, json) in (1..).zip(statements) {
             let add_location =
                 |error: ParseError| error.with_location(format_args!("Statement[{position}]"));
             let statement =
                 Statement::parse(json, position, kind, has_variables).map_err(add_location)?;
-            if statement.sid.is_some() && parsed.iter().any(|other| other.sid == statement.sid) {
+            if statement.sid.is_some()
+                && parsed_statements
+                    .iter()
+                    .any(|other| other.sid == statement.sid)
+            {
                 return Err(add_location(ParseError::new(
                     "Statement IDs (SID) in a single policy must be unique.",
                 )));
             }
-            parsed.push(statement);
+            parsed_statements.push(statement);
         }
-        parsed.sort_by_key(|statement| statement.is_allow);
-        let deny_count = parsed
+        parsed_statements.sort_by_key(|statement| statement.is_allow);
+        let deny_count = parsed_statements
             .iter()
             .filter(|statement| !statement.is_allow)
             .count();
-        let is_public = parsed.iter().any(public::is_public);
+        let is_public = parsed_statements.iter().any(public::is_public);
         Ok(Self {
-            statements: parsed.into(),
+            statements: parsed_statements.into(),
             deny_count,
             is_public,
         })
@@ -196,10 +200,13 @@ impl Policy {
     /// it is an `Allow`.
     pub(crate) fn matching_statements<'a>(
         &'a self,
-        query: &PreparedRequest<'_>,
+        prepared_request: &PreparedRequest<'_>,
     ) -> impl Iterator<Item = (&'a str, bool)> {
         let applies = move |statement: &&Statement| {
-            statement.covers(query) && statement.principal_match(&query.request).is_some()
+            statement.applies_to(prepared_request)
+                && statement
+                    .principal_match(&prepared_request.request)
+                    .is_some()
         };
         self.statements
             .iter()
@@ -208,10 +215,16 @@ impl Policy {
     }
 
     /// Returns the label of the first statement that denies the request.
-    pub(crate) fn find_deny<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<&'a str> {
+    pub(crate) fn find_deny<'a>(
+        &'a self,
+        prepared_request: &PreparedRequest<'_>,
+    ) -> Option<&'a str> {
         let mut denies = self.statements[..self.deny_count].iter();
         let denial = denies.find(|statement| {
-            statement.covers(query) && statement.principal_match(&query.request).is_some()
+            statement.applies_to(prepared_request)
+                && statement
+                    .principal_match(&prepared_request.request)
+                    .is_some()
         });
         denial.map(|statement| &*statement.label)
     }
@@ -220,23 +233,23 @@ impl Policy {
     /// match.
     pub(crate) fn find_allow<'a>(
         &'a self,
-        query: &PreparedRequest<'_>,
+        prepared_request: &PreparedRequest<'_>,
     ) -> Option<(PrincipalMatch, &'a str)> {
-        let mut best: Option<(PrincipalMatch, &str)> = None;
+        let mut best_match: Option<(PrincipalMatch, &str)> = None;
         for statement in &self.statements[self.deny_count..] {
-            if !statement.covers(query) {
+            if !statement.applies_to(prepared_request) {
                 continue;
             }
-            let principal_match = statement.principal_match(&query.request);
-            if let Some(principal_match) = principal_match
-                .filter(|principal_match| best.is_none_or(|(best, _)| *principal_match > best))
-            {
-                best = Some((principal_match, &statement.label));
+            let principal_match = statement.principal_match(&prepared_request.request);
+            if let Some(principal_match) = principal_match.filter(|principal_match| {
+                best_match.is_none_or(|(best, _)| *principal_match > best)
+            }) {
+                best_match = Some((principal_match, &statement.label));
                 if principal_match == PrincipalMatch::Direct {
                     break;
                 }
             }
         }
-        best
+        best_match
     }
 }

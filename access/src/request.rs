@@ -16,12 +16,12 @@ pub struct Request<'a> {
 
 /// The values of a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Values<'a> {
+pub enum ConditionValues<'a> {
     One(&'a str),
     Many(&'a [String]),
 }
 
-impl<'a> Values<'a> {
+impl<'a> ConditionValues<'a> {
     /// Returns the value if there is exactly one.
     pub fn single(self) -> Option<&'a str> {
         match self {
@@ -45,9 +45,9 @@ impl<'a> Values<'a> {
 impl<'a> Request<'a> {
     /// Returns the values of a lower-case condition key. Keys that describe the principal are
     /// derived from the principal, never read from the context.
-    pub fn values(&self, key: &str) -> Option<Values<'a>> {
+    pub fn values(&self, key: &str) -> Option<ConditionValues<'a>> {
         let Some(name) = key.strip_prefix("aws:") else {
-            return self.context.get_lowercase(key).map(Values::Many);
+            return self.context.get_lowercase(key).map(ConditionValues::Many);
         };
         let principal = self.principal;
         let is_service = principal.kind == PrincipalKind::Service;
@@ -84,8 +84,8 @@ impl<'a> Request<'a> {
                 PrincipalKind::AssumedRole => "AssumedRole",
                 PrincipalKind::Federated | PrincipalKind::FederatedUser => "FederatedUser",
             }),
-            _ => return self.context.get_lowercase(key).map(Values::Many),
+            _ => return self.context.get_lowercase(key).map(ConditionValues::Many),
         };
-        value.map(Values::One)
+        value.map(ConditionValues::One)
     }
 }

@@ -19,21 +19,28 @@ impl Cost {
         processes: &Processes,
         work: impl Future<Output = Result<T>>,
     ) -> Result<(T, Self)> {
-        let before = (processes.cpu()?, cpu_seconds(std::process::id())?);
+        let cpu_before = (
+            processes.cpu_seconds_by_role()?,
+            cpu_seconds(std::process::id())?,
+        );
         let started = Instant::now();
         let result = work.await?;
         let seconds = started.elapsed().as_secs_f64();
-        let client_seconds = cpu_seconds(std::process::id())? - before.1;
-        let cpu_delta = |(role, after): (String, f64)| {
-            let before = before.0.get(&role).copied().unwrap_or(0.0);
-            (role, after - before)
+        let client_seconds = cpu_seconds(std::process::id())? - cpu_before.1;
+        let cpu_delta = |(role, seconds_after): (String, f64)| {
+            let seconds_before = cpu_before.0.get(&role).copied().unwrap_or(0.0);
+            (role, seconds_after - seconds_before)
         };
-        let servers = processes.cpu()?.into_iter().map(cpu_delta).collect();
+        let server_seconds = processes
+            .cpu_seconds_by_role()?
+            .into_iter()
+            .map(cpu_delta)
+            .collect();
         Ok((
             result,
             Self {
                 elapsed_seconds: seconds,
-                cpu_seconds_by_role: servers,
+                cpu_seconds_by_role: server_seconds,
                 client_cpu_seconds: client_seconds,
             },
         ))

@@ -53,11 +53,11 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
         rounds: arguments.rounds,
         slice: Duration::from_millis(arguments.milliseconds),
     };
-    let report = measure(&options, |part| eprintln!("{part}"))?;
+    let report = measure(&options, |progress_text| eprintln!("{progress_text}"))?;
     println!("{report}");
     let (mut machine, mut rows) = (
         report.machine.clone(),
-        report.rows.iter().map(row).collect::<Vec<_>>(),
+        report.rows.iter().map(cpu_row_json).collect::<Vec<_>>(),
     );
     match Gpu::open(tenfour_erasure::best(), When::Always, 1) {
         Err(error) => println!("{error}"),
@@ -118,7 +118,7 @@ fn gpu_row_json(row: &GpuRow) -> Value {
     })
 }
 
-fn row(row: &Row) -> Value {
+fn cpu_row_json(row: &Row) -> Value {
     json!({
         "kernel": row.kernel,
         "op": row.operation.name(),
@@ -158,10 +158,10 @@ mod tests {
                 format!("tenfour-{name}")
             };
             for operation in ["encode", "encode+crc", "reconstruct1", "reconstruct4"] {
-                let matching = rows
+                let matching_rows = rows
                     .iter()
                     .filter(|row| row["kernel"] == name && row["op"] == operation);
-                let residencies: Vec<_> = matching
+                let residencies: Vec<_> = matching_rows
                     .map(|row| {
                         assert_eq!(row["shard_bytes"], 4096);
                         assert!(row["gb_per_s"].as_f64().unwrap() > 0.0);
@@ -177,18 +177,18 @@ mod tests {
 
     #[test]
     fn invalid_library_and_shard_size_are_reported() {
-        let arguments = |shards: &str, isal: Option<&str>| EncodeArguments {
+        let build_arguments = |shards: &str, isal: Option<&str>| EncodeArguments {
             shards: vec![shards.parse().unwrap()],
             rounds: 1,
             milliseconds: 0,
             isal: isal.map(PathBuf::from),
             json: None,
         };
-        let error = run(&arguments("4KiB", Some("/nonexistent/libisal.so")))
+        let error = run(&build_arguments("4KiB", Some("/nonexistent/libisal.so")))
             .unwrap_err()
             .to_string();
         assert!(error.contains("/nonexistent/libisal.so"), "{error}");
-        let error = run(&arguments("100", None)).unwrap_err().to_string();
+        let error = run(&build_arguments("100", None)).unwrap_err().to_string();
         assert!(error.contains("invalid shard size 100"), "{error}");
     }
 }

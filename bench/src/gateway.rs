@@ -71,12 +71,12 @@ impl GatewayArguments {
 
 /// The gateway under test, and the credentials to use with it.
 #[derive(Clone)]
-pub(super) struct TargetGateway {
+pub(super) struct BenchGateway {
     pub(super) http_endpoint: String,
     /// Endpoints for S3 over RDMA; empty if it is not served.
     pub(super) rdma_endpoints: Vec<Endpoint>,
     pub(super) region: String,
-    pub(super) keys: Credentials,
+    pub(super) credentials: Credentials,
     pub(super) processes: Processes,
     /// The cluster's directory, if it is a local cluster.
     dir: Option<PathBuf>,
@@ -84,7 +84,7 @@ pub(super) struct TargetGateway {
     bucket: String,
 }
 
-impl TargetGateway {
+impl BenchGateway {
     pub(super) fn find(arguments: &GatewayArguments) -> Result<Self> {
         let mut gateway = match &arguments.data {
             Some(dir) => Self::from_local_cluster(dir, arguments)?,
@@ -93,7 +93,7 @@ impl TargetGateway {
         if !arguments.fabric.is_empty() {
             for provider in &arguments.fabric {
                 provider
-                    .available()
+                    .check_available()
                     .with_context(|| format!("--fabric {provider}"))?;
                 if !gateway
                     .rdma_endpoints
@@ -119,9 +119,9 @@ impl TargetGateway {
         let file: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
         let rdma_listeners = match file.rdma_listen.is_empty() {
             true => Vec::new(),
-            false => Fabric::Auto.endpoints(&file.rdma_listen)?,
+            false => Fabric::Auto.listen_endpoints(&file.rdma_listen)?,
         };
-        let keys = config::read(&dir.join("credentials"))?;
+        let credentials = config::read(&dir.join("credentials"))?;
         let scheme = if file.tls.is_some() { "https" } else { "http" };
         let certificate = file.tls.map(|tls| tls.certificate);
         Ok(Self {
@@ -134,7 +134,7 @@ impl TargetGateway {
                 .map(|listener| listener.endpoint)
                 .collect(),
             region: file.region,
-            keys,
+            credentials,
             processes: Processes::from_cluster(dir)?,
             dir: Some(dir.to_owned()),
             ca_bundle: certificate.or_else(|| arguments.ca_bundle.clone()),
@@ -143,7 +143,7 @@ impl TargetGateway {
     }
 
     fn from_arguments(arguments: &GatewayArguments) -> Result<Self> {
-        let (Some(http), Some(access_key), Some(secret_key)) = (
+        let (Some(http_endpoint), Some(access_key), Some(secret_key)) = (
             arguments.endpoint.clone(),
             arguments.access_key.clone(),
             arguments.secret_key.clone(),
@@ -154,10 +154,10 @@ impl TargetGateway {
             );
         };
         Ok(Self {
-            http_endpoint: http,
+            http_endpoint,
             rdma_endpoints: arguments.at.clone(),
             region: arguments.region.clone(),
-            keys: Credentials {
+            credentials: Credentials {
                 access_key,
                 secret_key,
             },
@@ -194,14 +194,14 @@ impl TargetGateway {
 
     /// Creates the bucket if needed, and returns an HTTP client for it.
     pub(super) async fn ensure_bucket_client(&self) -> Result<S3> {
-        let (keys, ca_bundle) = (&self.keys, self.ca_bundle.as_deref());
-        let (http, region) = (&self.http_endpoint, &self.region);
+        let (credentials, ca_bundle) = (&self.credentials, self.ca_bundle.as_deref());
+        let (http_endpoint, region) = (&self.http_endpoint, &self.region);
         let client = S3::with_ca_bundle(
-            http,
+            http_endpoint,
             region,
             &self.bucket,
-            &keys.access_key,
-            &keys.secret_key,
+            &credentials.access_key,
+            &credentials.secret_key,
             ca_bundle,
         )?;
         client.create_bucket().await.with_context(|| {
@@ -227,7 +227,7 @@ impl TargetGateway {
     /// Returns the summed counters of a local cluster's gateways; empty for any other endpoint.
     pub(super) async fn counters(&self) -> Result<Counters> {
         match &self.dir {
-            Some(dir) => Ok(counters::sums(&counter_sockets(dir)?)
+            Some(dir) => Ok(counters::read_totals(&counter_sockets(dir)?)
                 .await
                 .unwrap_or_default()),
             None => Ok(Counters::new()),

@@ -64,7 +64,7 @@ pub enum BenchCommand {
 
 impl BenchCommand {
     /// Number of runtime threads for this command. Each end of the fabric benchmark uses one core.
-    pub fn workers(&self, cores: usize) -> usize {
+    pub fn worker_threads(&self, cores: usize) -> usize {
         match self {
             Self::Fabric(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
             Self::S3(_)
@@ -132,7 +132,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    async fn client(&self) -> Result<S3> {
+    async fn ensure_bucket_client(&self) -> Result<S3> {
         let (endpoint, keys) = (&self.endpoint, (&self.access_key, &self.secret_key));
         let ca_bundle = self.ca_bundle.as_deref();
         let client = S3::with_ca_bundle(

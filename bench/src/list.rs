@@ -28,21 +28,21 @@ pub struct ListArguments {
 }
 
 pub async fn run(arguments: ListArguments) -> Result<()> {
-    let client = arguments.endpoint.client().await?;
-    let prefixes = arguments.prefixes.max(1);
-    let mut stored = 0;
+    let client = arguments.endpoint.ensure_bucket_client().await?;
+    let prefix_count = arguments.prefixes.max(1);
+    let mut stored_keys = 0;
     let mut rows = Vec::new();
     for key_count in [arguments.keys / 100, arguments.keys / 10, arguments.keys] {
         store(
             &client,
-            stored,
+            stored_keys,
             key_count,
-            prefixes,
+            prefix_count,
             arguments.concurrency.max(1),
         )
         .await?;
-        stored = key_count.max(stored);
-        rows.push(measure(&client, stored, prefixes.min(stored)).await?);
+        stored_keys = key_count.max(stored_keys);
+        rows.push(measure(&client, stored_keys, prefix_count.min(stored_keys)).await?);
     }
     table::print(
         &["keys", "delimiter '/': ms", "one page of 1,000 keys: ms"],
@@ -54,8 +54,8 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
 /// Prefix of all keys.
 pub(super) const PREFIX: &str = "list/";
 
-fn key(number: u64, prefixes: u64) -> String {
-    format!("{PREFIX}{:03}/{number:09}", number % prefixes)
+fn key(number: u64, prefix_count: u64) -> String {
+    format!("{PREFIX}{:03}/{number:09}", number % prefix_count)
 }
 
 /// Stores the keys in the given range of key numbers as empty objects. The end is exclusive.
@@ -63,7 +63,7 @@ pub(super) async fn store(
     client: &S3,
     start: u64,
     end: u64,
-    prefixes: u64,
+    prefix_count: u64,
     concurrency: u64,
 ) -> Result<()> {
     let bar = ProgressBar::new(end.saturating_sub(start));
@@ -73,7 +73,7 @@ pub(super) async fn store(
         workers.spawn(async move {
             for number in (start + worker..end).step_by(concurrency as usize) {
                 client
-                    .put(&key(number, prefixes), tenfour_client::Body::empty())
+                    .put(&key(number, prefix_count), tenfour_client::Body::empty())
                     .await?;
                 bar.inc(1);
             }
@@ -87,16 +87,16 @@ pub(super) async fn store(
     Ok(())
 }
 
-async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>> {
+async fn measure(client: &S3, stored_keys: u64, prefix_count: u64) -> Result<Vec<String>> {
     let mut delimiter_times = Vec::new();
     let mut page_times = Vec::new();
     for _ in 0..REPEATS {
         let started = Instant::now();
         let listing = client.list(PREFIX, Some("/"), None).await?;
         delimiter_times.push(started.elapsed());
-        if listing.prefixes.len() as u64 != prefixes || !listing.objects.is_empty() {
+        if listing.prefixes.len() as u64 != prefix_count || !listing.objects.is_empty() {
             bail!(
-                "the listing returned {} common prefixes and {} keys; expected {prefixes} \
+                "the listing returned {} common prefixes and {} keys; expected {prefix_count} \
                  prefixes and no keys",
                 listing.prefixes.len(),
                 listing.objects.len()
@@ -105,16 +105,16 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
         let started = Instant::now();
         let listing = client.list(PREFIX, None, None).await?;
         page_times.push(started.elapsed());
-        if listing.objects.len() as u64 != stored.min(1000) {
+        if listing.objects.len() as u64 != stored_keys.min(1000) {
             bail!(
                 "the page has {} keys; expected {}",
                 listing.objects.len(),
-                stored.min(1000)
+                stored_keys.min(1000)
             );
         }
     }
     Ok(vec![
-        stored.to_string(),
+        stored_keys.to_string(),
         median_ms(&mut delimiter_times),
         median_ms(&mut page_times),
     ])

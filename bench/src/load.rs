@@ -74,22 +74,22 @@ pub(super) struct ObjectSet {
     key_count: u64,
     /// Number of PUTs sent. Counted separately from GETs, so that PUTs skip no key when the two are
     /// interleaved.
-    puts: Arc<AtomicU64>,
-    gets: Arc<AtomicU64>,
+    put_count: Arc<AtomicU64>,
+    get_count: Arc<AtomicU64>,
     /// Number of objects stored so far.
-    stored: Arc<AtomicU64>,
+    stored_count: Arc<AtomicU64>,
 }
 
 impl ObjectSet {
     pub(super) fn new(prefix: String, size: ByteSize) -> Self {
-        let keys = (STORED_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
+        let key_count = (STORED_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
         Self {
             prefix,
             size: size.0,
-            key_count: keys,
-            puts: Arc::default(),
-            gets: Arc::default(),
-            stored: Arc::default(),
+            key_count,
+            put_count: Arc::default(),
+            get_count: Arc::default(),
+            stored_count: Arc::default(),
         }
     }
 
@@ -109,24 +109,25 @@ impl ObjectSet {
     ) -> Result<Duration> {
         match operation {
             Operation::Put => {
-                let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.key_count;
-                let content = Pattern::new(key, self.size);
+                let key_number = self.put_count.fetch_add(1, Ordering::Relaxed) % self.key_count;
+                let content = Pattern::new(key_number, self.size);
                 client.prepare(content).await?;
                 let started = Instant::now();
-                client.put(&self.key(key), content).await?;
-                self.stored.fetch_max(key + 1, Ordering::Relaxed);
+                client.put(&self.key(key_number), content).await?;
+                self.stored_count
+                    .fetch_max(key_number + 1, Ordering::Relaxed);
                 Ok(started.elapsed())
             }
             Operation::Get => {
-                let stored = self.stored.load(Ordering::Relaxed).max(1);
-                let key = self
-                    .gets
+                let stored_count = self.stored_count.load(Ordering::Relaxed).max(1);
+                let key_number = self
+                    .get_count
                     .fetch_add(1, Ordering::Relaxed)
                     .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                    % stored;
+                    % stored_count;
                 let started = Instant::now();
                 client
-                    .get(&self.key(key), Pattern::new(key, self.size))
+                    .get(&self.key(key_number), Pattern::new(key_number, self.size))
                     .await?;
                 Ok(started.elapsed())
             }
@@ -140,12 +141,12 @@ impl ObjectSet {
 
 /// Results of a load run.
 pub(super) struct Measurement {
-    pub(super) seconds: f64,
+    pub(super) elapsed_seconds: f64,
     pub(super) latency_ns: Histogram<u64>,
     pub(super) failures: u64,
     pub(super) first_failure: Option<String>,
     /// CPU time of the servers.
-    pub(super) cpu: CpuSeconds,
+    pub(super) server_cpu: CpuSeconds,
     /// CPU time of this process, which generates the load.
     pub(super) client_cpu_seconds: f64,
 }
@@ -153,24 +154,24 @@ pub(super) struct Measurement {
 impl Measurement {
     pub(super) fn empty() -> Result<Self> {
         Ok(Self {
-            seconds: 0.0,
+            elapsed_seconds: 0.0,
             latency_ns: Histogram::new(3)?,
             failures: 0,
             first_failure: None,
-            cpu: CpuSeconds::new(),
+            server_cpu: CpuSeconds::new(),
             client_cpu_seconds: 0.0,
         })
     }
 
     pub(super) fn merge(&mut self, other: Self) -> Result<()> {
-        self.seconds += other.seconds;
+        self.elapsed_seconds += other.elapsed_seconds;
         self.latency_ns.add(other.latency_ns)?;
         self.failures += other.failures;
         self.first_failure = self.first_failure.take().or(other.first_failure);
         other
-            .cpu
+            .server_cpu
             .into_iter()
-            .for_each(|(role, seconds)| *self.cpu.entry(role).or_default() += seconds);
+            .for_each(|(role, seconds)| *self.server_cpu.entry(role).or_default() += seconds);
         self.client_cpu_seconds += other.client_cpu_seconds;
         Ok(())
     }
@@ -180,7 +181,7 @@ impl Measurement {
     }
 
     pub(super) fn operations_per_second(&self) -> f64 {
-        self.operations() as f64 / self.seconds
+        self.operations() as f64 / self.elapsed_seconds
     }
 
     pub(super) fn quantile_us(&self, quantile: f64) -> f64 {
@@ -189,7 +190,7 @@ impl Measurement {
 
     /// Total CPU time of all servers.
     pub(super) fn cpu_seconds(&self) -> f64 {
-        self.cpu.values().sum()
+        self.server_cpu.values().sum()
     }
 }
 
@@ -217,9 +218,9 @@ pub(super) async fn run<W: LoadClient>(
         anyhow::Ok((measurement, idle_clients))
     };
     let ((mut measurement, idle_clients), cost) = Cost::measure(processes, run_workers).await?;
-    measurement.seconds = cost.elapsed_seconds;
+    measurement.elapsed_seconds = cost.elapsed_seconds;
     measurement.client_cpu_seconds = cost.client_cpu_seconds;
-    measurement.cpu = cost.cpu_seconds_by_role;
+    measurement.server_cpu = cost.cpu_seconds_by_role;
     Ok((measurement, idle_clients))
 }
 

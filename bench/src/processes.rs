@@ -46,14 +46,14 @@ impl Processes {
             else {
                 continue;
             };
-            let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let args: Vec<String> = command
+            let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let args: Vec<String> = cmdline
                 .split(|byte| *byte == 0)
                 .map(|word| String::from_utf8_lossy(word).into_owned())
                 .collect();
-            if let [_, role, flag, config, ..] = args.as_slice()
+            if let [_, role, flag, config_path, ..] = args.as_slice()
                 && flag == "--config"
-                && Path::new(config).starts_with(&dir)
+                && Path::new(config_path).starts_with(&dir)
             {
                 processes.push((role.clone(), pid));
             }
@@ -80,7 +80,7 @@ impl Processes {
 
     /// Returns the CPU time used so far. Fails if a process has exited, since its time would be
     /// missing from the difference between two readings.
-    pub fn cpu(&self) -> Result<CpuSeconds> {
+    pub fn cpu_seconds_by_role(&self) -> Result<CpuSeconds> {
         let mut totals = CpuSeconds::new();
         for (role, pid) in &self.0 {
             let seconds = cpu_seconds(*pid)
@@ -137,10 +137,15 @@ mod tests {
             .spawn()
             .unwrap();
         let processes = Processes::from_pids(&[child.id()]).unwrap();
-        assert!(processes.cpu().unwrap().contains_key(SERVER_ROLE));
+        assert!(
+            processes
+                .cpu_seconds_by_role()
+                .unwrap()
+                .contains_key(SERVER_ROLE)
+        );
         child.kill().unwrap();
         child.wait().unwrap();
-        let error = format!("{:#}", processes.cpu().unwrap_err());
+        let error = format!("{:#}", processes.cpu_seconds_by_role().unwrap_err());
         assert!(
             error.contains("exited during the measurement")
                 && error.contains(&child.id().to_string()),

@@ -16,17 +16,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, NodeFile, defaults};
-use tenfour_daemon::internal_gateway::internal_gateway;
+use tenfour_daemon::internal_gateway::start_internal_gateway;
 use tenfour_daemon::local::addresses::free_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::layout::ClusterOptions;
 use tenfour_daemon::table;
-use tenfour_daemon::verify::widths;
+use tenfour_daemon::verify::verify_widths;
 use tenfour_metadata_client::api::cluster::RepairProgress;
 use tenfour_report::cluster_status;
-use tenfour_report::stripes::{all_stripes, misplaced_on};
+use tenfour_report::stripes::{all_stripes, count_misplaced_shards};
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -80,7 +80,7 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
         arguments.size.print();
         return Ok(());
     }
-    arguments.fabric.check()?;
+    arguments.fabric.validate_and_apply()?;
     if arguments.object.0 == 0 || arguments.data < arguments.object {
         bail!(
             "--data {} must be at least --object {}, which must not be zero",
@@ -100,12 +100,12 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
         })?;
     eprintln!("starting a cluster in {} …", dir.path().display());
     let options = ClusterOptions {
-        s3: *free_addresses(1, &[])?.first().context("no free port")?,
+        s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
         console: ConsoleListen::Disabled,
-        rdma: None,
+        rdma_address: None,
         tls: None,
-        nodes: None,
-        gateways: 1,
+        node_count: None,
+        gateway_count: 1,
         region: None,
         domain: None,
         fabric: arguments.fabric.clone(),
@@ -131,13 +131,13 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
 }
 
 async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measurement> {
-    store(arguments, cluster).await?;
+    store_objects(arguments, cluster).await?;
     // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
-    let file = cluster.layout.config_file(VICTIM.1);
-    let mut node_config: NodeFile = config::read(&file)?;
+    let config_path = cluster.layout.config_file(VICTIM.1);
+    let mut node_config: NodeFile = config::read(&config_path)?;
     node_config.repair_bandwidth = arguments.repair_bandwidth;
-    config::write_private(&file, &node_config)?;
+    config::write_private(&config_path, &node_config)?;
     let disk_dir = node_config
         .targets
         .first()
@@ -145,7 +145,10 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .folder
         .clone();
 
-    let (cpu_before, read_before) = (cpu(cluster)?, helper_bytes_read(cluster).await?);
+    let (cpu_before, bytes_read_before) = (
+        cpu_seconds_by_pid(cluster)?,
+        helper_bytes_read(cluster).await?,
+    );
     let epoch = cluster.metadata().refresh_map().await?.epoch.0;
     eprintln!("simulating the loss of a disk: {}", disk_dir.display());
     let lost_at = Instant::now();
@@ -153,7 +156,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .with_context(|| format!("failed to remove {}", disk_dir.display()))?;
     let repair_time = wait_for_repair(cluster, epoch).await?;
     let time_to_full_width = lost_at.elapsed();
-    let cpu_after = cpu(cluster)?;
+    let cpu_after = cpu_seconds_by_pid(cluster)?;
     // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards
     // the repair.
     let cpu_deltas = cpu_after.iter().map(|(pid, seconds)| {
@@ -174,7 +177,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     // Include the reads of the helper nodes that reconstruct shards for the victim.
     repair.bytes_read += helper_bytes_read(cluster)
         .await?
-        .saturating_sub(read_before);
+        .saturating_sub(bytes_read_before);
     verify_shards(arguments, cluster).await?;
     Ok(Measurement {
         time_to_full_width,
@@ -184,7 +187,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     })
 }
 
-async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
+async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let (keys, endpoints) = (cluster.credentials(), cluster.endpoints());
     let endpoint = endpoints.first().context("the cluster has no gateway")?;
     let region = &cluster.layout.plan.region;
@@ -196,15 +199,15 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
         &keys.secret_key,
     )?;
     client.create_bucket().await?;
-    let (count, bytes) = (arguments.data.0 / arguments.object.0, arguments.object.0);
-    eprintln!("storing {count} objects of {} …", arguments.object);
+    let (object_count, object_bytes) = (arguments.data.0 / arguments.object.0, arguments.object.0);
+    eprintln!("storing {object_count} objects of {} …", arguments.object);
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..CONCURRENCY {
         let client = client.clone();
         workers.spawn(async move {
-            for number in (worker..count).step_by(CONCURRENCY as usize) {
+            for number in (worker..object_count).step_by(CONCURRENCY as usize) {
                 client
-                    .put(&format!("{number:08}"), Pattern::new(number, bytes))
+                    .put(&format!("{number:08}"), Pattern::new(number, object_bytes))
                     .await?;
             }
             anyhow::Ok(())
@@ -226,10 +229,10 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
         // included in the measurement.
         let map = cluster.metadata().refresh_map().await?;
         let is_degraded = map.groups_at_full_width() < map.groups.len();
-        let targets: Vec<_> = map.targets.keys().copied().collect();
+        let disks: Vec<_> = map.disks.keys().copied().collect();
         if map.epoch.0 > epoch
             && !is_degraded
-            && misplaced_on(cluster.metadata(), &targets).await? == 0
+            && count_misplaced_shards(cluster.metadata(), &disks).await? == 0
         {
             return Ok(missing_since.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
         }
@@ -259,7 +262,7 @@ async fn helper_bytes_read(cluster: &LocalCluster) -> Result<u64> {
 }
 
 /// CPU seconds by process.
-fn cpu(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
+fn cpu_seconds_by_pid(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
     cluster
         .pids()
         .into_iter()
@@ -270,15 +273,15 @@ fn cpu(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
 /// Reads every shard back, to verify that the measured repair was complete.
 async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let gateway =
-        internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
+        start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;
-    let width_counts = widths(&gateway, &rows).await?;
+    let width_summary = verify_widths(&gateway, &rows).await?;
     gateway.shutdown().await;
-    if width_counts.full < width_counts.stripes || width_counts.stripes == 0 {
+    if width_summary.full_width_stripes < width_summary.stripes || width_summary.stripes == 0 {
         bail!(
             "only {} of {} stripes have 14 intact shards after the repair",
-            width_counts.full,
-            width_counts.stripes
+            width_summary.full_width_stripes,
+            width_summary.stripes
         );
     }
     Ok(())
@@ -292,7 +295,7 @@ fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> 
         cpu_seconds,
     } = measurement;
     let bytes_rebuilt = repair.bytes_rebuilt.max(1) as f64;
-    let rate = bytes_rebuilt / 1e6 / repair_time.as_secs_f64().max(0.001);
+    let rebuilt_mb_per_s = bytes_rebuilt / 1e6 / repair_time.as_secs_f64().max(0.001);
     let read_amplification = repair.bytes_read as f64 / bytes_rebuilt;
     let cpu_seconds_per_gib = cpu_seconds / (bytes_rebuilt / f64::from(1 << 30));
     table::print(
@@ -309,7 +312,7 @@ fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> 
             arguments.data.to_string(),
             ByteSize(repair.bytes_rebuilt).to_string(),
             repair.shards_rebuilt.to_string(),
-            format!("{rate:.1}"),
+            format!("{rebuilt_mb_per_s:.1}"),
             format!("{read_amplification:.2}"),
             format!("{cpu_seconds_per_gib:.2}"),
             format!("{:.1} s", time_to_full_width.as_secs_f64()),
@@ -323,7 +326,7 @@ fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> 
         let document = json!({
             "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
             "shards_rebuilt": repair.shards_rebuilt, "bytes_rebuilt": repair.bytes_rebuilt, "bytes_read": repair.bytes_read,
-            "mb_per_s": rate, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
+            "mb_per_s": rebuilt_mb_per_s, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
             "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_width.as_secs_f64(),
         });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)

@@ -77,7 +77,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
         Some(dir) => Processes::from_cluster(dir)?,
         None => Processes::from_pids(&arguments.pids)?,
     };
-    let client = arguments.endpoint.client().await?;
+    let client = arguments.endpoint.ensure_bucket_client().await?;
     let duration = Duration::from_secs(arguments.seconds.max(1));
     let mut rounds = Vec::new();
     for size in &arguments.sizes {
@@ -85,19 +85,21 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             let concurrency = (*concurrency).max(1);
             let objects = ObjectSet::new(format!("bench/{size}x{concurrency}"), *size);
             for operation in [Operation::Put, Operation::Get] {
-                let before = counters(&arguments).await?;
+                let counters_before = read_counters(&arguments).await?;
                 let clients = vec![client.clone(); concurrency];
                 let (measurement, _) =
                     run_load(operation, &objects, clients, duration, &processes).await?;
-                let after = counters(&arguments).await?;
-                let stages = counters::stages(&before, &after);
-                let hits = |counters: &Counters| counters.get("cache_hits").copied().unwrap_or(0);
-                let cache_hits = hits(&after).saturating_sub(hits(&before));
+                let counters_after = read_counters(&arguments).await?;
+                let stages = counters::stage_usage(&counters_before, &counters_after);
+                let cache_hits_in =
+                    |counters: &Counters| counters.get("cache_hits").copied().unwrap_or(0);
+                let cache_hits =
+                    cache_hits_in(&counters_after).saturating_sub(cache_hits_in(&counters_before));
                 eprintln!(
                     "{} {size} ×{concurrency}: {} in {:.1} s",
                     operation.name(),
                     measurement.operations(),
-                    measurement.seconds
+                    measurement.elapsed_seconds
                 );
                 rounds.push(Round {
                     operation,
@@ -128,9 +130,9 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
 }
 
 /// Reads the gateways' counters if `--stages` is set.
-async fn counters(arguments: &S3Arguments) -> Result<Counters> {
+async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
-        Some(dir) => counters::sums(&counter_sockets(dir)?)
+        Some(dir) => counters::read_totals(&counter_sockets(dir)?)
             .await
             .with_context(|| {
                 format!(
@@ -167,11 +169,11 @@ fn print(rounds: &[Round], processes: &Processes) {
     if has_processes {
         header.extend(["CPU s/GiB", "CPU ms/op", "by role (ms/op)"]);
     }
-    let row = |round: &Round| {
+    let format_row = |round: &Round| {
         let Measurement {
-            seconds,
+            elapsed_seconds: seconds,
             failures,
-            cpu,
+            server_cpu: cpu,
             ..
         } = &round.measurement;
         let operations = round.measurement.operations().max(1) as f64;
@@ -187,7 +189,7 @@ fn print(rounds: &[Round], processes: &Processes) {
             failures.to_string(),
         ];
         if has_processes {
-            let by_role = cpu
+            let role_cells = cpu
                 .iter()
                 .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operations));
             row.push(format!(
@@ -198,11 +200,11 @@ fn print(rounds: &[Round], processes: &Processes) {
                 "{:.3}",
                 round.measurement.cpu_seconds() * 1e3 / operations
             ));
-            row.push(by_role.collect::<Vec<_>>().join(", "));
+            row.push(role_cells.collect::<Vec<_>>().join(", "));
         }
         row
     };
-    table::print(&header, &rounds.iter().map(row).collect::<Vec<_>>());
+    table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
     print_stages(rounds);
     if has_processes {
         let peaks = processes.peak_mib();
@@ -233,7 +235,7 @@ fn print_stages(rounds: &[Round]) {
         return;
     }
     println!("\n  gateway CPU seconds per GiB by stage (and wall-clock ms per run of the stage):");
-    let row = |round: &Round| {
+    let format_row = |round: &Round| {
         let gib = round.bytes().max(1.0) / f64::from(1 << 30);
         let cell = |name: &&str| {
             let stage = round.stages.iter().find(|stage| stage.name == *name);
@@ -259,7 +261,7 @@ fn print_stages(rounds: &[Round]) {
         .chain(columns.iter().copied())
         .chain(["cached %"])
         .collect();
-    table::print(&header, &rounds.iter().map(row).collect::<Vec<_>>());
+    table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  cached: GETs served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
@@ -268,9 +270,9 @@ fn print_stages(rounds: &[Round]) {
 
 fn to_json(round: &Round) -> Value {
     let Measurement {
-        seconds,
+        elapsed_seconds: seconds,
         failures,
-        cpu,
+        server_cpu: cpu,
         ..
     } = &round.measurement;
     let operations = round.measurement.operations();

@@ -4,7 +4,7 @@
 //! Invariant: both clients do the same work. A PUT starts with the object's data in memory, as in a
 //! training job; a GET reads into the worker's buffer, and then verifies the data.
 
-use super::gateway::TargetGateway;
+use super::gateway::BenchGateway;
 use super::load::LoadClient;
 use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
@@ -43,16 +43,20 @@ impl Transport {
 
     /// Connects with the SDK, registering enough memory for `worker_count` buffers of
     /// `buffer_bytes` each.
-    pub(super) async fn native(
-        gateway: &TargetGateway,
+    pub(super) async fn connect_native(
+        gateway: &BenchGateway,
         endpoint: &Endpoint,
-        (workers, bytes): (usize, usize),
+        (worker_count, buffer_bytes): (usize, usize),
         encryption: WireEncryption,
     ) -> Result<Self> {
-        let mut config = ClientConfig::new(&gateway.keys.access_key, &gateway.keys.secret_key);
+        let mut config = ClientConfig::new(
+            &gateway.credentials.access_key,
+            &gateway.credentials.secret_key,
+        );
         config.endpoints = vec![endpoint.clone()];
         config.region = gateway.region.clone();
-        config.pool_bytes = workers * bytes.next_multiple_of(4096).max(4096) + POOL_EXTRA_BYTES;
+        config.pool_bytes =
+            worker_count * buffer_bytes.next_multiple_of(4096).max(4096) + POOL_EXTRA_BYTES;
         // Disable retries, so that failures are counted.
         config.retry.attempts_max = 1;
         config.encryption = encryption;
@@ -68,7 +72,7 @@ impl Transport {
     }
 
     pub(super) fn workers(&self, count: usize) -> Vec<Worker> {
-        let worker = || match self.client.clone() {
+        let new_worker = || match self.client.clone() {
             TransportClient::Http(bucket) => Worker::Http(HttpWorker {
                 bucket,
                 buffer: BytesMut::new(),
@@ -79,7 +83,7 @@ impl Transport {
                 buffer: None,
             }),
         };
-        (0..count).map(|_| worker()).collect()
+        (0..count).map(|_| new_worker()).collect()
     }
 }
 
@@ -123,7 +127,7 @@ impl Worker {
         Ok(data)
     }
 
-    pub(super) async fn begin_upload(&mut self, key: &str) -> Result<Upload> {
+    pub(super) async fn create_upload(&mut self, key: &str) -> Result<Upload> {
         let id = match self {
             Self::Http(http) => http.bucket.create_upload(key).await?,
             Self::Native(native) => {
@@ -156,14 +160,14 @@ impl Worker {
         match self {
             Self::Http(http) => http.bucket.complete_upload(key, id, etags).await?,
             Self::Native(native) => {
-                let part = |(number, etag): (u32, &String)| {
+                let to_named_part = |(number, etag): (u32, &String)| {
                     Some(NamedPart {
                         number,
                         etag: parse_etag(etag)?,
                         checksum: None,
                     })
                 };
-                let parts: Option<Vec<NamedPart>> = (1..).zip(etags).map(part).collect();
+                let parts: Option<Vec<NamedPart>> = (1..).zip(etags).map(to_named_part).collect();
                 let parts = parts.context("a part has an invalid ETag")?;
                 let options = CompleteOptions::default();
                 native
@@ -179,8 +183,8 @@ impl Worker {
 impl LoadClient for Worker {
     async fn prepare(&mut self, content: Pattern) -> Result<()> {
         match self {
-            Self::Http(http) => content.copy_to(http.buffer(content.len())?),
-            Self::Native(native) => content.copy_to(native.buffer(content.len()).await?),
+            Self::Http(http) => content.copy_to(http.resize_buffer(content.len())?),
+            Self::Native(native) => content.copy_to(native.ensure_buffer(content.len()).await?),
         }
         Ok(())
     }
@@ -209,7 +213,7 @@ pub(super) struct HttpWorker {
 
 impl HttpWorker {
     /// Resizes the buffer to exactly `bytes`, and returns it.
-    fn buffer(&mut self, bytes: u64) -> Result<&mut [u8]> {
+    fn resize_buffer(&mut self, bytes: u64) -> Result<&mut [u8]> {
         self.buffer.resize(usize::try_from(bytes)?, 0);
         Ok(&mut self.buffer)
     }
@@ -218,9 +222,9 @@ impl HttpWorker {
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = std::mem::take(&mut self.buffer).freeze();
         let result = match part {
-            Some((upload, number)) => {
+            Some((upload_id, number)) => {
                 self.bucket
-                    .upload_part(key, upload, number, body.clone())
+                    .upload_part(key, upload_id, number, body.clone())
                     .await
             }
             None => self.bucket.put(key, body.clone()).await,
@@ -232,17 +236,17 @@ impl HttpWorker {
     async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let range = offset.map(|first| (first, first + bytes.saturating_sub(1)));
         let mut body = self.bucket.get(key, range).await?.into_body();
-        let memory = self.buffer(bytes)?;
+        let buffer = self.resize_buffer(bytes)?;
         let mut filled = 0;
         while let Some(frame) = next_frame(&mut body).await? {
             let data = frame.into_data().unwrap_or_else(|_| Bytes::new());
-            let destination = memory.get_mut(filled..filled + data.len());
+            let destination = buffer.get_mut(filled..filled + data.len());
             destination
                 .with_context(|| format!("{key}: received more than {bytes} bytes"))?
                 .copy_from_slice(&data);
             filled += data.len();
         }
-        Ok(memory.get(..filled).unwrap_or_default())
+        Ok(buffer.get(..filled).unwrap_or_default())
     }
 }
 
@@ -255,7 +259,7 @@ pub(super) struct NativeWorker {
 
 impl NativeWorker {
     /// Returns a registered buffer of exactly `bytes` bytes.
-    async fn buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
+    async fn ensure_buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;
         let buffer = self.lease(bytes, bytes).await?;
         Ok(self.buffer.insert(buffer))
@@ -282,9 +286,9 @@ impl NativeWorker {
             .freeze();
         let options = PutOptions::default();
         let result = match part {
-            Some((upload, number)) => {
+            Some((upload_id, number)) => {
                 self.client
-                    .upload_part(&self.bucket, key, upload, number, &body, &options)
+                    .upload_part(&self.bucket, key, upload_id, number, &body, &options)
                     .await
             }
             None => {
@@ -298,8 +302,8 @@ impl NativeWorker {
     }
 
     async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let destination = usize::try_from(bytes)?;
-        let into = self.lease(destination, usize::MAX).await?;
+        let len = usize::try_from(bytes)?;
+        let destination = self.lease(len, usize::MAX).await?;
         let range = offset.map_or(Range::All, |first| Range::From(first, Some(first + bytes)));
         let options = GetOptions {
             range,
@@ -307,7 +311,7 @@ impl NativeWorker {
         };
         let (buffer, result) = self
             .client
-            .get_object(&self.bucket, key, into, &options)
+            .get_object(&self.bucket, key, destination, &options)
             .await;
         self.buffer = buffer;
         let bytes = result?.bytes;

@@ -32,7 +32,7 @@ pub struct VersionsArguments {
 }
 
 pub async fn run(arguments: VersionsArguments) -> Result<()> {
-    let client = arguments.endpoint.client().await?;
+    let client = arguments.endpoint.ensure_bucket_client().await?;
     client.enable_versioning().await?;
     let (single_version_key, multi_version_key) = (
         format!("versions/one/{}", rand::random::<u32>()),
@@ -62,9 +62,9 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
             "unexpected page size: {count} versions"
         );
     }
-    let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
+    let label = format!("{} × {}", arguments.keys, arguments.versions_each);
     let row = vec![
-        keys,
+        label,
         list::median_ms(&mut key_page_latencies),
         list::median_ms(&mut version_page_latencies),
     ];
@@ -84,20 +84,20 @@ async fn measure_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String
     for _ in 0..versions {
         client.put(key, Body::empty()).await?;
     }
-    let (mut gets, mut puts) = (Vec::<Duration>::new(), Vec::new());
+    let (mut get_latencies, mut put_latencies) = (Vec::<Duration>::new(), Vec::new());
     for _ in 0..REPEATS {
         let started = Instant::now();
         client.get_bytes(key, None).await?;
-        gets.push(started.elapsed());
+        get_latencies.push(started.elapsed());
     }
     for _ in 0..REPEATS {
         let started = Instant::now();
         client.put(key, Body::empty()).await?;
-        puts.push(started.elapsed());
+        put_latencies.push(started.elapsed());
     }
     Ok(vec![
         versions.to_string(),
-        list::median_ms(&mut gets),
-        list::median_ms(&mut puts),
+        list::median_ms(&mut get_latencies),
+        list::median_ms(&mut put_latencies),
     ])
 }

@@ -54,7 +54,7 @@ pub struct BoundsArguments {
 /// A measured value and its limit.
 struct Measurement {
     label: &'static str,
-    measured: f64,
+    value: f64,
     limit: f64,
     unit: &'static str,
 }
@@ -74,13 +74,13 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         backup_interval: BACKUP_INTERVAL,
     };
     let mut cluster = Cluster::start(dir.path(), &options).await?;
-    let measured = measure(&cluster, arguments.objects).await;
+    let result = measure(&cluster, arguments.objects).await;
     cluster.stop().await?;
-    let measurements = measured?;
+    let measurements = result?;
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "limit");
     for Measurement {
         label,
-        measured,
+        value: measured,
         limit,
         unit,
     } in &measurements
@@ -90,13 +90,13 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     }
     Ok(measurements
         .iter()
-        .filter(|measurement| measurement.measured > measurement.limit)
+        .filter(|measurement| measurement.value > measurement.limit)
         .count())
 }
 
-async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
+async fn measure(cluster: &Cluster, object_count: u64) -> Result<Vec<Measurement>> {
     let clients: Vec<S3> = cluster
-        .http
+        .http_endpoints
         .iter()
         .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
         .collect::<Result<_, _>>()?;
@@ -106,14 +106,14 @@ async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
         .create_bucket()
         .await?;
     let started = Instant::now();
-    let bytes = fill(&clients, objects).await?;
+    let total_bytes = store_objects(&clients, object_count).await?;
     println!(
-        "{objects} objects, {} MiB, stored in {:.0} s",
-        bytes >> 20,
+        "{object_count} objects, {} MiB, stored in {:.0} s",
+        total_bytes >> 20,
         started.elapsed().as_secs_f64()
     );
-    let baseline_p99 = read_p99_ms(&clients, objects).await?;
-    let dead_node_p99 = read_p99_with_dead_node(cluster, &clients, objects).await?;
+    let baseline_p99 = read_p99_ms(&clients, object_count).await?;
+    let dead_node_p99 = read_p99_with_dead_node(cluster, &clients, object_count).await?;
     println!("GET p99: {baseline_p99:.1} ms, and {dead_node_p99:.1} ms with a dead node");
     let (failover_seconds, restart_seconds) = (
         leader_failover_time(cluster, &clients).await?,
@@ -123,49 +123,49 @@ async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
     Ok(vec![
         Measurement {
             label: "recovery after the metadata leader is killed",
-            measured: failover_seconds,
+            value: failover_seconds,
             limit: 3.0,
             unit: "s",
         },
         Measurement {
             label: "recovery after every process is killed",
-            measured: restart_seconds,
+            value: restart_seconds,
             limit: 30.0,
             unit: "s",
         },
         Measurement {
             label: "repair of one wiped node of 14",
-            measured: repair_seconds,
+            value: repair_seconds,
             limit: 90.0,
             unit: "s",
         },
         Measurement {
             label: "GET p99 with a dead node, relative to baseline",
-            measured: dead_node_p99 / baseline_p99,
+            value: dead_node_p99 / baseline_p99,
             limit: 2.0,
             unit: "x",
         },
     ])
 }
 
-fn key(number: u64) -> String {
+fn object_key(number: u64) -> String {
     format!("bound/{number}")
 }
 
 /// Stores objects with evenly spread sizes, and returns their total size in bytes.
-async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
+async fn store_objects(clients: &[S3], object_count: u64) -> Result<u64> {
     let mut writers = JoinSet::new();
     for first_object in 0..WRITERS {
         let clients = clients.to_vec();
         writers.spawn(async move {
             let mut bytes = 0;
-            for (number, client) in (first_object..objects)
+            for (number, client) in (first_object..object_count)
                 .step_by(WRITERS as usize)
                 .zip(clients.iter().cycle())
             {
-                let pattern = Pattern::new(number, 1 + BYTES_MAX * number / objects.max(1));
+                let pattern = Pattern::new(number, 1 + BYTES_MAX * number / object_count.max(1));
                 client
-                    .put(&key(number), pattern)
+                    .put(&object_key(number), pattern)
                     .await
                     .with_context(|| format!("object {number}"))?;
                 bytes += pattern.len();
@@ -177,7 +177,7 @@ async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
 }
 
 /// Measures the p99 latency of GETs of the smaller objects.
-async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
+async fn read_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
     let deadline = Instant::now() + READ_DURATION;
     let mut readers = JoinSet::new();
     for (seed, client) in (0..).zip(clients.iter().cycle().take(4).cloned()) {
@@ -185,10 +185,10 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
             let mut random = StdRng::seed_from_u64(seed);
             let mut latencies = Vec::new();
             while Instant::now() < deadline {
-                let number = random.random_range(0..objects.div_ceil(8));
+                let number = random.random_range(0..object_count.div_ceil(8));
                 let started = Instant::now();
                 client
-                    .get_bytes(&key(number), None)
+                    .get_bytes(&object_key(number), None)
                     .await
                     .with_context(|| format!("object {number}"))?;
                 latencies.push(started.elapsed());
@@ -205,13 +205,17 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
     Ok(p99.as_secs_f64() * 1000.0)
 }
 
-async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64) -> Result<f64> {
+async fn read_p99_with_dead_node(
+    cluster: &Cluster,
+    clients: &[S3],
+    object_count: u64,
+) -> Result<f64> {
     cluster.block_restart("node-03")?;
-    kill(cluster, |name| name == "node-03")?;
+    kill_matching(cluster, |name| name == "node-03")?;
     sleep(DETECTION_TIME).await;
-    let p99 = read_p99_ms(clients, objects).await;
+    let p99 = read_p99_ms(clients, object_count).await;
     cluster.allow_restart("node-03")?;
-    faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
+    faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     p99
 }
 
@@ -229,22 +233,22 @@ async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> 
         .group(group)
         .and_then(|group| group.leader)
         .context("the metadata group has no leader")?;
-    kill(cluster, |name| name == format!("meta-{leader}"))?;
+    kill_matching(cluster, |name| name == format!("meta-{leader}"))?;
     let recovery_seconds = time_until_serving(clients).await;
-    faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
+    faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
 }
 
 async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
-    kill(cluster, |_| true)?;
+    kill_matching(cluster, |_| true)?;
     let recovery_seconds = time_until_serving(clients).await;
-    faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
+    faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
 }
 
 async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     let (_, started) = (
-        convergence::wait(cluster, WAIT_TIMEOUT, false)
+        convergence::wait_for_convergence(cluster, WAIT_TIMEOUT, false)
             .await?
             .repair_result?,
         Instant::now(),
@@ -258,13 +262,13 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
         }
         sleep(Duration::from_millis(100)).await;
     }
-    convergence::wait(cluster, WAIT_TIMEOUT, false)
+    convergence::wait_for_convergence(cluster, WAIT_TIMEOUT, false)
         .await?
         .repair_result?;
     Ok(started.elapsed().as_secs_f64())
 }
 
-fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
+fn kill_matching(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
     for (_, pid) in cluster
         .pids()
         .into_iter()

@@ -6,7 +6,7 @@
 //! [`Cluster::set_next_env`].
 
 use crate::net::Network;
-use crate::schedule::SMALL_DISKS;
+use crate::schedule::SMALL_DISK_NODE_COUNT;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -55,7 +55,7 @@ pub struct ClusterOptions {
 
 impl ClusterOptions {
     /// Returns the names of all processes.
-    pub fn names(&self) -> Vec<String> {
+    pub fn process_names(&self) -> Vec<String> {
         let metas = (1..=META_REPLICAS).map(|number| format!("meta-{number}"));
         let nodes = (1..=self.nodes).map(|number| format!("node-{number:02}"));
         metas
@@ -70,16 +70,16 @@ pub struct Cluster {
     /// Directory that holds the cluster's data and logs.
     pub dir: PathBuf,
     /// S3 HTTP endpoints, one per gateway.
-    pub http: Vec<String>,
+    pub http_endpoints: Vec<String>,
     /// S3 RDMA endpoints, one per gateway, alternating between TCP and shared memory.
-    pub rdma: Vec<String>,
+    pub rdma_endpoints: Vec<String>,
     /// Names of all processes.
-    pub names: Vec<String>,
+    pub process_names: Vec<String>,
     /// The network used to inject partitions; `None` unless the cluster is isolated.
     pub network: Option<Network>,
     /// Holds one shell script per process, which the launcher sources at that process's next start.
     next_start_dir: PathBuf,
-    log: PathBuf,
+    log_path: PathBuf,
     child: Child,
     /// Kept open because `tenfour up` continues to write to it.
     _stdout: BufReader<ChildStdout>,
@@ -92,16 +92,16 @@ impl Cluster {
         std::fs::create_dir_all(dir)
             .with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
-        let (data_dir, log, next_start_dir) =
+        let (data_dir, log_path, next_start_dir) =
             (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
         std::fs::create_dir_all(&next_start_dir)?;
-        let names = options.names();
+        let names = options.process_names();
         let network = options
             .isolated
             .then(|| Network::create(&names))
             .transpose()?;
-        let s3_port = free_ports(2 * options.gateways)?;
-        let rdma = s3_port + options.gateways;
+        let s3_port = first_free_port(2 * options.gateways)?;
+        let rdma_port = s3_port + options.gateways;
         let mut command = Command::new(&options.program);
         command.args(["up", "--end-with-stdin", "--segment", "8MiB"]);
         command
@@ -131,7 +131,7 @@ impl Cluster {
             "--s3",
             &format!("{bind_address}:{s3_port}"),
             "--rdma",
-            &format!("{bind_address}:{rdma}"),
+            &format!("{bind_address}:{rdma_port}"),
         ]);
         if let Some(network) = &network {
             // Use TCP, because shared-memory traffic would bypass network partitions.
@@ -152,7 +152,7 @@ impl Cluster {
             .env("TENFOUR_SECRET_KEY", KEYS.1)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(std::fs::File::create(&log)?)
+            .stderr(std::fs::File::create(&log_path)?)
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("failed to start {}", options.program.display()))?;
@@ -161,7 +161,7 @@ impl Cluster {
             .await
             .context("timed out waiting for the cluster to start")?;
         let Some(endpoints) = endpoints else {
-            let log_text = std::fs::read_to_string(&log).unwrap_or_default();
+            let log_text = std::fs::read_to_string(&log_path).unwrap_or_default();
             bail!("the cluster did not start: {}", log_text.trim());
         };
         let with_scheme = |scheme: &str| {
@@ -171,12 +171,12 @@ impl Cluster {
                 .cloned()
                 .collect::<Vec<_>>()
         };
-        let (http, tcp, shm) = (
+        let (http_endpoints, tcp_endpoints, shm_endpoints) = (
             with_scheme("http:"),
             with_scheme("tcp:"),
             with_scheme("shm:"),
         );
-        let endpoints = |endpoints: Vec<String>| match &network {
+        let with_gateway_addresses = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
                 .zip(endpoints)
                 .filter_map(|(number, endpoint)| {
@@ -186,19 +186,22 @@ impl Cluster {
                 .collect(),
             None => endpoints,
         };
-        let (http, tcp) = (endpoints(http), endpoints(tcp));
-        let alternating = tcp.iter().zip(&shm).enumerate();
-        let rdma = alternating
+        let (http_endpoints, tcp_endpoints) = (
+            with_gateway_addresses(http_endpoints),
+            with_gateway_addresses(tcp_endpoints),
+        );
+        let endpoint_pairs = tcp_endpoints.iter().zip(&shm_endpoints).enumerate();
+        let rdma_endpoints = endpoint_pairs
             .map(|(index, (tcp, shm))| if index % 2 == 0 { tcp } else { shm }.clone())
             .collect();
         Ok(Self {
             dir: data_dir,
-            http,
-            rdma,
-            names,
+            http_endpoints,
+            rdma_endpoints,
+            process_names: names,
             network,
             next_start_dir,
-            log,
+            log_path,
             child,
             _stdout: stdout,
         })
@@ -247,7 +250,7 @@ impl Cluster {
 
     /// Returns the supervisor's log lines about processes that exited or had to be killed.
     pub fn exit_log_lines(&self) -> Vec<String> {
-        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let log = std::fs::read_to_string(&self.log_path).unwrap_or_default();
         let is_exit = |line: &&str| {
             line.contains("a process exited unexpectedly")
                 || line.contains("a process did not stop")
@@ -261,12 +264,17 @@ impl Cluster {
             .into_iter()
             .flatten()
             .flatten();
-        let name = |path: &Path| {
+        let process_name_of = |path: &Path| {
             path.file_stem()
                 .map(|name| name.to_string_lossy().into_owned())
         };
-        let read = |path: PathBuf| Some((name(&path)?, std::fs::read_to_string(&path).ok()?));
-        entries.filter_map(|entry| read(entry.path())).collect()
+        let read_log = |path: PathBuf| {
+            Some((
+                process_name_of(&path)?,
+                std::fs::read_to_string(&path).ok()?,
+            ))
+        };
+        entries.filter_map(|entry| read_log(entry.path())).collect()
     }
 
     /// Stops the cluster gracefully, and kills it on timeout.
@@ -292,7 +300,7 @@ fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -
     } else {
         ""
     };
-    let first_small_disk_node = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
+    let first_small_disk_node = options.nodes + 1 - SMALL_DISK_NODE_COUNT.min(options.nodes);
     let small_disk_nodes: Vec<String> = (first_small_disk_node..=options.nodes)
         .map(|number| format!("node-{number:02}"))
         .collect();
@@ -337,7 +345,7 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
 }
 
 /// Returns the first of `count` consecutive free ports.
-fn free_ports(count: u16) -> Result<u16> {
+fn first_free_port(count: u16) -> Result<u16> {
     let is_free = |first_port: &u16| {
         (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
     };

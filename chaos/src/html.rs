@@ -11,7 +11,7 @@ const PLOT_TOP: f64 = 20.0;
 const PLOT_HEIGHT: f64 = 260.0;
 const LANE_HEIGHT: f64 = 14.0;
 /// Range of the latency axis; values outside it are drawn at the edge.
-const LATENCIES_MS: (f64, f64) = (1.0, 30_000.0);
+const LATENCY_RANGE_MS: (f64, f64) = (1.0, 30_000.0);
 const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;background:#fff}svg text{font:11px system-ui,sans-serif;fill:#444}\
 pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}.good{color:#17692f}.bad{color:#b00020}";
 
@@ -60,8 +60,8 @@ fn render_timeline(run: &RunReport) -> String {
         .map(|record| record.ended)
         .chain(run.faults.iter().map(|fault| fault.until))
         .max();
-    let scale = (WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
-    let x = |micros: u64| LEFT_MARGIN + micros as f64 * scale;
+    let pixels_per_us = (WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
+    let time_to_x = |micros: u64| LEFT_MARGIN + micros as f64 * pixels_per_us;
     let mut victims: Vec<&str> = run
         .faults
         .iter()
@@ -73,9 +73,9 @@ fn render_timeline(run: &RunReport) -> String {
     let height = lanes_top + victims.len() as f64 * LANE_HEIGHT + 20.0;
     let mut svg =
         format!("<svg width=\"{WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">");
-    draw_axes(&mut svg, end_us.unwrap_or(0), &x);
+    draw_axes(&mut svg, end_us.unwrap_or(0), &time_to_x);
     for record in &run.history {
-        draw_marker(&mut svg, record, x(record.began));
+        draw_marker(&mut svg, record, time_to_x(record.began));
     }
     for (lane, victim) in victims.iter().enumerate() {
         let y = lanes_top + lane as f64 * LANE_HEIGHT;
@@ -95,7 +95,10 @@ fn render_timeline(run: &RunReport) -> String {
             .iter()
             .filter(|fault| fault.happened && fault.victim == *victim)
         {
-            let (from, width) = (x(fault.at), (x(fault.until) - x(fault.at)).max(3.0));
+            let (left, width) = (
+                time_to_x(fault.at),
+                (time_to_x(fault.until) - time_to_x(fault.at)).max(3.0),
+            );
             let title = format!(
                 "{} at {:.1} s: {}",
                 fault.kind.name(),
@@ -104,12 +107,12 @@ fn render_timeline(run: &RunReport) -> String {
             );
             let shape = match fault.kind.name() {
                 "flip-bits" | "wipe-node" => format!(
-                    "<circle cx=\"{from:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" \
+                    "<circle cx=\"{left:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" \
                      stroke=\"#b00020\">",
                     y + LANE_HEIGHT / 2.0
                 ),
                 name => format!(
-                    "<rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" \
+                    "<rect x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" \
                      fill=\"{}\">",
                     y + 2.0,
                     match name.split('-').next() {
@@ -136,13 +139,13 @@ fn render_timeline(run: &RunReport) -> String {
 }
 
 /// Maps a latency to its y coordinate on the logarithmic axis.
-fn y(micros: u64) -> f64 {
-    let (min, max) = LATENCIES_MS;
+fn latency_to_y(micros: u64) -> f64 {
+    let (min, max) = LATENCY_RANGE_MS;
     let ms = (micros as f64 / 1000.0).clamp(min, max);
     PLOT_TOP + PLOT_HEIGHT * (1.0 - (ms / min).ln() / (max / min).ln())
 }
 
-fn draw_axes(svg: &mut String, end_us: u64, x: &impl Fn(u64) -> f64) {
+fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
     for (micros, text) in [
         (1000, "1 ms"),
         (10_000, "10 ms"),
@@ -150,30 +153,31 @@ fn draw_axes(svg: &mut String, end_us: u64, x: &impl Fn(u64) -> f64) {
         (1_000_000, "1 s"),
         (10_000_000, "10 s"),
     ] {
-        let at = y(micros);
+        let y_pos = latency_to_y(micros);
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT_MARGIN} {at:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
+            "<path d=\"M{LEFT_MARGIN} {y_pos:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
              y=\"{:.1}\">{text}</text>",
-            at + 4.0
+            y_pos + 4.0
         );
     }
-    let step = [1, 2, 5, 10, 30, 60, 300]
+    let tick_interval_s = [1, 2, 5, 10, 30, 60, 300]
         .into_iter()
         .find(|step| end_us / 1_000_000 / step <= 20)
         .unwrap_or(600);
-    for second in (0..=end_us / 1_000_000).step_by(usize::try_from(step).unwrap_or(600)) {
-        let at = x(second * 1_000_000);
+    for second in (0..=end_us / 1_000_000).step_by(usize::try_from(tick_interval_s).unwrap_or(600))
+    {
+        let x_pos = time_to_x(second * 1_000_000);
         let _ = write!(
             svg,
-            "<text x=\"{at:.1}\" y=\"{:.1}\">{second} s</text>",
+            "<text x=\"{x_pos:.1}\" y=\"{:.1}\">{second} s</text>",
             PLOT_TOP + PLOT_HEIGHT + 16.0
         );
     }
 }
 
 fn draw_marker(svg: &mut String, record: &Record, x: f64) {
-    let at = y(record.ended.saturating_sub(record.began));
+    let y_pos = latency_to_y(record.ended.saturating_sub(record.began));
     let kind = match record.outcome.kind() {
         "ok" | "refused" if record.action.is_write() => "write",
         "ok" | "refused" => "read",
@@ -183,7 +187,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
     if matches!(kind, "read" | "write") {
         let _ = write!(
             svg,
-            "<circle cx=\"{x:.1}\" cy=\"{at:.1}\" r=\"1.4\" fill=\"{colour}\" fill-opacity=\".6\"/>"
+            "<circle cx=\"{x:.1}\" cy=\"{y_pos:.1}\" r=\"1.4\" fill=\"{colour}\" fill-opacity=\".6\"/>"
         );
         return;
     }
@@ -199,7 +203,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
         "<path d=\"M{:.1} {:.1}l6 6m0 -6l-6 6\" stroke=\"{colour}\" \
          stroke-width=\"1.5\"><title>{}</title></path>",
         x - 3.0,
-        at - 3.0,
+        y_pos - 3.0,
         escape_html(&title)
     );
 }

@@ -40,8 +40,8 @@ fn main() -> ExitCode {
     let command = Arguments::parse().command;
     // Enter the namespaces before spawning any threads, which would stay in the old namespaces.
     let namespace_error = match &command {
-        Command::Run(run)
-            if run
+        Command::Run(run_arguments)
+            if run_arguments
                 .kinds()
                 .is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) =>
         {

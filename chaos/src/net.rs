@@ -33,15 +33,15 @@ pub fn enter_namespaces() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("creating network namespaces requires root");
     }
-    let probe = Command::new("unshare")
+    let probe_result = Command::new("unshare")
         .args(UNSHARE_ARGS)
         .args(["ip", "link", "set", "lo", "up"])
         .output();
-    let probe = probe.context("failed to run unshare (util-linux)")?;
-    if !probe.status.success() {
+    let probe_output = probe_result.context("failed to run unshare (util-linux)")?;
+    if !probe_output.status.success() {
         bail!(
             "failed to create a network namespace: {}",
-            String::from_utf8_lossy(&probe.stderr).trim()
+            String::from_utf8_lossy(&probe_output.stderr).trim()
         );
     }
     let current_exe = std::env::current_exe()?;
@@ -61,7 +61,7 @@ pub struct Network {
 /// A network partition, which lasts until it is healed.
 #[derive(Clone, Copy, Debug)]
 pub struct Partition {
-    preference: u32,
+    rule_priority: u32,
     rule_count: usize,
 }
 
@@ -72,11 +72,11 @@ impl Network {
         if std::env::var_os(IN_NAMESPACE_ENV).is_none() {
             bail!("the harness is not running in its own network namespace");
         }
-        let address = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
+        let address_for = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
         let hosts: Vec<(String, Ipv4Addr)> = names
             .iter()
             .enumerate()
-            .map(|(number, name)| (name.clone(), address(number)))
+            .map(|(number, name)| (name.clone(), address_for(number)))
             .collect();
         let mut script = format!(
             "set -e\nip link set lo up\nip addr replace {ROUTER}/32 dev lo\nmkdir -p /run/netns\n\
@@ -117,20 +117,20 @@ impl Network {
 
     /// Starts dropping traffic from the first process of each pair to the second. `partition_id`
     /// distinguishes concurrent partitions.
-    pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
+    pub fn cut(&self, partition_id: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
         let partition = Partition {
-            preference: 1000 + u32::from(number),
+            rule_priority: 1000 + u32::from(partition_id),
             rule_count: pairs.len(),
         };
         let mut rules = String::new();
-        for (from, to) in pairs {
-            let to = self
-                .address(to)
-                .with_context(|| format!("{to} is not in the network"))?;
+        for (source, destination) in pairs {
+            let destination_address = self
+                .address(destination)
+                .with_context(|| format!("{destination} is not in the network"))?;
             let _ = writeln!(
                 rules,
-                "rule add pref {} iif {from} to {to} blackhole",
-                partition.preference
+                "rule add pref {} iif {source} to {destination_address} blackhole",
+                partition.rule_priority
             );
         }
         run_command("ip", &["-batch", "-"], &rules)?;
@@ -142,7 +142,7 @@ impl Network {
         run_command(
             "ip",
             &["-batch", "-"],
-            &format!("rule del pref {}\n", partition.preference).repeat(partition.rule_count),
+            &format!("rule del pref {}\n", partition.rule_priority).repeat(partition.rule_count),
         )
     }
 }

@@ -24,10 +24,10 @@ pub struct RunReport {
     /// Number of keys read at the end, through every endpoint.
     pub keys_verified: usize,
     /// Samples of the health model during the load.
-    pub samples: Vec<Sample>,
+    pub health_samples: Vec<Sample>,
     /// Processes stopped in the final tolerance check, because the health model claimed that their
     /// loss was tolerable.
-    pub stopped_in_drill: Vec<String>,
+    pub stopped_in_tolerance_check: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
     /// Number of intruder requests that were rejected.
@@ -35,9 +35,9 @@ pub struct RunReport {
     /// Number of uploads aborted in mid-body.
     pub aborted_uploads: usize,
     /// Number of Raft terms with a leader, over all metadata groups.
-    pub terms: usize,
+    pub term_count: usize,
     /// Result of the disk check after shutdown.
-    pub disks: DiskReport,
+    pub disk_report: DiskReport,
     pub violations: Vec<Violation>,
 }
 
@@ -47,15 +47,15 @@ pub struct OperationStats {
     /// Count per outcome.
     pub outcomes: BTreeMap<&'static str, usize>,
     /// Latencies of successful operations in µs, sorted.
-    pub latencies: Vec<u64>,
+    pub latencies_us: Vec<u64>,
 }
 
 impl OperationStats {
     /// Returns the latency at the given quantile.
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
-        let last = self.latencies.len().saturating_sub(1);
-        let index = (last as f64 * quantile).round() as usize;
-        self.latencies
+        let last_index = self.latencies_us.len().saturating_sub(1);
+        let index = (last_index as f64 * quantile).round() as usize;
+        self.latencies_us
             .get(index)
             .map_or(0.0, |micros| *micros as f64 / 1000.0)
     }
@@ -70,24 +70,24 @@ impl RunReport {
             *stats.outcomes.entry(record.outcome.kind()).or_default() += 1;
             if matches!(record.outcome.kind(), "ok" | "refused") {
                 stats
-                    .latencies
+                    .latencies_us
                     .push(record.ended.saturating_sub(record.began));
             }
         }
         for stats in stats_by_kind.values_mut() {
-            stats.latencies.sort_unstable();
+            stats.latencies_us.sort_unstable();
         }
         stats_by_kind
     }
 
     /// Returns the number of injected and of skipped faults, by kind.
     pub fn faults_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
-        let mut kinds: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
+        let mut counts_by_kind: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
         for fault in &self.faults {
-            let (injected, skipped) = kinds.entry(fault.kind.name()).or_default();
+            let (injected, skipped) = counts_by_kind.entry(fault.kind.name()).or_default();
             *(if fault.happened { injected } else { skipped }) += 1;
         }
-        kinds
+        counts_by_kind
     }
 
     /// Returns the longest gap between two successful operations.
@@ -99,11 +99,11 @@ impl RunReport {
             .map(|record| record.ended)
             .collect();
         success_times.sort_unstable();
-        let longest = success_times
+        let longest_gap_us = success_times
             .windows(2)
             .filter_map(|pair| Some(pair.last()? - pair.first()?))
             .max();
-        longest.unwrap_or(0) as f64 / 1000.0
+        longest_gap_us.unwrap_or(0) as f64 / 1000.0
     }
 
     /// Renders the report as text.
@@ -123,16 +123,16 @@ impl RunReport {
             "max ms"
         );
         for (kind, stats) in self.operation_stats() {
-            let count = |outcome| stats.outcomes.get(outcome).copied().unwrap_or(0);
-            let [p50, p99, worst] = [0.5, 0.99, 1.0].map(|quantile| stats.quantile_ms(quantile));
+            let count_of = |outcome| stats.outcomes.get(outcome).copied().unwrap_or(0);
+            let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| stats.quantile_ms(quantile));
             let _ = writeln!(
                 out,
-                "{kind:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{p50:>10.1}{p99:>10.1}{worst:>10.1}",
-                count("ok"),
-                count("refused"),
-                count("failed"),
-                count("unknown"),
-                count("wrong")
+                "{kind:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{p50:>10.1}{p99:>10.1}{max:>10.1}",
+                count_of("ok"),
+                count_of("refused"),
+                count_of("failed"),
+                count_of("unknown"),
+                count_of("wrong")
             );
         }
         let _ = writeln!(
@@ -143,19 +143,23 @@ impl RunReport {
             self.load_duration.as_secs_f64()
         );
         for (kind, (injected, skipped)) in self.faults_by_kind() {
-            let skipped = if skipped == 0 {
+            let skipped_suffix = if skipped == 0 {
                 String::new()
             } else {
                 format!(", {skipped} skipped")
             };
-            let _ = writeln!(out, "fault {kind:<12}{injected:>8}{skipped}");
+            let _ = writeln!(out, "fault {kind:<12}{injected:>8}{skipped_suffix}");
         }
-        let ok = self.samples.iter().filter(|sample| sample.is_ok).count();
+        let ok_samples = self
+            .health_samples
+            .iter()
+            .filter(|sample| sample.is_ok)
+            .count();
         let _ = writeln!(
             out,
-            "\nhealth model: {} samples, {ok} of them ok; all data was readable without {:?}",
-            self.samples.len(),
-            self.stopped_in_drill
+            "\nhealth model: {} samples, {ok_samples} of them ok; all data was readable without {:?}",
+            self.health_samples.len(),
+            self.stopped_in_tolerance_check
         );
         let max_memory = self
             .usage
@@ -163,7 +167,7 @@ impl RunReport {
             .map(|usage| usage.memory_kib >> 10)
             .max()
             .unwrap_or(0);
-        let descriptors = self
+        let max_descriptors = self
             .usage
             .values()
             .map(|usage| usage.descriptors)
@@ -179,15 +183,15 @@ impl RunReport {
             "\nlongest time without a success: {:.0} ms; recovery after the faults: {}; final \
              reads: {}\nall stripes repaired after the faults: {}\n{}\nunauthorized requests \
              rejected: {}; uploads aborted: {}; leaders elected: {}\npeak process memory: \
-             {max_memory} MiB; peak file descriptors: {descriptors}\n\nviolations: {}",
+             {max_memory} MiB; peak file descriptors: {max_descriptors}\n\nviolations: {}",
             self.longest_outage_ms(),
             format_duration(self.recovery_time),
             self.keys_verified,
             format_duration(self.repair_time),
-            self.disks,
+            self.disk_report,
             self.rejected_requests,
             self.aborted_uploads,
-            self.terms,
+            self.term_count,
             self.violations.len()
         );
         for Violation {

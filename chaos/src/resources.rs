@@ -29,7 +29,7 @@ pub struct Usage {
 }
 
 /// Returns the current usage of each process, by name.
-pub fn usage(cluster: &Cluster) -> BTreeMap<String, Usage> {
+pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, Usage> {
     cluster
         .pids()
         .into_iter()
@@ -65,18 +65,18 @@ fn read_status_kib(pid: i32, field: &str) -> Option<u64> {
 
 /// Reports processes that use too much memory or leak file descriptors.
 pub fn check_usage(
-    before: &BTreeMap<String, Usage>,
-    after: &BTreeMap<String, Usage>,
+    initial_usage: &BTreeMap<String, Usage>,
+    final_usage: &BTreeMap<String, Usage>,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (name, current) in after {
+    for (name, current) in final_usage {
         if current.memory_kib > MEMORY_KIB_MAX {
             violations.push(Violation::new(
                 "I9",
                 format!("{name} uses {} MiB", current.memory_kib >> 10),
             ));
         }
-        let Some(initial) = before
+        let Some(initial) = initial_usage
             .get(name)
             .filter(|initial| initial.pid == current.pid)
         else {
@@ -111,9 +111,9 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
 /// Returns the process exits that no fault explains.
 fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
     let faults_of_kind = |kinds: &'static [FaultKind]| {
-        faults.iter().filter(|faults_of_kind| {
-            faults_of_kind.happened && kinds.contains(&faults_of_kind.kind)
-        })
+        faults
+            .iter()
+            .filter(|fault| fault.happened && kinds.contains(&fault.kind))
     };
     let injected_kills = faults_of_kind(&[
         FaultKind::KillNode,
@@ -124,39 +124,35 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
         FaultKind::KillAll,
     ])
     .count();
-    let mentions_victim = |line: &str, faults_of_kind: &InjectedFault| {
-        line.contains(&format!("process=\"{}\"", faults_of_kind.victim))
-    };
+    let mentions_victim =
+        |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
     let is_explained = |line: &String| {
-        let at_crash_point = line.contains("TENFOUR_STOP_AT")
-            && faults_of_kind(&[FaultKind::StopGateway])
-                .any(|faults_of_kind| mentions_victim(line, faults_of_kind));
+        let is_at_crash_point = line.contains("TENFOUR_STOP_AT")
+            && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
         // A server exits when its directory is removed, and restarts with empty state.
-        let is_soon_after = |faults_of_kind: &InjectedFault| {
+        let is_soon_after = |fault: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
-                .and_then(|logged_us| logged_us.checked_sub(start_us + faults_of_kind.at));
+                .and_then(|logged_us| logged_us.checked_sub(start_us + fault.at));
             elapsed_us.is_some_and(|elapsed_us| elapsed_us < WIPE_EXIT_TIMEOUT_US)
         };
         let mut wipe_faults = faults_of_kind(&[FaultKind::WipeNode, FaultKind::WipeMeta]);
-        at_crash_point
-            || wipe_faults.any(|faults_of_kind| {
-                mentions_victim(line, faults_of_kind) && is_soon_after(faults_of_kind)
-            })
+        is_at_crash_point
+            || wipe_faults.any(|fault| mentions_victim(line, fault) && is_soon_after(fault))
     };
-    let (killed_exits, spontaneous): (Vec<&String>, Vec<&String>) =
+    let (killed_exits, other_exits): (Vec<&String>, Vec<&String>) =
         lines.iter().partition(|line| line.contains("SIGKILL"));
-    let mut unexplained: Vec<String> = spontaneous
+    let mut problems: Vec<String> = other_exits
         .into_iter()
         .filter(|line| !is_explained(line))
         .cloned()
         .collect();
     if killed_exits.len() > injected_kills {
-        unexplained.push(format!(
+        problems.push(format!(
             "{} processes were killed, but only {injected_kills} by an injected fault",
             killed_exits.len()
         ));
     }
-    unexplained
+    problems
 }
 
 /// Parses a log line's leading timestamp (`2026-12-20T08:15:30.123456Z`) into µs since the Unix
@@ -196,44 +192,50 @@ mod tests {
                  reason=\"{status}\""
             )
         };
-        let line = |status: &str| exit_line_at("20T23:59:30", status);
+        let exit_line = |status: &str| exit_line_at("20T23:59:30", status);
         let count_unexplained = |line: String, faults: &[InjectedFault]| {
             unexplained_exits(&[line], faults, start_us).len()
         };
         assert_eq!(
-            count_unexplained(line("signal: 9 (SIGKILL)"), &[kill.clone(), pause.clone()]),
+            count_unexplained(
+                exit_line("signal: 9 (SIGKILL)"),
+                &[kill.clone(), pause.clone()]
+            ),
             0
         );
-        assert_eq!(count_unexplained(line("signal: 9 (SIGKILL)"), &[pause]), 1);
         assert_eq!(
-            count_unexplained(line("exit status: 101"), std::slice::from_ref(&kill)),
+            count_unexplained(exit_line("signal: 9 (SIGKILL)"), &[pause]),
             1
         );
-        let wipe = |victim: &str| InjectedFault {
+        assert_eq!(
+            count_unexplained(exit_line("exit status: 101"), std::slice::from_ref(&kill)),
+            1
+        );
+        let wipe_fault = |victim: &str| InjectedFault {
             kind: FaultKind::WipeNode,
             victim: victim.to_owned(),
             at: 20_000_000,
             ..kill.clone()
         };
         assert_eq!(
-            count_unexplained(line("exit status: 1"), &[wipe("node-01")]),
+            count_unexplained(exit_line("exit status: 1"), &[wipe_fault("node-01")]),
             0
         );
         assert_eq!(
-            count_unexplained(line("exit status: 1"), &[wipe("node-02")]),
+            count_unexplained(exit_line("exit status: 1"), &[wipe_fault("node-02")]),
             1
         );
         assert_eq!(
             count_unexplained(
                 exit_line_at("21T00:00:19", "exit status: 1"),
-                &[wipe("node-01")]
+                &[wipe_fault("node-01")]
             ),
             0
         );
         assert_eq!(
             count_unexplained(
                 exit_line_at("21T00:00:20", "exit status: 1"),
-                &[wipe("node-01")]
+                &[wipe_fault("node-01")]
             ),
             1,
             "a minute later"
@@ -241,7 +243,7 @@ mod tests {
         assert_eq!(
             count_unexplained(
                 exit_line_at("20T23:59:19", "exit status: 1"),
-                &[wipe("node-01")]
+                &[wipe_fault("node-01")]
             ),
             1,
             "before the wipe"

@@ -21,7 +21,7 @@ use crate::load::sharing;
 use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
 use crate::report::RunReport;
-use crate::schedule::{FaultKind, ProcessCounts, plan};
+use crate::schedule::{FaultKind, ProcessCounts, plan_faults};
 use crate::{html, resources};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
@@ -95,40 +95,40 @@ impl Default for RunArguments {
 impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
     pub fn kinds(&self) -> Result<Vec<FaultKind>> {
-        let all = || FaultKind::value_variants().to_vec();
+        let all_kinds = || FaultKind::value_variants().to_vec();
         let Some(list) = &self.faults else {
-            return Ok(all());
+            return Ok(all_kinds());
         };
-        let kind = |name: &str| {
+        let parse_kind = |name: &str| {
             FaultKind::from_str(name, false).map_err(|_| {
-                let known: Vec<&str> = FaultKind::value_variants()
+                let known_kinds: Vec<&str> = FaultKind::value_variants()
                     .iter()
                     .map(|kind| kind.name())
                     .collect();
                 anyhow::anyhow!(
                     "--faults: unknown fault {name:?}: expected {}, or none",
-                    known.join(", ")
+                    known_kinds.join(", ")
                 )
             })
         };
         match list.as_str() {
             "none" => Ok(Vec::new()),
-            list => list.split(',').map(kind).collect(),
+            list => list.split(',').map(parse_kind).collect(),
         }
     }
 }
 
 /// Returns the binary under test: `explicit_path` if given, otherwise the `tenfour` next to this
 /// program. Under `cargo run`, that default binary is rebuilt first, since it could be stale.
-pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
-    let program = match explicit {
-        Some(explicit) => explicit.to_path_buf(),
+pub fn resolve_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
+    let program = match explicit_path {
+        Some(explicit_path) => explicit_path.to_path_buf(),
         None => std::env::current_exe()?.with_file_name("tenfour"),
     };
-    if explicit.is_none()
+    if explicit_path.is_none()
         && let Some(cargo) = std::env::var_os("CARGO")
     {
-        build(&cargo, &program)?;
+        build_binary(&cargo, &program)?;
     }
     if !program.is_file() {
         let path = program.display();
@@ -141,7 +141,7 @@ pub fn resolve_binary(explicit: Option<&Path>) -> Result<PathBuf> {
 }
 
 /// Builds `binary_path` with the same cargo profile as the running harness.
-fn build(cargo: &OsStr, binary_path: &Path) -> Result<()> {
+fn build_binary(cargo: &OsStr, binary_path: &Path) -> Result<()> {
     let profile = match binary_path
         .parent()
         .and_then(Path::file_name)
@@ -191,27 +191,27 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
         .or(temp_dir.as_ref().map(TempDir::path))
         .context("no working directory")?
         .to_path_buf();
-    let run = match run_cluster(&arguments, seed, &kinds, &dir).await {
-        Ok(run) => run,
+    let report = match run_cluster(&arguments, seed, &kinds, &dir).await {
+        Ok(report) => report,
         Err(error) => {
-            keep(temp_dir);
+            keep_temp_dir(temp_dir);
             return Err(error);
         }
     };
-    save_faults(&dir.join("faults.jsonl"), &run)?;
-    std::fs::write(dir.join("report.html"), html::render_page(&run))?;
-    println!("{}", run.render_text());
-    if run.violations.is_empty() {
+    save_faults(&dir.join("faults.jsonl"), &report)?;
+    std::fs::write(dir.join("report.html"), html::render_page(&report))?;
+    println!("{}", report.render_text());
+    if report.violations.is_empty() {
         remove_data(&dir.join("cluster"))?;
     }
-    if !run.violations.is_empty() {
-        keep(temp_dir);
+    if !report.violations.is_empty() {
+        keep_temp_dir(temp_dir);
     }
-    Ok(run.violations.len())
+    Ok(report.violations.len())
 }
 
 /// Keeps the temporary directory of a failed run for diagnosis.
-pub fn keep(temp_dir: Option<TempDir>) {
+pub fn keep_temp_dir(temp_dir: Option<TempDir>) {
     if let Some(temp_dir) = temp_dir {
         println!("kept: {}", temp_dir.keep().display());
     }
@@ -247,39 +247,43 @@ async fn run_cluster(
     // Save the history even if the run failed, so that it can still be checked.
     save(&dir.join("history.jsonl"), &journal.records())?;
     let stop_result = cluster.stop().await;
-    let (mut run, table) = result?;
+    let (mut report, table) = result?;
     if let Err(error) = stop_result {
-        run.violations
+        report
+            .violations
             .push(Violation::new("I9", format!("{error:#}")));
     }
-    let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
-    run.violations
-        .extend(resources::check_exits(&cluster, &run.faults, start_time));
+    let start_us = u64::try_from(start_time.as_micros()).unwrap_or(0);
+    report
+        .violations
+        .extend(resources::check_exits(&cluster, &report.faults, start_us));
     if let Some(table) = table {
-        let (data, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
+        let (data_dir, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
         let disk_check =
-            tokio::task::spawn_blocking(move || disks::check(&data, &table, no_orphans));
-        let (disks, disk_violations) = disk_check.await?;
-        run.violations.extend(disk_violations);
-        run.disks = disks;
+            tokio::task::spawn_blocking(move || disks::check(&data_dir, &table, no_orphans));
+        let (disk_report, disk_violations) = disk_check.await?;
+        report.violations.extend(disk_violations);
+        report.disk_report = disk_report;
     }
-    Ok(run)
+    Ok(report)
 }
 
-fn save_faults(path: &Path, run: &RunReport) -> Result<()> {
-    let lines: Result<Vec<String>, _> = run.faults.iter().map(serde_json::to_string).collect();
+fn save_faults(path: &Path, report: &RunReport) -> Result<()> {
+    let lines: Result<Vec<String>, _> = report.faults.iter().map(serde_json::to_string).collect();
     Ok(std::fs::write(path, lines?.join("\n") + "\n")?)
 }
 
 /// Removes the processes' data, but keeps their logs.
-pub fn remove_data(cluster: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(cluster)?
+pub fn remove_data(cluster_dir: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(cluster_dir)?
         .flatten()
         .filter(|entry| entry.file_name() != "logs")
     {
-        let target = entry.path().join("target");
-        if is_mounted(&target) {
-            std::process::Command::new("umount").arg(&target).status()?;
+        let disk_dir = entry.path().join("target");
+        if is_mounted(&disk_dir) {
+            std::process::Command::new("umount")
+                .arg(&disk_dir)
+                .status()?;
         }
         match entry.path() {
             dir if dir.is_dir() => std::fs::remove_dir_all(dir)?,
@@ -298,27 +302,31 @@ async fn run_workload(
     kinds: &[FaultKind],
     journal: &Journal,
 ) -> Result<(RunReport, Option<StripeTable>)> {
-    let load = Duration::from_secs_f64(arguments.minutes * 60.0);
-    let http = cluster.http.first().context("no gateway serves HTTP")?;
-    S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
+    let load_duration = Duration::from_secs_f64(arguments.minutes * 60.0);
+    let http_endpoint = cluster
+        .http_endpoints
+        .first()
+        .context("no gateway serves HTTP")?;
+    S3::new(http_endpoint, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
         .create_bucket()
         .await?;
-    VersionedBucket::create(http).await?;
+    VersionedBucket::create(http_endpoint).await?;
     let versions = VersionRegistry::default();
-    let endpoints = endpoints(cluster, &versions).await?;
-    let (process_count, initial_usage) = (cluster.pids().len(), resources::usage(cluster));
-    let deadline = Instant::now() + load;
+    let endpoints = open_endpoints(cluster, &versions).await?;
+    let (process_count, initial_usage) =
+        (cluster.pids().len(), resources::usage_by_process(cluster));
+    let deadline = Instant::now() + load_duration;
     let mut workers = JoinSet::new();
-    let per_endpoint = endpoints
+    let client_endpoints = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
-    for (client, endpoint) in (0..).zip(per_endpoint) {
+    for (client, endpoint) in (0..).zip(client_endpoints) {
         workers.spawn_local(
             Worker::new(client, endpoint.clone(), journal.clone(), seed).run(deadline),
         );
     }
     let mut proxies = Vec::new();
-    for (number, address) in (1..).zip(&cluster.http) {
+    for (number, address) in (1..).zip(&cluster.http_endpoints) {
         let proxy = Proxy::start(address, seed).await?;
         let endpoint = Endpoint::open(
             format!("gateway-{number} proxy"),
@@ -326,52 +334,52 @@ async fn run_workload(
             versions.clone(),
         )
         .await?;
-        let endpoint = endpoint.with_versions(&proxy.address);
+        let endpoint = endpoint.with_versioned_bucket(&proxy.address);
         workers.spawn_local(
             Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(deadline),
         );
         proxies.push(proxy);
     }
     let mut intruders = JoinSet::new();
-    for (number, address) in (0..).zip(&cluster.http) {
+    for (number, address) in (0..).zip(&cluster.http_endpoints) {
         let intruder = Intruder::new(number, address, journal.clone(), versions.clone(), seed)?;
         intruders.spawn_local(intruder.run(deadline));
     }
     let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.dir)?).await?;
-    let elections = tokio::spawn(Elections::watch(
+    let election_task = tokio::spawn(Elections::watch(
         metadata.clone(),
         META_REPLICAS as usize,
         journal.clone(),
         deadline,
     ));
-    let mut guests = JoinSet::new();
-    guests.spawn(permissions::run(
+    let mut permission_tasks = JoinSet::new();
+    permission_tasks.spawn(permissions::run(
         metadata.clone(),
-        cluster.http.clone(),
+        cluster.http_endpoints.clone(),
         journal.clone(),
         seed,
         deadline,
     ));
-    guests.spawn(sharing::run(
+    permission_tasks.spawn(sharing::run(
         metadata.clone(),
-        cluster.http.clone(),
+        cluster.http_endpoints.clone(),
         journal.clone(),
         seed,
         deadline,
     ));
     let processes = ProcessCounts {
         nodes: arguments.nodes,
-        metas: META_REPLICAS,
+        meta_replicas: META_REPLICAS,
         gateways: arguments.gateways.into(),
     };
-    let planned_faults = plan(
+    let planned_faults = plan_faults(
         seed,
-        load.saturating_sub(2 * FAULT_FREE_TIME),
+        load_duration.saturating_sub(2 * FAULT_FREE_TIME),
         kinds,
         processes,
     );
     let injection = async {
-        sleep(FAULT_FREE_TIME.min(load / 4)).await;
+        sleep(FAULT_FREE_TIME.min(load_duration / 4)).await;
         let faults = inject(cluster, &metadata, planned_faults, journal, seed).await;
         (
             faults,
@@ -379,7 +387,7 @@ async fn run_workload(
             wait_for_processes(cluster, process_count, RECOVERY_TIMEOUT).await,
         )
     };
-    let ((faults, faults_ended, restarted), samples) = tokio::join!(
+    let ((faults, faults_ended_at, restart_result), samples) = tokio::join!(
         injection,
         health::watch(cluster, &metadata, journal, deadline)
     );
@@ -390,35 +398,39 @@ async fn run_workload(
         .await
         .into_iter()
         .for_each(|report| intruder_report.merge(report));
-    let elections = elections.await?;
+    let elections = election_task.await?;
     let mut violations = elections.violations.clone();
     violations.append(&mut intruder_report.violations);
-    if let Err(error) = &restarted {
+    if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }
     // Write first, so that the replaced objects are garbage-collected during the reads.
     violations.extend(write_all(&endpoints, journal, seed).await);
-    let (verified, read_violations) = read_all(&endpoints, journal, seed).await;
+    let (verified_count, read_violations) = read_all(&endpoints, journal, seed).await;
     violations.extend(read_violations);
     // The load continued after the last fault, so recovery time is measured to when the final reads
     // could have started.
-    let time_to_recover = restarted
+    let time_to_recover = restart_result
         .ok()
-        .filter(|_| violations.iter().all(|found| found.invariant != "I7"))
-        .map(|restarted| restarted.max(recovery_time(journal, faults_ended)));
-    let since_faults = faults_ended.elapsed();
+        .filter(|_| {
+            violations
+                .iter()
+                .all(|violation| violation.invariant != "I7")
+        })
+        .map(|restart_time| restart_time.max(recovery_time(journal, faults_ended_at)));
+    let time_since_faults = faults_ended_at.elapsed();
     let timeout = REPAIR_TIMEOUT
-        .saturating_sub(since_faults)
+        .saturating_sub(time_since_faults)
         .max(MIN_CHECK_TIME);
     let repair_result = convergence::wait_until_intact(cluster, timeout).await;
     let repair_time = repair_result
         .as_ref()
         .ok()
-        .map(|elapsed| since_faults + *elapsed);
-    let mut stopped_in_drill = Vec::new();
+        .map(|elapsed| time_since_faults + *elapsed);
+    let mut stopped_in_tolerance_check = Vec::new();
     if repair_result.is_ok() {
-        match health::drill(cluster, &metadata, seed).await {
-            Ok(stopped) => stopped_in_drill = stopped,
+        match health::verify_claimed_tolerance(cluster, &metadata, seed).await {
+            Ok(stopped_processes) => stopped_in_tolerance_check = stopped_processes,
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
@@ -433,55 +445,63 @@ async fn run_workload(
     // counts as a reader. Wait until they are removed: otherwise nodes would garbage-collect their
     // shards once the gateways stop, and the disk check would report them missing.
     let mut table = None;
-    match convergence::wait(cluster, timeout, true).await {
-        Ok(mut converged) => {
-            converged.repair_result = repair_result.and(converged.repair_result);
-            violations.extend(converged.violations());
-            table = converged.table.ok();
+    match convergence::wait_for_convergence(cluster, timeout, true).await {
+        Ok(mut convergence) => {
+            convergence.repair_result = repair_result.and(convergence.repair_result);
+            violations.extend(convergence.violations());
+            table = convergence.table.ok();
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
     // The stripe check cannot detect stripes that were garbage-collected by mistake; only a read
     // can. One endpoint is enough.
-    if violations.iter().all(|found| found.invariant != "I7") {
+    if violations
+        .iter()
+        .all(|violation| violation.invariant != "I7")
+    {
         violations.extend(
             read_all(endpoints.get(..1).unwrap_or_default(), journal, seed)
                 .await
                 .1,
         );
     }
-    let usage = resources::usage(cluster);
+    let usage = resources::usage_by_process(cluster);
     violations.extend(resources::check_usage(&initial_usage, &usage));
     let history = journal.records();
     let history_check = tokio::task::spawn_blocking(move || (checks::check(&history), history));
-    let (found, history) = history_check.await?;
-    violations.extend(found);
+    let (history_violations, history) = history_check.await?;
+    violations.extend(history_violations);
     violations.extend(availability::check(&history, &faults));
     violations.extend(health::check(&samples, &history, &faults));
-    let run = RunReport {
+    let report = RunReport {
         seed,
-        load_duration: load,
+        load_duration,
         history,
         faults,
         recovery_time: time_to_recover,
         repair_time,
-        keys_verified: verified,
-        samples,
-        stopped_in_drill,
+        keys_verified: verified_count,
+        health_samples: samples,
+        stopped_in_tolerance_check,
         usage,
-        rejected_requests: intruder_report.rejected,
-        aborted_uploads: intruder_report.aborted,
-        terms: elections.term_count(),
-        disks: DiskReport::default(),
+        rejected_requests: intruder_report.rejected_requests,
+        aborted_uploads: intruder_report.aborted_uploads,
+        term_count: elections.term_count(),
+        disk_report: DiskReport::default(),
         violations,
     };
-    Ok((run, table))
+    Ok((report, table))
 }
 
 /// Opens an HTTP and an RDMA endpoint for every gateway.
-pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<Vec<Endpoint>> {
+pub async fn open_endpoints(
+    cluster: &Cluster,
+    versions: &VersionRegistry,
+) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
-    for (number, (http, rdma)) in (1..).zip(cluster.http.iter().zip(&cluster.rdma)) {
+    for (number, (http, rdma)) in
+        (1..).zip(cluster.http_endpoints.iter().zip(&cluster.rdma_endpoints))
+    {
         let transport = rdma.split(':').next().unwrap_or_default();
         for (name, address) in [("http", http), (transport, rdma)] {
             let endpoint = Endpoint::open(
@@ -489,23 +509,23 @@ pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<
                 address,
                 versions.clone(),
             );
-            endpoints.push(endpoint.await?.with_versions(address));
+            endpoints.push(endpoint.await?.with_versioned_bucket(address));
         }
     }
     Ok(endpoints)
 }
 
 /// Returns the time from the end of the faults to the last failed operation.
-fn recovery_time(journal: &Journal, faults_ended: Instant) -> Duration {
-    let faults_ended = journal
-        .now()
-        .saturating_sub(u64::try_from(faults_ended.elapsed().as_micros()).unwrap_or(0));
+fn recovery_time(journal: &Journal, faults_ended_at: Instant) -> Duration {
+    let faults_ended_us = journal
+        .now_us()
+        .saturating_sub(u64::try_from(faults_ended_at.elapsed().as_micros()).unwrap_or(0));
     let is_failure = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
-    let last_failure = journal
+    let last_failure_us = journal
         .records()
         .iter()
         .filter(|record| is_failure(record))
         .map(|record| record.ended)
         .max();
-    Duration::from_micros(last_failure.unwrap_or(0).saturating_sub(faults_ended))
+    Duration::from_micros(last_failure_us.unwrap_or(0).saturating_sub(faults_ended_us))
 }

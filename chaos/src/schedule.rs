@@ -22,7 +22,7 @@ pub const FAULTY_NODES_MAX: usize = 4;
 pub const NODES_DAMAGED_MAX: usize = 2;
 /// Maximum number of damaged nodes with flipped bits. The corruption may persist until the data is
 /// read.
-const NODES_FLIPPED_MAX: usize = 1;
+const BIT_FLIP_NODES_MAX: usize = 1;
 /// Maximum number of nodes killed simultaneously.
 const KILLED_AT_ONCE_MAX: usize = 4;
 /// Time allowed for a killed process to restart. Its supervisor waits up to 10 s.
@@ -43,9 +43,9 @@ const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
 /// Fault-free time before and after an outage.
 const OUTAGE_QUIET_TIME: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
 /// Number of nodes (the last ones) that get a small dedicated disk, where possible.
-pub const SMALL_DISKS: u32 = 2;
+pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
-const GAP_MS: std::ops::Range<u64> = 400..3000;
+const FAULT_INTERVAL_MS: std::ops::Range<u64> = 400..3000;
 
 /// Kinds of faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
@@ -150,7 +150,7 @@ impl FaultKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedFault {
     /// Time since the start of the load.
-    pub at: Duration,
+    pub start_offset: Duration,
     pub kind: FaultKind,
     /// Name of the affected process.
     pub victim: String,
@@ -162,29 +162,37 @@ pub struct PlannedFault {
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessCounts {
     pub nodes: u32,
-    pub metas: u32,
+    pub meta_replicas: u32,
     pub gateways: u32,
 }
 
 /// Plans the faults for a run of the given length.
-pub fn plan(
+pub fn plan_faults(
     seed: u64,
-    length: Duration,
+    run_duration: Duration,
     kinds: &[FaultKind],
     processes: ProcessCounts,
 ) -> Vec<PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
-    let (outages, tolerable): (Vec<FaultKind>, Vec<FaultKind>) =
+    let (outage_kinds, tolerable_kinds): (Vec<FaultKind>, Vec<FaultKind>) =
         kinds.iter().partition(|kind| kind.causes_outage());
-    let outage_starts = if outages.is_empty() {
+    let outage_starts = if outage_kinds.is_empty() {
         Vec::new()
     } else {
-        outage_times(length)
+        outage_times(run_duration)
     };
-    let mut planned = plan_tolerable(&mut random, length, &tolerable, processes, &outage_starts);
+    let mut faults = plan_tolerable(
+        &mut random,
+        run_duration,
+        &tolerable_kinds,
+        processes,
+        &outage_starts,
+    );
     let first_outage_index = random.random_range(0..2);
-    for (number, at) in outage_starts.into_iter().enumerate() {
-        let Some(&kind) = outages.get((number + first_outage_index) % outages.len().max(1)) else {
+    for (outage_index, start_offset) in outage_starts.into_iter().enumerate() {
+        let Some(&kind) =
+            outage_kinds.get((outage_index + first_outage_index) % outage_kinds.len().max(1))
+        else {
             break;
         };
         let mut victims: Vec<String> = (1..=processes.nodes)
@@ -194,55 +202,56 @@ pub fn plan(
             victims.shuffle(&mut random);
             victims.truncate(random.random_range(MASS_KILL_NODES));
         } else {
-            victims.extend((1..=processes.metas).map(|number| format!("meta-{number}")));
+            victims.extend((1..=processes.meta_replicas).map(|number| format!("meta-{number}")));
             victims.extend((1..=processes.gateways).map(|number| format!("gateway-{number}")));
         }
-        planned.extend(victims.into_iter().map(|victim| PlannedFault {
-            at,
+        faults.extend(victims.into_iter().map(|victim| PlannedFault {
+            start_offset,
             kind,
             victim,
             duration: Duration::ZERO,
         }));
     }
-    planned.sort_by_key(|fault| fault.at);
-    planned
+    faults.sort_by_key(|fault| fault.start_offset);
+    faults
 }
 
 /// Returns the times of outages: shortly before the end of the run, and at regular intervals before
 /// that.
-fn outage_times(length: Duration) -> Vec<Duration> {
-    let last = length
+fn outage_times(run_duration: Duration) -> Vec<Duration> {
+    let last_outage = run_duration
         .checked_sub(OUTAGE_QUIET_TIME.1 / 2)
-        .filter(|last| *last > OUTAGE_QUIET_TIME.0);
-    let earlier = |at: &Duration| {
-        at.checked_sub(OUTAGE_INTERVAL)
-            .filter(|at| *at > OUTAGE_QUIET_TIME.0)
+        .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIME.0);
+    let previous_outage = |start_offset: &Duration| {
+        start_offset
+            .checked_sub(OUTAGE_INTERVAL)
+            .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIME.0)
     };
-    std::iter::successors(last, earlier).collect()
+    std::iter::successors(last_outage, previous_outage).collect()
 }
 
 fn plan_tolerable(
     random: &mut StdRng,
-    length: Duration,
+    run_duration: Duration,
     kinds: &[FaultKind],
     processes: ProcessCounts,
     outage_times: &[Duration],
 ) -> Vec<PlannedFault> {
-    let mut planned: Vec<PlannedFault> = Vec::new();
-    let mut at = Duration::from_secs(1);
+    let mut faults: Vec<PlannedFault> = Vec::new();
+    let mut start_offset = Duration::from_secs(1);
     loop {
-        at += Duration::from_millis(random.random_range(GAP_MS));
-        let Some(&kind) = kinds.choose(random).filter(|_| at < length) else {
-            return planned;
+        start_offset += Duration::from_millis(random.random_range(FAULT_INTERVAL_MS));
+        let Some(&kind) = kinds.choose(random).filter(|_| start_offset < run_duration) else {
+            return faults;
         };
-        let count = if kind == FaultKind::KillNode {
+        let victim_count = if kind == FaultKind::KillNode {
             random.random_range(1..=KILLED_AT_ONCE_MAX)
         } else {
             1
         };
-        for _ in 0..count {
+        for _ in 0..victim_count {
             let first_node = if kind == FaultKind::FillDisk {
-                processes.nodes + 1 - SMALL_DISKS
+                processes.nodes + 1 - SMALL_DISK_NODE_COUNT
             } else {
                 1
             };
@@ -251,7 +260,7 @@ fn plan_tolerable(
                     "node-{:02}",
                     random.random_range(first_node..=processes.nodes)
                 ),
-                "meta" => format!("meta-{}", random.random_range(1..=processes.metas)),
+                "meta" => format!("meta-{}", random.random_range(1..=processes.meta_replicas)),
                 role => format!("{role}-{}", random.random_range(1..=processes.gateways)),
             };
             let duration = Duration::from_millis(random.random_range(500..PAUSE_MS_MAX));
@@ -261,16 +270,17 @@ fn plan_tolerable(
                 Duration::ZERO
             };
             let fault = PlannedFault {
-                at,
+                start_offset,
                 kind,
                 victim,
                 duration,
             };
             let is_near_outage = outage_times.iter().any(|outage_time| {
-                at + OUTAGE_QUIET_TIME.0 > *outage_time && at < *outage_time + OUTAGE_QUIET_TIME.1
+                start_offset + OUTAGE_QUIET_TIME.0 > *outage_time
+                    && start_offset < *outage_time + OUTAGE_QUIET_TIME.1
             });
-            if !is_near_outage && is_tolerable(&planned, &fault) {
-                planned.push(fault);
+            if !is_near_outage && is_tolerable(&faults, &fault) {
+                faults.push(fault);
             }
         }
     }
@@ -280,24 +290,24 @@ fn plan_tolerable(
 fn recovered_at(fault: &PlannedFault) -> Duration {
     match fault.kind {
         FaultKind::FlipBits => Duration::MAX,
-        FaultKind::StopGateway | FaultKind::WipeMeta => fault.at + DOUBLE_RESTART_TIME,
-        FaultKind::WipeNode => fault.at + REBUILD_TIME,
-        kind if kind.has_duration() => fault.at + fault.duration + PAUSE_RECOVERY_TIME,
-        _ => fault.at + RESTART_TIME,
+        FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + DOUBLE_RESTART_TIME,
+        FaultKind::WipeNode => fault.start_offset + REBUILD_TIME,
+        kind if kind.has_duration() => fault.start_offset + fault.duration + PAUSE_RECOVERY_TIME,
+        _ => fault.start_offset + RESTART_TIME,
     }
 }
 
 /// Whether the cluster can tolerate `fault` in addition to the faults in `earlier_faults`.
 fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
-    let role = |name: &str| name.split('-').next().map(str::to_owned);
-    let same_role = earlier_faults
+    let role_of = |name: &str| name.split('-').next().map(str::to_owned);
+    let same_role_faults = earlier_faults
         .iter()
-        .filter(|other| role(&other.victim) == role(&fault.victim));
-    let active: Vec<&PlannedFault> = same_role
-        .filter(|other| recovered_at(other) > fault.at)
+        .filter(|other| role_of(&other.victim) == role_of(&fault.victim));
+    let active_faults: Vec<&PlannedFault> = same_role_faults
+        .filter(|other| recovered_at(other) > fault.start_offset)
         .collect();
     let count_victims = |filter: &dyn Fn(&PlannedFault) -> bool| {
-        let mut names: Vec<&str> = active
+        let mut names: Vec<&str> = active_faults
             .iter()
             .filter(|other| filter(other))
             .map(|other| other.victim.as_str())
@@ -307,7 +317,7 @@ fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
         names.dedup();
         names.len()
     };
-    let limit = if fault.victim.starts_with("node") {
+    let max_faulty = if fault.victim.starts_with("node") {
         FAULTY_NODES_MAX
     } else {
         1
@@ -316,13 +326,13 @@ fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
     let is_damage = |other: &PlannedFault| other.kind.damages_data();
     // Only a bit flip leaves its victim running. A process with any other active fault gets no
     // further fault.
-    let is_down = active
+    let is_down = active_faults
         .iter()
         .any(|other| !is_flip(other) && other.victim == fault.victim);
     !is_down
-        && count_victims(&|_| true) <= limit
+        && count_victims(&|_| true) <= max_faulty
         && (!is_damage(fault) || count_victims(&is_damage) <= NODES_DAMAGED_MAX)
-        && (fault.kind != FaultKind::FlipBits || count_victims(&is_flip) <= NODES_FLIPPED_MAX)
+        && (fault.kind != FaultKind::FlipBits || count_victims(&is_flip) <= BIT_FLIP_NODES_MAX)
 }
 
 #[cfg(test)]
@@ -332,79 +342,76 @@ mod tests {
 
     const PROCESSES: ProcessCounts = ProcessCounts {
         nodes: 14,
-        metas: 3,
+        meta_replicas: 3,
         gateways: 2,
     };
 
     #[test]
     fn plan_stays_within_fault_tolerance() {
-        let mut plan_counts: BTreeMap<FaultKind, u32> = BTreeMap::new();
+        let mut count: BTreeMap<FaultKind, u32> = BTreeMap::new();
         for seed in 0..200 {
-            let planned = plan(
+            let faults = plan_faults(
                 seed,
                 Duration::from_secs(600),
                 FaultKind::value_variants(),
                 PROCESSES,
             );
-            assert!(
-                planned.len() > 50,
-                "{} faults in ten minutes",
-                planned.len()
-            );
-            for fault in &planned {
+            assert!(faults.len() > 50, "{} faults in ten minutes", faults.len());
+            for fault in &faults {
                 if fault.kind.causes_outage() {
                     continue;
                 }
-                let affected = |role: &str| -> BTreeSet<&str> {
-                    let active = planned.iter().filter(|other| {
+                let affected_processes = |role: &str| -> BTreeSet<&str> {
+                    let active_faults = faults.iter().filter(|other| {
                         !other.kind.causes_outage()
-                            && other.at <= fault.at
-                            && recovered_at(other) > fault.at
+                            && other.start_offset <= fault.start_offset
+                            && recovered_at(other) > fault.start_offset
                     });
-                    active
+                    active_faults
                         .map(|other| other.victim.as_str())
                         .filter(|name| name.starts_with(role))
                         .collect()
                 };
                 assert!(
-                    affected("node").len() <= 4,
+                    affected_processes("node").len() <= 4,
                     "seed {seed} at {:?}: {:?}",
-                    fault.at,
-                    affected("node")
+                    fault.start_offset,
+                    affected_processes("node")
                 );
                 assert!(
-                    affected("meta").len() <= 1 && affected("gateway").len() <= 1,
+                    affected_processes("meta").len() <= 1
+                        && affected_processes("gateway").len() <= 1,
                     "seed {seed}"
                 );
             }
-            let kinds: BTreeSet<FaultKind> = planned.iter().map(|fault| fault.kind).collect();
+            let kinds: BTreeSet<FaultKind> = faults.iter().map(|fault| fault.kind).collect();
             kinds
                 .into_iter()
-                .for_each(|kind| *plan_counts.entry(kind).or_insert(0) += 1);
+                .for_each(|kind| *count.entry(kind).or_insert(0) += 1);
         }
-        assert_eq!(plan_counts.len(), FaultKind::value_variants().len());
+        assert_eq!(count.len(), FaultKind::value_variants().len());
         assert!(
-            plan_counts.values().all(|plan_counts| *plan_counts > 150),
-            "number of plans (out of 200) that contain each kind: {plan_counts:?}"
+            count.values().all(|count| *count > 150),
+            "number of plans (out of 200) that contain each kind: {count:?}"
         );
     }
 
     #[test]
     fn outages_do_not_overlap_other_faults() {
         for seed in 0..50 {
-            let planned = plan(
+            let faults = plan_faults(
                 seed,
                 Duration::from_secs(600),
                 FaultKind::value_variants(),
                 PROCESSES,
             );
-            for outage in planned.iter().filter(|fault| fault.kind.causes_outage()) {
+            for outage in faults.iter().filter(|fault| fault.kind.causes_outage()) {
                 let is_near = |other: &&PlannedFault| {
-                    other.at + OUTAGE_QUIET_TIME.0 > outage.at
-                        && other.at < outage.at + OUTAGE_QUIET_TIME.1
+                    other.start_offset + OUTAGE_QUIET_TIME.0 > outage.start_offset
+                        && other.start_offset < outage.start_offset + OUTAGE_QUIET_TIME.1
                 };
                 assert!(
-                    planned
+                    faults
                         .iter()
                         .filter(is_near)
                         .all(|other| other.kind == outage.kind),
@@ -412,21 +419,25 @@ mod tests {
                 );
             }
         }
-        assert!(plan(1, Duration::from_secs(28), &[FaultKind::KillAll], PROCESSES).len() == 19);
-        assert!(plan(1, Duration::from_secs(15), &[FaultKind::KillAll], PROCESSES).is_empty());
+        assert!(
+            plan_faults(1, Duration::from_secs(28), &[FaultKind::KillAll], PROCESSES).len() == 19
+        );
+        assert!(
+            plan_faults(1, Duration::from_secs(15), &[FaultKind::KillAll], PROCESSES).is_empty()
+        );
     }
 
     #[test]
     fn plan_is_determined_by_seed() {
-        let plan = |seed| {
-            plan(
+        let plan_for_seed = |seed| {
+            plan_faults(
                 seed,
                 Duration::from_secs(60),
                 &[FaultKind::KillNode, FaultKind::PauseMeta],
                 PROCESSES,
             )
         };
-        assert_eq!(plan(1), plan(1));
-        assert_ne!(plan(1), plan(2));
+        assert_eq!(plan_for_seed(1), plan_for_seed(1));
+        assert_ne!(plan_for_seed(1), plan_for_seed(2));
     }
 }

@@ -82,7 +82,7 @@ impl Command {
     /// Whether the command writes files that only their owner may read: keys, objects, or the
     /// metadata, which holds all users' secret keys.
     fn writes_secrets(&self) -> bool {
-        let is_writing_command = matches!(
+        let writes_private_files = matches!(
             self,
             Self::Up(_)
                 | Self::Demo(_)
@@ -91,7 +91,7 @@ impl Command {
                 | Self::Support(_)
                 | Self::Join(_)
         );
-        self.is_server() || is_writing_command
+        self.is_server() || writes_private_files
     }
 }
 
@@ -174,7 +174,7 @@ fn dispatch(command: Command) -> Result<()> {
         Command::Support(arguments) => process::run(1, support::run(arguments)),
         Command::Demo(arguments) => process::run(cores, demo::run(arguments)),
         Command::Bench(command) => {
-            process::run(command.workers(cores), tenfour_bench::run(command))
+            process::run(command.worker_threads(cores), tenfour_bench::run(command))
         }
         Command::Admin(command) => process::run(1, admin::run(command)),
         Command::Config(command) => config::run(command),
@@ -193,18 +193,18 @@ mod tests {
 
     #[test]
     fn error_causes_are_not_repeated() {
-        let plain = anyhow!("no space")
+        let distinct_causes = anyhow!("no space")
             .context("the disk")
             .context("the node cannot start");
         assert_eq!(
-            error_text(&plain),
+            error_text(&distinct_causes),
             "the node cannot start: the disk: no space"
         );
-        let repeated = anyhow!("no space")
+        let repeated_causes = anyhow!("no space")
             .context("the disk: no space")
             .context("the node cannot start");
         assert_eq!(
-            error_text(&repeated),
+            error_text(&repeated_causes),
             "the node cannot start: the disk: no space"
         );
     }

@@ -92,13 +92,13 @@ impl Pattern {
         }
         let block_offset =
             ((self.seed % BLOCK_BYTES as u64 + position) % BLOCK_BYTES as u64) as usize;
-        block().slice(block_offset..BLOCK_BYTES.min(block_offset.saturating_add(remaining)))
+        pattern_block().slice(block_offset..BLOCK_BYTES.min(block_offset.saturating_add(remaining)))
     }
 }
 
 /// Returns the block that all patterns repeat: pseudo-random bytes that are the same on every
 /// machine (splitmix64; Steele, Lea and Flood 2014).
-fn block() -> &'static Bytes {
+fn pattern_block() -> &'static Bytes {
     static BLOCK: OnceLock<Bytes> = OnceLock::new();
     BLOCK.get_or_init(|| {
         let mut state = 0x1004_u64;
@@ -214,18 +214,18 @@ mod tests {
         let bytes = pattern.to_bytes();
         assert_eq!(bytes.len(), 3_000_001);
         assert!(pattern.matches(0, &bytes));
-        let mut copied = vec![0; 2_000_000];
-        pattern.copy_to(&mut copied);
-        assert!(copied == bytes[..2_000_000]);
-        let mut longer = [9; 6];
-        Pattern::new(1, 3).copy_to(&mut longer);
-        assert_eq!(longer, [1, 0, 0, 9, 9, 9]);
+        let mut prefix = vec![0; 2_000_000];
+        pattern.copy_to(&mut prefix);
+        assert!(prefix == bytes[..2_000_000]);
+        let mut oversized_buffer = [9; 6];
+        Pattern::new(1, 3).copy_to(&mut oversized_buffer);
+        assert_eq!(oversized_buffer, [1, 0, 0, 9, 9, 9]);
         assert!(pattern.matches(5, &bytes[5..1_500_000]));
         assert!(!Pattern::new(7_777_778, 3_000_001).matches(0, &bytes));
         assert!(!pattern.matches(1, &bytes));
         assert!(!pattern.matches(1, &bytes[..]), "past the end");
-        let mut damaged = bytes.to_vec();
-        damaged[2_000_000] ^= 1;
-        assert!(!pattern.matches(0, &damaged));
+        let mut corrupted_bytes = bytes.to_vec();
+        corrupted_bytes[2_000_000] ^= 1;
+        assert!(!pattern.matches(0, &corrupted_bytes));
     }
 }

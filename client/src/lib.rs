@@ -61,7 +61,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::{Frame, Incoming};
-use signed::{Call, Service, ServiceConfig, bucket_path, object_path};
+use signed::{SignedHttpClient, SignedHttpConfig, UnsignedRequest, bucket_path, object_path};
 use std::path::Path;
 use std::time::Duration;
 use tenfour_types::{NameError, Scaled};
@@ -119,7 +119,7 @@ pub enum ClientError {
 #[derive(Clone)]
 pub struct S3 {
     bucket: String,
-    service: Service,
+    service: SignedHttpClient,
 }
 
 /// A response whose body has been read completely.
@@ -171,14 +171,15 @@ impl S3 {
         ca_bundle: Option<&Path>,
     ) -> Result<Self, ClientError> {
         bucket_path(bucket)?;
-        let config = ServiceConfig {
+        let config = SignedHttpConfig {
             endpoint,
             region,
             access_key,
             secret_key,
             session_token: None,
         };
-        let service = Service::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
+        let service =
+            SignedHttpClient::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         Ok(Self {
             bucket: bucket.to_owned(),
             service,
@@ -194,7 +195,10 @@ impl S3 {
     pub async fn create_bucket(&self) -> Result<(), ClientError> {
         match self
             .service
-            .send(Call::new(Method::PUT, bucket_path(&self.bucket)?))
+            .send(UnsignedRequest::new(
+                Method::PUT,
+                bucket_path(&self.bucket)?,
+            ))
             .await
         {
             Ok(_) => Ok(()),
@@ -208,7 +212,7 @@ impl S3 {
 
     /// Enables versioning on the bucket.
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
-        let mut call = Call::new(Method::PUT, bucket_path(&self.bucket)?);
+        let mut call = UnsignedRequest::new(Method::PUT, bucket_path(&self.bucket)?);
         call.query = vec![owned_parameter(("versioning", ""))];
         let configuration = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
@@ -218,7 +222,7 @@ impl S3 {
 
     /// Returns the number of versions and delete markers on the first page of the listing.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
-        let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
+        let mut call = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
         call.query = [
             ("versions", ""),
             ("encoding-type", "url"),
@@ -234,7 +238,7 @@ impl S3 {
     pub async fn put(&self, key: &str, body: impl Into<Body>) -> Result<String, ClientError> {
         let response = self
             .service
-            .send(Call {
+            .send(UnsignedRequest {
                 body: body.into(),
                 ..self.object_call(Method::PUT, key)?
             })
@@ -253,7 +257,7 @@ impl S3 {
             range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
         let headers = range.into_iter().collect();
         self.service
-            .send(Call {
+            .send(UnsignedRequest {
                 headers,
                 ..self.object_call(Method::GET, key)?
             })
@@ -285,11 +289,11 @@ impl S3 {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        let call = Call {
+        let call = UnsignedRequest {
             query,
             headers,
             body: body.into(),
-            ..Call::new(method, path)
+            ..UnsignedRequest::new(method, path)
         };
         let (parts, body) = self.service.send(call).await?.into_parts();
         Ok(Answer {
@@ -298,8 +302,15 @@ impl S3 {
         })
     }
 
-    fn object_call(&self, method: Method, key: &str) -> Result<Call<'static>, ClientError> {
-        Ok(Call::new(method, object_path(&self.bucket, key)?))
+    fn object_call(
+        &self,
+        method: Method,
+        key: &str,
+    ) -> Result<UnsignedRequest<'static>, ClientError> {
+        Ok(UnsignedRequest::new(
+            method,
+            object_path(&self.bucket, key)?,
+        ))
     }
 
     /// Reads a whole object, or a range of it, into memory.
@@ -353,8 +364,8 @@ impl S3 {
         delimiter: Option<&str>,
         token: Option<&str>,
     ) -> Result<Listing, ClientError> {
-        let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
-        let optional = [("delimiter", delimiter), ("continuation-token", token)];
+        let mut call = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
+        let optional_parameters = [("delimiter", delimiter), ("continuation-token", token)];
         call.query = [
             ("list-type", "2"),
             ("encoding-type", "url"),
@@ -363,7 +374,7 @@ impl S3 {
         .map(owned_parameter)
         .into();
         call.query.extend(
-            optional
+            optional_parameters
                 .into_iter()
                 .filter_map(|(name, value)| Some(owned_parameter((name, value?)))),
         );

@@ -30,7 +30,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(60);
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
 /// Endpoint and credentials of an S3 service.
-pub(crate) struct ServiceConfig<'a> {
+pub(crate) struct SignedHttpConfig<'a> {
     pub(crate) endpoint: &'a str,
     pub(crate) region: &'a str,
     pub(crate) access_key: &'a str,
@@ -41,22 +41,22 @@ pub(crate) struct ServiceConfig<'a> {
 
 /// A client for an S3 service, with one user's credentials. Clones share their connections.
 #[derive(Clone)]
-pub(crate) struct Service {
+pub(crate) struct SignedHttpClient {
     /// Scheme and authority.
     origin: String,
     host: String,
     /// Prefix of every path, without a trailing slash.
-    prefix: String,
+    path_prefix: String,
     region: String,
     access_key: String,
     secret_key: String,
     session_token: Option<String>,
-    response_deadline: Duration,
-    http: HttpPool,
+    response_base_timeout: Duration,
+    pool: HttpPool,
 }
 
 /// An unsigned request.
-pub(crate) struct Call<'a> {
+pub(crate) struct UnsignedRequest<'a> {
     pub(crate) method: Method,
     /// Built by [`bucket_path`] or [`object_path`].
     pub(crate) path: String,
@@ -69,7 +69,7 @@ pub(crate) struct Call<'a> {
     pub(crate) sha256: Option<[u8; 32]>,
 }
 
-impl Call<'_> {
+impl UnsignedRequest<'_> {
     pub(crate) fn new(method: Method, path: String) -> Self {
         Self {
             method,
@@ -82,18 +82,18 @@ impl Call<'_> {
     }
 }
 
-impl Service {
+impl SignedHttpClient {
     pub(crate) fn new(
-        service_config: &ServiceConfig<'_>,
-        connect_deadline: Duration,
-        response_deadline: Duration,
+        service_config: &SignedHttpConfig<'_>,
+        connect_timeout: Duration,
+        response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http"],
             None,
             service_config,
-            connect_deadline,
-            response_deadline,
+            connect_timeout,
+            response_base_timeout,
         )
     }
 
@@ -101,25 +101,25 @@ impl Service {
     /// the system's trust store.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
-        service_config: &ServiceConfig<'_>,
-        connect_deadline: Duration,
-        response_deadline: Duration,
+        service_config: &SignedHttpConfig<'_>,
+        connect_timeout: Duration,
+        response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http", "https"],
             ca_bundle,
             service_config,
-            connect_deadline,
-            response_deadline,
+            connect_timeout,
+            response_base_timeout,
         )
     }
 
     fn build(
         schemes: &[&str],
         ca_bundle: Option<&Path>,
-        service_config: &ServiceConfig<'_>,
-        connect_deadline: Duration,
-        response_deadline: Duration,
+        service_config: &SignedHttpConfig<'_>,
+        connect_timeout: Duration,
+        response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
         let invalid_endpoint = || ClientError::Endpoint(service_config.endpoint.to_owned());
         let uri: http::Uri = service_config
@@ -136,35 +136,38 @@ impl Service {
         }
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(connect_deadline.scaled()));
+        connector.set_connect_timeout(Some(connect_timeout.scaled()));
         connector.set_keepalive(Some(KEEPALIVE_INTERVAL.scaled()));
         connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL.scaled()));
         connector.set_tcp_user_timeout(Some(USER_TIMEOUT.scaled()));
         Ok(Self {
             origin: format!("{scheme}://{host}"),
             host: host.to_owned(),
-            prefix: uri.path().trim_end_matches('/').to_owned(),
+            path_prefix: uri.path().trim_end_matches('/').to_owned(),
             region: service_config.region.to_owned(),
             access_key: service_config.access_key.to_owned(),
             secret_key: service_config.secret_key.to_owned(),
             session_token: service_config.session_token.map(str::to_owned),
-            response_deadline,
-            http: match scheme {
-                "https" => HttpPool::tls(connector, tls::config(ca_bundle)?),
+            response_base_timeout,
+            pool: match scheme {
+                "https" => HttpPool::tls(connector, tls::build_config(ca_bundle)?),
                 _ => HttpPool::plain(connector),
             },
         })
     }
 
     /// Signs and sends a request. Any status other than 2xx is an error.
-    pub(crate) async fn send(&self, call: Call<'_>) -> Result<Response<Incoming>, ClientError> {
+    pub(crate) async fn send(
+        &self,
+        call: UnsignedRequest<'_>,
+    ) -> Result<Response<Incoming>, ClientError> {
         let bytes = call.body.size_hint().exact().unwrap_or(0);
         let request = self.sign(call, SystemTime::now())?;
-        let time_limit = response_timeout(self.response_deadline, bytes).scaled();
-        let reply = timeout(time_limit, self.http.request(request))
+        let max_wait = response_timeout(self.response_base_timeout, bytes).scaled();
+        let result = timeout(max_wait, self.pool.request(request))
             .await
             .map_err(|_| ClientError::TimedOut)?;
-        let response = reply.map_err(|error| match error.is_connect() {
+        let response = result.map_err(|error| match error.is_connect() {
             true => ClientError::Unreachable(format!(
                 "failed to reach {}: {}",
                 self.origin,
@@ -182,8 +185,12 @@ impl Service {
         })
     }
 
-    fn sign(&self, call: Call<'_>, now: SystemTime) -> Result<Request<Body>, ClientError> {
-        let Call {
+    fn sign(
+        &self,
+        call: UnsignedRequest<'_>,
+        now: SystemTime,
+    ) -> Result<Request<Body>, ClientError> {
+        let UnsignedRequest {
             method,
             path,
             query,
@@ -191,8 +198,8 @@ impl Service {
             body,
             sha256,
         } = call;
-        let amz_date = timestamp(now);
-        let path = format!("{}{path}", self.prefix);
+        let amz_date = format_amz_date(now);
+        let path = format!("{}{path}", self.path_prefix);
         let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = BTreeMap::from([
             ("host".to_owned(), self.host.clone()),
@@ -228,7 +235,7 @@ impl Service {
             secret_key,
             ..
         } = self;
-        let canonical = CanonicalRequest {
+        let canonical_request = CanonicalRequest {
             method: method.as_str(),
             path: &path,
             query: &query,
@@ -241,7 +248,7 @@ impl Service {
             region,
             service: "s3",
         };
-        let authorization = signer.authorization(&canonical, &amz_date);
+        let authorization = signer.authorization(&canonical_request, &amz_date);
         let separator = if query.is_empty() { "" } else { "?" };
         let mut request = Request::builder()
             .uri(format!("{}{path}{separator}{query}", self.origin))
@@ -252,14 +259,14 @@ impl Service {
         for (name, value) in &headers {
             request = request.header(
                 name,
-                HeaderValue::from_bytes(value.as_bytes()).map_err(malformed)?,
+                HeaderValue::from_bytes(value.as_bytes()).map_err(malformed_error)?,
             );
         }
-        request.method(method).body(body).map_err(malformed)
+        request.method(method).body(body).map_err(malformed_error)
     }
 }
 
-fn malformed(error: impl Into<http::Error>) -> ClientError {
+fn malformed_error(error: impl Into<http::Error>) -> ClientError {
     ClientError::Malformed(error.into().to_string())
 }
 
@@ -301,10 +308,10 @@ fn to_hex(bytes: [u8; 32]) -> String {
 }
 
 /// Formats a time as `YYYYMMDDTHHMMSSZ`.
-fn timestamp(now: SystemTime) -> String {
+fn format_amz_date(now: SystemTime) -> String {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let (day, second) = (seconds / 86_400, seconds % 86_400);
-    let date = format_date(i64::try_from(day).unwrap_or_default());
+    let (days_since_epoch, second) = (seconds / 86_400, seconds % 86_400);
+    let date = format_date(i64::try_from(days_since_epoch).unwrap_or_default());
     format!(
         "{date}T{:02}{:02}{:02}Z",
         second / 3600,
@@ -319,8 +326,8 @@ mod tests {
 
     const SIGNING_TIME: Duration = Duration::from_secs(784_111_777);
 
-    fn service_config(endpoint: &str) -> ServiceConfig<'_> {
-        ServiceConfig {
+    fn service_config(endpoint: &str) -> SignedHttpConfig<'_> {
+        SignedHttpConfig {
             endpoint,
             region: "us-east-1",
             access_key: "a",
@@ -329,12 +336,12 @@ mod tests {
         }
     }
 
-    fn service(endpoint: &str) -> Result<Service, ClientError> {
+    fn service(endpoint: &str) -> Result<SignedHttpClient, ClientError> {
         let config = service_config(endpoint);
-        Service::new(&config, Duration::from_secs(1), Duration::from_secs(1))
+        SignedHttpClient::new(&config, Duration::from_secs(1), Duration::from_secs(1))
     }
 
-    fn signed(endpoint: &str, call: Call<'_>) -> Request<Body> {
+    fn signed_request(endpoint: &str, call: UnsignedRequest<'_>) -> Request<Body> {
         service(endpoint)
             .unwrap()
             .sign(call, UNIX_EPOCH + SIGNING_TIME)
@@ -343,7 +350,10 @@ mod tests {
 
     #[test]
     fn timestamps_and_paths_follow_sigv4() {
-        assert_eq!(timestamp(UNIX_EPOCH + SIGNING_TIME), "19941106T084937Z");
+        assert_eq!(
+            format_amz_date(UNIX_EPOCH + SIGNING_TIME),
+            "19941106T084937Z"
+        );
         assert_eq!(
             object_path("bucket", "a key/ä+").unwrap(),
             "/bucket/a%20key/%C3%A4%2B"
@@ -354,7 +364,10 @@ mod tests {
     fn paths_are_validated_and_not_normalized() {
         for key in ["x/../y", "x/..", "..", ".", "./x", "/", "//x", "%2e%2e/x"] {
             let path = object_path("bucket", key).unwrap();
-            let request = signed("http://host:9000", Call::new(Method::DELETE, path.clone()));
+            let request = signed_request(
+                "http://host:9000",
+                UnsignedRequest::new(Method::DELETE, path.clone()),
+            );
             assert_eq!(request.uri().path(), path);
             assert_eq!(path, format!("/bucket/{}", key.replace('%', "%25")));
         }
@@ -367,16 +380,16 @@ mod tests {
         ] {
             assert!(object_path(bucket, key).is_err(), "{bucket:?} {key:?}");
         }
-        let prefixed = signed(
+        let prefixed_request = signed_request(
             "http://host/s3/",
-            Call::new(Method::GET, bucket_path("bucket").unwrap()),
+            UnsignedRequest::new(Method::GET, bucket_path("bucket").unwrap()),
         );
-        assert_eq!(prefixed.uri(), "http://host/s3/bucket");
+        assert_eq!(prefixed_request.uri(), "http://host/s3/bucket");
     }
 
     #[test]
     fn signed_request_matches_sent_request() {
-        let mut call = Call::new(Method::PUT, object_path("bucket", "k").unwrap());
+        let mut call = UnsignedRequest::new(Method::PUT, object_path("bucket", "k").unwrap());
         call.query = vec![("uploadId", "a/b=".into()), ("partNumber", "3".into())];
         let headers = [
             ("x-amz-meta-b", "two  words "),
@@ -387,18 +400,21 @@ mod tests {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
         call.sha256 = Some([0xab; 32]);
-        let request = signed("http://host:9000", call);
+        let request = signed_request("http://host:9000", call);
         assert_eq!(
             request.uri().query(),
             Some("partNumber=3&uploadId=a%2Fb%3D")
         );
-        let value = |name: &str| request.headers().get(name).unwrap().as_bytes();
-        assert_eq!(value("x-amz-meta-a"), "ä,2".as_bytes());
-        assert_eq!(value("x-amz-content-sha256"), "ab".repeat(32).as_bytes());
-        let signature = std::str::from_utf8(value("authorization")).unwrap();
-        assert_eq!(value("x-amz-security-token"), b"t");
-        let names = "SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-meta-a;x-amz-meta-b;x-amz-security-token,";
-        assert!(signature.contains(names), "{signature}");
+        let header_value = |name: &str| request.headers().get(name).unwrap().as_bytes();
+        assert_eq!(header_value("x-amz-meta-a"), "ä,2".as_bytes());
+        assert_eq!(
+            header_value("x-amz-content-sha256"),
+            "ab".repeat(32).as_bytes()
+        );
+        let authorization = std::str::from_utf8(header_value("authorization")).unwrap();
+        assert_eq!(header_value("x-amz-security-token"), b"t");
+        let signed_headers = "SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-meta-a;x-amz-meta-b;x-amz-security-token,";
+        assert!(authorization.contains(signed_headers), "{authorization}");
     }
 
     /// `/proc` shows which timer is active on a connection; 2 is the keepalive timer.
@@ -406,23 +422,27 @@ mod tests {
     async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let service = Service::new(&service_config(&endpoint), USER_TIMEOUT, USER_TIMEOUT).unwrap();
-        let call = Call::new(Method::GET, bucket_path("bucket").unwrap());
-        let request = tokio::spawn(async move { service.send(call).await.map(drop) });
-        let (_connection, client) = listener.accept().await.unwrap();
-        let local = format!("0100007F:{:04X}", client.port());
-        let is_probed = || {
+        let service =
+            SignedHttpClient::new(&service_config(&endpoint), USER_TIMEOUT, USER_TIMEOUT).unwrap();
+        let call = UnsignedRequest::new(Method::GET, bucket_path("bucket").unwrap());
+        let request_task = tokio::spawn(async move { service.send(call).await.map(drop) });
+        let (_connection, client_address) = listener.accept().await.unwrap();
+        let proc_address = format!("0100007F:{:04X}", client_address.port());
+        let has_keepalive_timer = || {
             let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
             let mut lines = table
                 .lines()
                 .map(|line| line.split_whitespace().collect::<Vec<_>>());
-            lines.any(|line| line[1] == local && line[5].starts_with("02:"))
+            lines.any(|line| line[1] == proc_address && line[5].starts_with("02:"))
         };
-        while !is_probed() {
-            assert!(!request.is_finished(), "the connection was never probed");
+        while !has_keepalive_timer() {
+            assert!(
+                !request_task.is_finished(),
+                "the connection was never probed"
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        request.abort();
+        request_task.abort();
     }
 
     #[test]

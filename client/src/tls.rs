@@ -34,7 +34,7 @@ pub(crate) enum HttpPool {
 
 impl HttpPool {
     pub(crate) fn plain(connector: HttpConnector) -> Self {
-        Self::Plain(client(connector))
+        Self::Plain(build_client(connector))
     }
 
     pub(crate) fn tls(mut connector: HttpConnector, config: ClientConfig) -> Self {
@@ -43,7 +43,7 @@ impl HttpPool {
             .with_tls_config(config)
             .https_only()
             .enable_http1();
-        Self::Tls(client(builder.wrap_connector(connector)))
+        Self::Tls(build_client(builder.wrap_connector(connector)))
     }
 
     pub(crate) fn request(&self, request: Request<Body>) -> ResponseFuture {
@@ -54,7 +54,7 @@ impl HttpPool {
     }
 }
 
-fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
+fn build_client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
     let mut builder = Client::builder(TokioExecutor::new());
     builder
         .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
@@ -63,13 +63,13 @@ fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
 }
 
 /// Builds a TLS configuration that trusts `ca_bundle`, or else the system's trust store.
-pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
-    let trusted = match ca_bundle {
+pub(crate) fn build_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
+    let trusted_certs = match ca_bundle {
         Some(file) => read_certificates(file)?,
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted.iter().cloned());
+    roots.add_parsable_certificates(trusted_certs.iter().cloned());
     let provider = Arc::new(aws_lc_rs::default_provider());
     let root_verifier =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
@@ -83,7 +83,7 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
     let config = config.map_err(|error| ClientError::Unreachable(error.to_string()))?;
     let verifier = Arc::new(Verifier {
         root_verifier,
-        trusted,
+        trusted_certs,
     });
     Ok(config
         .dangerous()
@@ -114,7 +114,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Client
 #[derive(Debug)]
 struct Verifier {
     root_verifier: Arc<WebPkiServerVerifier>,
-    trusted: Vec<CertificateDer<'static>>,
+    trusted_certs: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -136,7 +136,7 @@ impl ServerCertVerifier for Verifier {
         match result {
             // rustls has already checked the validity period, but not the server name.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.trusted.contains(end_entity) =>
+                if self.trusted_certs.contains(end_entity) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())

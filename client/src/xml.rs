@@ -42,13 +42,16 @@ pub(crate) fn text_of(xml: &str, name: &str) -> Option<String> {
 
 /// Checks that the document's root element has this name, is well-formed and is complete.
 pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
-    let malformed = |error: quick_xml::Error| ClientError::Malformed(error.to_string());
+    let malformed_error = |error: quick_xml::Error| ClientError::Malformed(error.to_string());
     let mut reader = Reader::from_str(xml);
     reader.config_mut().expand_empty_elements = true;
     loop {
-        match reader.read_event().map_err(malformed)? {
+        match reader.read_event().map_err(malformed_error)? {
             Event::Start(tag) if tag.local_name().as_ref() == name.as_bytes() => {
-                return reader.read_to_end(tag.name()).map(drop).map_err(malformed);
+                return reader
+                    .read_to_end(tag.name())
+                    .map(drop)
+                    .map_err(malformed_error);
             }
             Event::Start(_) | Event::Eof => return Err(missing_element(name)),
             _ => {}
@@ -94,7 +97,7 @@ pub(crate) struct ListedObject {
 pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     check_root(xml, "ListBucketResult")?;
     let is_encoded = text_of(xml, "EncodingType").as_deref() == Some("url");
-    let key = |entry: &str, name: &str| -> Result<String, ClientError> {
+    let decoded_key = |entry: &str, name: &str| -> Result<String, ClientError> {
         let text = text_of(entry, name).ok_or_else(|| missing_element(name))?;
         Ok(if is_encoded {
             url_decode(&text).unwrap_or(text)
@@ -102,10 +105,10 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
             text
         })
     };
-    let object = |entry: &str| -> Result<ListedObject, ClientError> {
+    let parse_object = |entry: &str| -> Result<ListedObject, ClientError> {
         let size = text_of(entry, "Size").map_or(Ok(0), |size| size.trim().parse());
         Ok(ListedObject {
-            key: key(entry, "Key")?,
+            key: decoded_key(entry, "Key")?,
             size: size.map_err(|_| missing_element("Size"))?,
             etag: text_of(entry, "ETag"),
             last_modified: text_of(entry, "LastModified"),
@@ -119,10 +122,10 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     };
     Ok(ObjectPage {
         objects: elements(xml, "Contents")
-            .map(object)
+            .map(parse_object)
             .collect::<Result<_, _>>()?,
         prefixes: elements(xml, "CommonPrefixes")
-            .map(|entry| key(entry, "Prefix"))
+            .map(|entry| decoded_key(entry, "Prefix"))
             .collect::<Result<_, _>>()?,
         next_token,
     })
@@ -177,13 +180,13 @@ mod tests {
                 .next_token,
             None
         );
-        for malformed in [
+        for malformed_xml in [
             &xml.replace("t+", ""),
             &xml.replace("</ListBucketResult>", ""),
             "<Error/>",
             "",
         ] {
-            assert!(parse_object_page(malformed).is_err(), "{malformed}");
+            assert!(parse_object_page(malformed_xml).is_err(), "{malformed_xml}");
         }
     }
 

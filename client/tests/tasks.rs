@@ -14,7 +14,7 @@ fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 
 /// Makes every call as an application would, with the task owning its client.
 #[expect(dead_code, reason = "only checked at compile time")]
-fn every_call(client: &Client, device: &DeviceRegion) {
+fn assert_every_call_is_spawnable(client: &Client, device: &DeviceRegion) {
     let clone_client = || client.clone();
     assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
@@ -27,16 +27,25 @@ fn every_call(client: &Client, device: &DeviceRegion) {
     });
     let client = clone_client();
     assert_spawnable(async move {
-        let (get, put) = (GetOptions::default(), PutOptions::default());
+        let (get_options, put_options) = (GetOptions::default(), PutOptions::default());
         let body = client.buffer(1).await.unwrap().freeze();
-        client.put_object("b", "k", &body, &put).await.unwrap();
-        client.put_version("b", "k", &body, &put).await.unwrap();
-        client.head_object("b", "k", &get).await.unwrap();
-        client.head_version("b", "k", "v", &get).await.unwrap();
-        let buffer = client.buffer(1).await.unwrap();
-        let (buffer, _) = client.get_object("b", "k", buffer, &get).await;
         client
-            .get_version("b", "k", "v", buffer.unwrap(), &get)
+            .put_object("b", "k", &body, &put_options)
+            .await
+            .unwrap();
+        client
+            .put_version("b", "k", &body, &put_options)
+            .await
+            .unwrap();
+        client.head_object("b", "k", &get_options).await.unwrap();
+        client
+            .head_version("b", "k", "v", &get_options)
+            .await
+            .unwrap();
+        let buffer = client.buffer(1).await.unwrap();
+        let (buffer, _) = client.get_object("b", "k", buffer, &get_options).await;
+        client
+            .get_version("b", "k", "v", buffer.unwrap(), &get_options)
             .await
             .1
             .unwrap();
@@ -51,16 +60,19 @@ fn every_call(client: &Client, device: &DeviceRegion) {
     });
     let (client, device) = (clone_client(), device.clone());
     assert_spawnable(async move {
-        let (get, put) = (GetOptions::default(), PutOptions::default());
+        let (get_options, put_options) = (GetOptions::default(), PutOptions::default());
         client
-            .put_from_device("b", "k", &device, &put)
+            .put_from_device("b", "k", &device, &put_options)
             .await
             .unwrap();
         client
-            .upload_part_from_device("b", "k", "u", 1, &device, &put)
+            .upload_part_from_device("b", "k", "u", 1, &device, &put_options)
             .await
             .unwrap();
-        client.get_to_device("b", "k", &device, &get).await.unwrap();
+        client
+            .get_to_device("b", "k", &device, &get_options)
+            .await
+            .unwrap();
     });
     let client = clone_client();
     assert_spawnable(async move {
@@ -100,7 +112,7 @@ fn every_call(client: &Client, device: &DeviceRegion) {
 fn every_public_call_is_covered() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
     let this_file = include_str!("tasks.rs");
-    let mut calls = 0;
+    let mut call_count = 0;
     for file in std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -110,15 +122,15 @@ fn every_public_call_is_covered() {
         } else {
             String::new()
         };
-        for call in text.split("\n    pub async fn ").skip(1) {
-            let name = call.split('(').next().unwrap();
+        for fn_source in text.split("\n    pub async fn ").skip(1) {
+            let name = fn_source.split('(').next().unwrap();
             assert!(
                 this_file.contains(&format!(".{name}(")) || name == "connect",
                 "{name} in {} is not covered",
                 file.display()
             );
-            calls += 1;
+            call_count += 1;
         }
     }
-    assert!(calls > 15, "only {calls} calls were found");
+    assert!(call_count > 15, "only {call_count} calls were found");
 }

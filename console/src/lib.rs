@@ -16,7 +16,7 @@ pub struct Asset {
 
 const ETAG: &str = include_str!("../dist/etag");
 
-const fn text(bytes: &'static [u8], content_type: &'static str) -> Asset {
+const fn new_asset(bytes: &'static [u8], content_type: &'static str) -> Asset {
     Asset {
         bytes,
         content_type,
@@ -24,19 +24,19 @@ const fn text(bytes: &'static [u8], content_type: &'static str) -> Asset {
     }
 }
 
-static PAGE: Asset = text(
+static PAGE: Asset = new_asset(
     include_bytes!("../dist/index.html"),
     "text/html; charset=utf-8",
 );
-static SCRIPT: Asset = text(
+static SCRIPT: Asset = new_asset(
     include_bytes!("../dist/console.js"),
     "text/javascript; charset=utf-8",
 );
-static STYLE: Asset = text(
+static STYLE: Asset = new_asset(
     include_bytes!("../dist/console.css"),
     "text/css; charset=utf-8",
 );
-static ICON: Asset = text(include_bytes!("../dist/icon.svg"), "image/svg+xml");
+static ICON: Asset = new_asset(include_bytes!("../dist/icon.svg"), "image/svg+xml");
 
 /// Returns the file at `path`, relative to `/-/console/`. The empty path is the index page.
 #[must_use]
@@ -93,12 +93,15 @@ mod tests {
 
     #[test]
     fn etag_is_a_valid_header_value() {
-        let inner = ETAG
+        let unquoted_etag = ETAG
             .strip_prefix('"')
             .and_then(|rest| rest.strip_suffix('"'))
             .expect("quotes");
         assert!(
-            inner.len() >= 16 && inner.bytes().all(|byte| byte.is_ascii_alphanumeric()),
+            unquoted_etag.len() >= 16
+                && unquoted_etag
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric()),
             "{ETAG}"
         );
     }

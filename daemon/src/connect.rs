@@ -30,7 +30,7 @@ pub struct ClusterArguments {
 impl ClusterArguments {
     /// Returns the cluster's connection settings, and applies its `timeout_scale` and feature level
     /// to this process.
-    pub fn section(&self) -> Result<ClusterSection> {
+    pub fn load_cluster_section(&self) -> Result<ClusterSection> {
         let (mut section, file) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
             None => (
@@ -56,10 +56,10 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
         );
     }
     // Use the timeout scale of the last start.
-    let last_config = root.join("meta-1").join("config.toml");
-    let timeout_scale = match last_config.exists() {
+    let last_config_path = root.join("meta-1").join("config.toml");
+    let timeout_scale = match last_config_path.exists() {
         true => {
-            config::read::<CommonConfig>(&last_config)?
+            config::read::<CommonConfig>(&last_config_path)?
                 .cluster
                 .timeout_scale
         }
@@ -112,7 +112,7 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
         cluster: section.cluster_id()?,
         cluster_key: section.cluster_key()?,
         peers: section.metadata.clone(),
-        deadline: Duration::from_secs(10),
+        timeout: Duration::from_secs(10),
     };
     let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
     let peers = peers.join(", ");
@@ -149,7 +149,7 @@ pub async fn connect_scope_within(
     scope: ConfigScope,
     max_wait: Duration,
 ) -> Result<Metadata> {
-    let (give_up_at, mut backoff, mut log_limiter) = (
+    let (deadline, mut backoff, mut log_limiter) = (
         Instant::now() + max_wait,
         POLL_INTERVAL,
         LogLimiter::default(),
@@ -166,12 +166,12 @@ pub async fn connect_scope_within(
             }
         };
         let now = Instant::now();
-        if now > give_up_at {
+        if now > deadline {
             return Err(error);
         }
         let line = format!("{error:#}");
-        if let Some(left_out) = log_limiter.admit(&line, now.into_std()) {
-            tracing::warn!(left_out, "{line}");
+        if let Some(suppressed_count) = log_limiter.admit(&line, now.into_std()) {
+            tracing::warn!(left_out = suppressed_count, "{line}");
         }
         backoff = if is_transient {
             POLL_INTERVAL
@@ -197,23 +197,23 @@ mod tests {
             listener.local_addr().unwrap(),
             Arc::<AtomicUsize>::default(),
         );
-        let count = Arc::clone(&attempts);
+        let attempt_counter = Arc::clone(&attempts);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                count.fetch_add(1, Ordering::Relaxed);
+                attempt_counter.fetch_add(1, Ordering::Relaxed);
                 let _ = handshake::accept(&mut stream, &ClusterKey::from_bytes([7; 32]), b"").await;
             }
         });
         let dir = tempfile::tempdir().unwrap();
-        let key = dir.path().join("cluster.key");
+        let key_path = dir.path().join("cluster.key");
         let text = format!(
             "id = '{}'\nkey_file = '{}'\nmetadata = ['{address}']",
             "11".repeat(16),
-            key.display()
+            key_path.display()
         );
         let section: ClusterSection = toml::from_str(&text).unwrap();
-        let reason = |error: anyhow::Error| format!("{error:#}");
-        let missing_key_error = reason(
+        let error_text = |error: anyhow::Error| format!("{error:#}");
+        let missing_key_error = error_text(
             connect_within(&section, Duration::ZERO)
                 .await
                 .err()
@@ -224,8 +224,8 @@ mod tests {
             "{missing_key_error}"
         );
 
-        std::fs::write(&key, "5e".repeat(32)).unwrap();
-        let wrong_key_error = reason(
+        std::fs::write(&key_path, "5e".repeat(32)).unwrap();
+        let wrong_key_error = error_text(
             connect_within(&section, Duration::from_secs(2))
                 .await
                 .err()

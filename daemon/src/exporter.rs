@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
-use tenfour_report::lifecycle::Lifecycle;
+use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::{backups, usage};
 use tokio::net::TcpListener;
@@ -60,7 +60,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
         listen,
         buckets: buckets_max,
     } = arguments;
-    let section = cluster.section()?;
+    let section = cluster.load_cluster_section()?;
     let exporter = Exporter {
         cluster,
         section,
@@ -93,7 +93,7 @@ impl Exporter {
                 "failed to get the cluster's state from the metadata service: {error:#}"
             );
         }
-        page.metadata_up(result.is_ok());
+        page.add_metadata_up(result.is_ok());
         match gateway_sockets(&self.cluster) {
             Ok(sockets) => {
                 page.add_gateway_counters(&counters::read_per_gateway(&sockets).await);
@@ -111,9 +111,9 @@ impl Exporter {
             .await?;
         // Run concurrently, since an unreachable replica delays each query by the same timeout.
         let budget = TimeBudget {
-            responses: STEP_TIMEOUT,
-            misplaced_stripes: STEP_TIMEOUT,
-            all_stripes: Duration::ZERO,
+            response_timeout: STEP_TIMEOUT,
+            misplaced_scan_timeout: STEP_TIMEOUT,
+            full_scan_timeout: Duration::ZERO,
             ..TimeBudget::polling()
         };
         let (health, flush_waits, metrics, backups, lifecycle) = tokio::join!(
@@ -121,7 +121,7 @@ impl Exporter {
             metadata.flush_waits(),
             metadata.metrics(),
             backups::fetch(metadata),
-            Lifecycle::fetch(metadata),
+            LifecycleProgress::fetch(metadata),
         );
         let health = health?;
         // This must be the last await: if the scrape timed out after `page.add_health`, the page
@@ -163,7 +163,7 @@ pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
 
 /// Returns the text of a single scrape.
 pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
-    let section = cluster.section()?;
+    let section = cluster.load_cluster_section()?;
     let exporter = Exporter {
         cluster: cluster.clone(),
         section,

@@ -23,14 +23,14 @@ impl<T, E: Error + Send + Sync + 'static> PathContext<T> for Result<T, E> {
 
 /// Size of the file system that holds `path`.
 pub fn filesystem_size_bytes(path: &Path) -> Result<u64> {
-    let status = rustix::fs::statvfs(path).with_path(path)?;
-    Ok(status.f_blocks.saturating_mul(status.f_frsize))
+    let stats = rustix::fs::statvfs(path).with_path(path)?;
+    Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
 }
 
 /// Free bytes of the file system that holds `path`.
 pub fn free_bytes(path: &Path) -> Result<u64> {
-    let status = rustix::fs::statvfs(path).with_path(path)?;
-    Ok(status.f_bavail.saturating_mul(status.f_frsize))
+    let stats = rustix::fs::statvfs(path).with_path(path)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Atomically writes a file that only its owner can read: writes a temporary file, syncs it,
@@ -71,8 +71,13 @@ pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     let dir = parent_dir(path);
     let mut file = NamedTempFile::new_in(dir).with_context(context)?;
     if geteuid().is_root() {
-        let owner = dir.metadata().with_context(context)?;
-        fchown(file.as_file(), Some(owner.uid()), Some(owner.gid())).with_context(context)?;
+        let dir_metadata = dir.metadata().with_context(context)?;
+        fchown(
+            file.as_file(),
+            Some(dir_metadata.uid()),
+            Some(dir_metadata.gid()),
+        )
+        .with_context(context)?;
     }
     file.write_all(text.as_bytes()).with_context(context)?;
     file.as_file().sync_all().with_context(context)?;
@@ -87,8 +92,13 @@ pub fn chown_like(path: &Path, reference: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
     }
-    let owner = reference.metadata().with_path(reference)?;
-    chown(path, Some(owner.uid()), Some(owner.gid())).with_path(path)
+    let reference_metadata = reference.metadata().with_path(reference)?;
+    chown(
+        path,
+        Some(reference_metadata.uid()),
+        Some(reference_metadata.gid()),
+    )
+    .with_path(path)
 }
 
 /// Returns the directory that contains `path`, or `.` for a bare file name.
@@ -100,10 +110,10 @@ pub fn parent_dir(path: &Path) -> &Path {
 
 /// When root replaces a file, gives the new file the old one's owner, so that the cluster's service
 /// user can still read it.
-fn keep_owner(file: &File, replaced: &Path) -> io::Result<()> {
-    match replaced.metadata() {
-        Ok(replaced) if geteuid().is_root() && replaced.uid() != 0 => {
-            fchown(file, Some(replaced.uid()), Some(replaced.gid()))
+fn keep_owner(file: &File, replaced_path: &Path) -> io::Result<()> {
+    match replaced_path.metadata() {
+        Ok(metadata) if geteuid().is_root() && metadata.uid() != 0 => {
+            fchown(file, Some(metadata.uid()), Some(metadata.gid()))
         }
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),

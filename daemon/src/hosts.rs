@@ -61,10 +61,10 @@ fn resolve(name: &str) -> Result<Vec<IpAddr>> {
 /// Returns the first address that can be bound. Prefers IPv4, since not every client supports IPv6.
 fn first_bindable_address(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
     addresses.sort_by_key(IpAddr::is_ipv6);
-    let local = addresses
+    let local_address = addresses
         .iter()
         .find(|address| TcpListener::bind((**address, 0)).is_ok());
-    local.copied().with_context(|| {
+    local_address.copied().with_context(|| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         format!(
             "{name:?} resolves to {}, which is not an address of this machine",
@@ -89,13 +89,13 @@ mod tests {
         );
         assert_eq!(parse_ip("localhost").unwrap().to_string(), "127.0.0.1");
         assert_eq!(parse_ip("[::1]").unwrap().to_string(), "::1");
-        for invalid in ["9000", "localhost", "10.0.0:9000"] {
+        for invalid_text in ["9000", "localhost", "10.0.0:9000"] {
             assert!(
-                parse_listen_address(invalid)
+                parse_listen_address(invalid_text)
                     .unwrap_err()
                     .to_string()
                     .contains("expected a host and port"),
-                "{invalid}"
+                "{invalid_text}"
             );
         }
         assert!(

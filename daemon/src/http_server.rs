@@ -26,14 +26,14 @@ pub(crate) type Reply = Response<Full<Bytes>>;
 pub(crate) async fn serve(
     listener: &TcpListener,
     path: &str,
-    not_found: &'static str,
+    not_found_text: &'static str,
     render_page: impl AsyncFn() -> Reply,
 ) {
     let render_page = &render_page;
-    let clients = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
-    clients
-        .for_each_concurrent(CONNECTIONS_MAX, |client| {
-            serve_connection(client, path, not_found, render_page)
+    let connections = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
+    connections
+        .for_each_concurrent(CONNECTIONS_MAX, |stream| {
+            serve_connection(stream, path, not_found_text, render_page)
         })
         .await;
 }
@@ -54,9 +54,9 @@ async fn accept(listener: &TcpListener) -> TcpStream {
 }
 
 async fn serve_connection(
-    client: TcpStream,
+    stream: TcpStream,
     path: &str,
-    not_found: &'static str,
+    not_found_text: &'static str,
     render_page: &impl AsyncFn() -> Reply,
 ) {
     let service = service_fn(async |request: Request<Incoming>| {
@@ -65,12 +65,12 @@ async fn serve_connection(
         Ok::<_, Infallible>(if is_page_request {
             render_page().await
         } else {
-            text_reply(StatusCode::NOT_FOUND, not_found)
+            text_reply(StatusCode::NOT_FOUND, not_found_text)
         })
     });
     let connection = http1::Builder::new()
         .keep_alive(false)
-        .serve_connection(TokioIo::new(client), service);
+        .serve_connection(TokioIo::new(stream), service);
     // An error here only means that the client disconnected.
     drop(timeout(CONNECTION_TIMEOUT, connection).await);
 }

@@ -7,11 +7,11 @@ use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_rdma::Fabric;
 
 /// Starts an in-process gateway that serves no clients.
-pub async fn internal_gateway(section: &ClusterSection, fabric: Fabric) -> Result<Gateway> {
-    Ok(Gateway::start(config(section, fabric)?).await?)
+pub async fn start_internal_gateway(section: &ClusterSection, fabric: Fabric) -> Result<Gateway> {
+    Ok(Gateway::start(gateway_config(section, fabric)?).await?)
 }
 
-fn config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
+fn gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
         fabric,
         pool_bytes: 64 << 20,
@@ -30,7 +30,7 @@ pub async fn with_internal_gateway<T>(
     fabric: Fabric,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
-    with_gateway(config(section, fabric)?, work).await
+    with_gateway(gateway_config(section, fabric)?, work).await
 }
 
 /// Like `with_internal_gateway`, but with a custom configuration.

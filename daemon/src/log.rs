@@ -91,8 +91,8 @@ impl LogFormat {
 /// Applies the `log_level` and `log_format` options. Unset options fall back to the environment.
 pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
     let directives = match level {
-        Some(level) => filter("log_level", level)?,
-        None => filter(
+        Some(level) => parse_filter("log_level", level)?,
+        None => parse_filter(
             FILTER_VARIABLE,
             &std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| SERVER_DEFAULT_LEVEL.to_owned()),
         )?,
@@ -114,7 +114,7 @@ pub fn init(level: &str) -> Result<()> {
     if let Some(format) = LogFormat::from_environment()? {
         format.set_for_process();
     }
-    let (filter, handle) = reload::Layer::new(filter(FILTER_VARIABLE, &directives)?);
+    let (filter, handle) = reload::Layer::new(parse_filter(FILTER_VARIABLE, &directives)?);
     let _ = FILTER.set(handle);
     let format_layer = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
@@ -130,13 +130,13 @@ pub fn init(level: &str) -> Result<()> {
         .init();
     if with_priority || IS_JSON.load(Ordering::Relaxed) {
         std::panic::set_hook(Box::new(|panic| {
-            let trace = Backtrace::capture();
-            let trace = if trace.status() == BacktraceStatus::Captured {
-                trace.to_string()
+            let backtrace = Backtrace::capture();
+            let backtrace_text = if backtrace.status() == BacktraceStatus::Captured {
+                backtrace.to_string()
             } else {
                 String::new()
             };
-            write(Level::ERROR, &format!("{panic}\n{trace}"));
+            write_to_stderr(Level::ERROR, &format!("{panic}\n{backtrace_text}"));
         }));
     }
     Ok(())
@@ -144,15 +144,15 @@ pub fn init(level: &str) -> Result<()> {
 
 /// Writes a message for the user to standard error, bypassing the filter. Write errors are ignored.
 pub fn notice(text: &str) {
-    write(Level::INFO, text);
+    write_to_stderr(Level::INFO, text);
 }
 
 /// Like `notice`, at error priority.
 pub fn report_error(text: &str) {
-    write(Level::ERROR, text);
+    write_to_stderr(Level::ERROR, text);
 }
 
-fn write(level: Level, text: &str) {
+fn write_to_stderr(level: Level, text: &str) {
     let text = if IS_JSON.load(Ordering::Relaxed) {
         as_json(
             level,
@@ -174,12 +174,12 @@ fn write(level: Level, text: &str) {
 /// Whether standard error is the journal. The variable alone is not enough, because children
 /// inherit it even if their standard error is redirected.
 fn is_journal() -> bool {
-    let Ok(journal) = std::env::var(JOURNAL_VARIABLE) else {
+    let Ok(journal_stream) = std::env::var(JOURNAL_VARIABLE) else {
         return false;
     };
     let stderr_stat = rustix::fs::fstat(std::io::stderr());
     stderr_stat.is_ok_and(|stderr_stat| {
-        journal == format!("{}:{}", stderr_stat.st_dev, stderr_stat.st_ino)
+        journal_stream == format!("{}:{}", stderr_stat.st_dev, stderr_stat.st_ino)
     })
 }
 
@@ -195,8 +195,8 @@ fn priority(level: Level) -> u8 {
 
 /// Prefixes each line with its priority.
 fn with_priority_prefix(level: Level, text: &str) -> String {
-    let lines = text.lines().filter(|line| !line.is_empty());
-    lines
+    let layer = text.lines().filter(|line| !line.is_empty());
+    layer
         .map(|line| format!("<{}>{line}\n", priority(level)))
         .collect()
 }
@@ -231,7 +231,12 @@ where
         if is_json {
             let mut fields = Fields::default();
             event.record(&mut fields);
-            text = as_json(level, event.metadata().target(), fields.0, spans(context));
+            text = as_json(
+                level,
+                event.metadata().target(),
+                fields.0,
+                enclosing_spans(context),
+            );
             text.push('\n');
         } else {
             self.inner
@@ -275,20 +280,20 @@ impl Visit for Fields {
 }
 
 /// Returns the name and formatted fields of each enclosing span, outermost first.
-fn spans<S, N>(context: &FmtContext<'_, S, N>) -> Vec<Value>
+fn enclosing_spans<S, N>(context: &FmtContext<'_, S, N>) -> Vec<Value>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     let scope = context.event_scope().into_iter().flat_map(Scope::from_root);
-    let rendered = scope.map(|span| {
+    let span_values = scope.map(|span| {
         let extensions = span.extensions();
         let fields = extensions
             .get::<FormattedFields<N>>()
             .map_or("", |fields| fields.fields.as_str());
         json!({"name": span.name(), "fields": fields})
     });
-    rendered.collect()
+    span_values.collect()
 }
 
 /// Formats an event as a JSON object, without a trailing newline.
@@ -314,17 +319,17 @@ fn as_json(
 }
 
 /// Parses `level` and `target=level` directives, which override `LIBRARY_LEVELS`.
-fn filter(option: &str, directives: &str) -> Result<Targets> {
-    let (mut filter, mut inherited) = (Targets::new(), Targets::new());
-    for part in LIBRARY_LEVELS
+fn parse_filter(option: &str, directives: &str) -> Result<Targets> {
+    let (mut filter, mut inherited_filter) = (Targets::new(), Targets::new());
+    for directive in LIBRARY_LEVELS
         .split(',')
         .chain(directives.split(','))
         .map(str::trim)
-        .filter(|part| !part.is_empty())
+        .filter(|directive| !directive.is_empty())
     {
-        let (target, level) = part
+        let (target, level) = directive
             .split_once('=')
-            .map_or((None, part), |(target, level)| (Some(target), level));
+            .map_or((None, directive), |(target, level)| (Some(target), level));
         let Ok(level) = level.parse::<LevelFilter>() else {
             bail!(
                 "invalid {option}={directives}: {level:?} is not a log level. Use off, error, \
@@ -335,26 +340,26 @@ fn filter(option: &str, directives: &str) -> Result<Targets> {
         filter = match target {
             Some(target) if target.split("::").next() == Some(SUPPRESSED_TARGET) => filter,
             Some(target) => {
-                inherited.extend(split_targets(target).map(|target| (target, level)));
+                inherited_filter.extend(split_targets(target).map(|target| (target, level)));
                 filter.with_target(target, level)
             }
             None => filter.with_default(level),
         };
     }
     // A level given for a target by its own name replaces an inherited one.
-    inherited.extend(filter.iter());
-    let filter = inherited.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
+    inherited_filter.extend(filter.iter());
+    let filter = inherited_filter.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
     Ok(filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
 /// Returns the same module path in each crate that was split from the crate of `target`.
 fn split_targets(target: &str) -> impl Iterator<Item = String> {
     let (name, path) = target.split_at(target.find("::").unwrap_or(target.len()));
-    let parts = SPLIT_CRATES
+    let split_crates = SPLIT_CRATES
         .iter()
         .filter(move |(original_crate, _)| *original_crate == name)
-        .flat_map(|(_, parts)| *parts);
-    parts.map(move |part| format!("{part}{path}"))
+        .flat_map(|(_, split_crates)| *split_crates);
+    split_crates.map(move |crate_name| format!("{crate_name}{path}"))
 }
 
 #[cfg(test)]
@@ -362,12 +367,12 @@ mod tests {
     use super::*;
     use std::sync::{Arc, Mutex};
 
-    static PLAIN: AtomicBool = AtomicBool::new(false);
-    static JSON: AtomicBool = AtomicBool::new(true);
+    static TEXT_FORMAT: AtomicBool = AtomicBool::new(false);
+    static JSON_FORMAT: AtomicBool = AtomicBool::new(true);
 
     #[test]
     fn levels_apply_globally_or_per_target() {
-        let filter = filter(
+        let filter = parse_filter(
             FILTER_VARIABLE,
             "info,, sled=warn, tenfour_gateway::access=debug,",
         )
@@ -383,7 +388,7 @@ mod tests {
     #[test]
     fn filters_apply_to_split_crates_unless_overridden() {
         let directives = "info,tenfour_kms=warn,tenfour_gateway=debug,tenfour_cli::process=debug";
-        let filter = filter(FILTER_VARIABLE, directives).unwrap();
+        let filter = parse_filter(FILTER_VARIABLE, directives).unwrap();
         assert!(filter.would_enable("tenfour_s3::server", &Level::DEBUG));
         assert!(!filter.would_enable("tenfour_kms", &Level::INFO));
         assert!(filter.would_enable("tenfour_daemon::process::node", &Level::DEBUG));
@@ -393,57 +398,58 @@ mod tests {
 
     #[test]
     fn journal_lines_have_priority_prefix() {
-        let (first, second) = (
+        let (prefixed_output, unprefixed_output) = (
             Arc::new(Mutex::new(Vec::new())),
             Arc::new(Mutex::new(Vec::new())),
         );
-        for (written, with_priority) in [(&first, true), (&second, false)] {
-            let written = Arc::clone(written);
-            let lines = tracing_subscriber::fmt::layer()
-                .with_writer(move || SharedBuffer(Arc::clone(&written)))
+        for (output, with_priority) in [(&prefixed_output, true), (&unprefixed_output, false)] {
+            let output = Arc::clone(output);
+            let layer = tracing_subscriber::fmt::layer()
+                .with_writer(move || SharedBuffer(Arc::clone(&output)))
                 .with_ansi(false)
                 .without_time()
                 .map_event_format(|inner| LineFormatter {
                     inner,
                     with_priority,
-                    is_json: &PLAIN,
+                    is_json: &TEXT_FORMAT,
                 });
-            tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
+            tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
                 tracing::error!("no disk\nand no node");
                 tracing::warn!("late");
                 tracing::info!("ready");
                 tracing::debug!("a detail");
             });
         }
-        let text =
-            |written: &Mutex<Vec<u8>>| String::from_utf8(written.lock().unwrap().clone()).unwrap();
-        let (prefixed, unprefixed) = (text(&first), text(&second));
-        let priorities: Vec<_> = prefixed.lines().map(|line| &line[..3]).collect();
+        let to_text =
+            |output: &Mutex<Vec<u8>>| String::from_utf8(output.lock().unwrap().clone()).unwrap();
+        let (prefixed_text, unprefixed_text) =
+            (to_text(&prefixed_output), to_text(&unprefixed_output));
+        let priorities: Vec<_> = prefixed_text.lines().map(|line| &line[..3]).collect();
         assert_eq!(priorities, ["<3>", "<3>", "<4>", "<6>", "<7>"]);
-        let plain: String = prefixed
+        let stripped_text: String = prefixed_text
             .lines()
             .map(|line| format!("{}\n", &line[3..]))
             .collect();
-        assert_eq!(plain, unprefixed);
+        assert_eq!(stripped_text, unprefixed_text);
     }
 
     #[test]
     fn json_event_is_one_line_with_fields() {
-        let written = Arc::new(Mutex::new(Vec::new()));
-        let buffer = Arc::clone(&written);
-        let lines = tracing_subscriber::fmt::layer()
+        let output = Arc::new(Mutex::new(Vec::new()));
+        let buffer = Arc::clone(&output);
+        let layer = tracing_subscriber::fmt::layer()
             .with_writer(move || SharedBuffer(Arc::clone(&buffer)))
             .with_ansi(false)
             .map_event_format(|inner| LineFormatter {
                 inner,
                 with_priority: true,
-                is_json: &JSON,
+                is_json: &JSON_FORMAT,
             });
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
-            let _disk = tracing::error_span!("disk", folder = %"/mnt/1").entered();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            let _disk_span = tracing::error_span!("disk", folder = %"/mnt/1").entered();
             tracing::warn!(target_id = %"t1", left = 7, "late\n\"again\"");
         });
-        let text = String::from_utf8(written.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(output.lock().unwrap().clone()).unwrap();
         let line: Value = serde_json::from_str(text.strip_prefix("<4>").unwrap()).unwrap();
         assert!(
             text.lines().count() == 1 && line["time"].as_str().unwrap().ends_with('Z'),
@@ -474,12 +480,12 @@ mod tests {
     #[test]
     fn libraries_are_quiet_unless_named() {
         assert!(
-            !filter(FILTER_VARIABLE, "debug")
+            !parse_filter(FILTER_VARIABLE, "debug")
                 .unwrap()
                 .would_enable("openraft::core", &Level::INFO)
         );
         assert!(
-            filter(FILTER_VARIABLE, "info,openraft=debug")
+            parse_filter(FILTER_VARIABLE, "info,openraft=debug")
                 .unwrap()
                 .would_enable("openraft::core", &Level::DEBUG)
         );
@@ -489,7 +495,7 @@ mod tests {
     fn signatures_are_never_logged() {
         for directives in ["trace", "s3s=debug", "info,s3s::ops::signature=trace"] {
             assert!(
-                !filter(FILTER_VARIABLE, directives)
+                !parse_filter(FILTER_VARIABLE, directives)
                     .unwrap()
                     .would_enable("s3s::ops::signature", &Level::ERROR),
                 "{directives}"
@@ -501,7 +507,7 @@ mod tests {
     fn invalid_level_is_named_in_error() {
         for invalid_filter in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
             assert!(
-                filter(FILTER_VARIABLE, invalid_filter)
+                parse_filter(FILTER_VARIABLE, invalid_filter)
                     .unwrap_err()
                     .to_string()
                     .contains("is not a log level"),

@@ -27,23 +27,23 @@ pub struct Mount {
 }
 
 /// Parses `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
-pub fn mounts(root: &Path) -> Vec<Mount> {
+pub fn read_mounts(root: &Path) -> Vec<Mount> {
     let text = read_lossy(&root.join("proc/self/mountinfo"));
-    let mount = |line: &str| {
+    let parse_mount = |line: &str| {
         let (mount_fields, fs_fields) = line.split_once(" - ")?;
         let mount_fields: Vec<&str> = mount_fields.split(' ').collect();
         let mut fs_fields = fs_fields.split(' ');
-        let kind = fs_fields.next()?.to_owned();
+        let fs_type = fs_fields.next()?.to_owned();
         let options = [*mount_fields.get(5)?, fs_fields.nth(1).unwrap_or_default()].join(",");
-        let point = unescape(mount_fields.get(4)?);
+        let mount_point = unescape(mount_fields.get(4)?);
         Some(Mount {
             device: (*mount_fields.get(2)?).to_owned(),
-            mount_point: point.into(),
-            fs_type: kind,
+            mount_point: mount_point.into(),
+            fs_type,
             options: options.split(',').map(str::to_owned).collect(),
         })
     };
-    text.lines().filter_map(mount).collect()
+    text.lines().filter_map(parse_mount).collect()
 }
 
 /// Decodes octal escapes such as `\040` in paths.
@@ -55,8 +55,8 @@ fn unescape(text: &str) -> String {
         ("\\134", "\\"),
     ]
     .iter()
-    .fold(text.to_owned(), |text, (escaped, plain)| {
-        text.replace(escaped, plain)
+    .fold(text.to_owned(), |text, (escape, character)| {
+        text.replace(escape, character)
     })
 }
 
@@ -76,13 +76,13 @@ pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf,
     let entries = fstab
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'));
-    let in_fstab = entries.filter_map(|line| {
+    let fstab_mounts = entries.filter_map(|line| {
         Some((
             unescape(line.split_whitespace().nth(1)?),
             "/etc/fstab".to_owned(),
         ))
     });
-    let in_units = fs::read_dir(root.join(SYSTEMD_UNIT_DIR))
+    let unit_mounts = fs::read_dir(root.join(SYSTEMD_UNIT_DIR))
         .into_iter()
         .flatten()
         .flatten()
@@ -93,25 +93,26 @@ pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf,
                 .ok()
                 .filter(|name| name.ends_with(".mount"))?;
             let text = read_lossy(&unit.path());
-            let point = text.lines().find_map(|line| {
+            let mount_point = text.lines().find_map(|line| {
                 line.trim()
                     .strip_prefix("Where")?
                     .trim_start()
                     .strip_prefix('=')
             })?;
             Some((
-                point.trim().to_owned(),
+                mount_point.trim().to_owned(),
                 format!("/{SYSTEMD_UNIT_DIR}/{name}"),
             ))
         });
-    let absolute = in_fstab
-        .chain(in_units)
-        .filter(|(point, _)| point.starts_with('/'));
-    let mut declared = absolute.map(|(point, source)| (resolve(root, Path::new(&point)), source));
-    declared.find(|(point, _)| {
-        dir.starts_with(point)
-            && *point != mount.mount_point
-            && point.starts_with(&mount.mount_point)
+    let absolute_mounts = fstab_mounts
+        .chain(unit_mounts)
+        .filter(|(mount_point, _)| mount_point.starts_with('/'));
+    let mut declared_mounts = absolute_mounts
+        .map(|(mount_point, source)| (resolve(root, Path::new(&mount_point)), source));
+    declared_mounts.find(|(mount_point, _)| {
+        dir.starts_with(mount_point)
+            && *mount_point != mount.mount_point
+            && mount_point.starts_with(&mount.mount_point)
     })
 }
 
@@ -145,7 +146,7 @@ impl<'a> Location<'a> {
     fn new(root: &'a Path, dir: &Path) -> Option<Self> {
         // Resolve the path before listing mounts, because that triggers automounts.
         let dir = resolve(root, &std::path::absolute(dir).ok()?);
-        let mount = mount_of(&mounts(root), &dir)?.clone();
+        let mount = mount_of(&read_mounts(root), &dir)?.clone();
         Some(Self { root, dir, mount })
     }
 
@@ -154,14 +155,14 @@ impl<'a> Location<'a> {
     }
 
     fn check_declared(&self) -> Result<()> {
-        let Some((point, source)) = missing_mount(self.root, &self.dir, &self.mount) else {
+        let Some((mount_point, source)) = missing_mount(self.root, &self.dir, &self.mount) else {
             return Ok(());
         };
         bail!(
             "the disk for {} is not mounted: {source} declares a mount point at {1}. Run `mount \
              {1}`, or remove that entry",
             self.dir.display(),
-            point.display()
+            mount_point.display()
         )
     }
 
@@ -205,16 +206,17 @@ fn join_root(root: &Path, path: &Path) -> PathBuf {
 
 /// Resolves the symlinks in the existing part of an absolute path.
 fn resolve(root: &Path, path: &Path) -> PathBuf {
-    let resolved = path.ancestors().find_map(|ancestor| {
-        let real = join_root(root, ancestor).canonicalize().ok()?;
-        let real = Path::new("/").join(real.strip_prefix(root).ok()?);
+    let resolved_path = path.ancestors().find_map(|ancestor| {
+        let real_path = join_root(root, ancestor).canonicalize().ok()?;
+        let real_path = Path::new("/").join(real_path.strip_prefix(root).ok()?);
         Some(
-            real.components()
+            real_path
+                .components()
                 .chain(path.strip_prefix(ancestor).ok()?.components())
                 .collect::<PathBuf>(),
         )
     });
-    resolved.unwrap_or_else(|| path.to_owned())
+    resolved_path.unwrap_or_else(|| path.to_owned())
 }
 
 fn read_lossy(file: &Path) -> String {
@@ -230,7 +232,7 @@ mod tests {
     const FSTAB: &str = "# LABEL=old /data/old ext4\nLABEL=root / ext4\nLABEL=swap none swap\nLABEL=srv /srv \
          xfs\nLABEL=one /mnt/disk\\0401 xfs\nLABEL=two /srv/disk-2/ ext4 nofail 0 2\n";
 
-    fn host() -> tempfile::TempDir {
+    fn mock_host_root() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for dir in [
             "proc/self",
@@ -257,12 +259,12 @@ mod tests {
 
     #[test]
     fn directory_is_on_the_nearest_file_system() {
-        let mounts = mounts(host().path());
-        let device = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
+        let mounts = read_mounts(mock_host_root().path());
+        let device_of = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
         assert_eq!(
             (
-                device("/mnt/disk 1/tenfour"),
-                device("/mnt/disk 10/tenfour")
+                device_of("/mnt/disk 1/tenfour"),
+                device_of("/mnt/disk 10/tenfour")
             ),
             ("8:1", "254:0")
         );
@@ -271,7 +273,7 @@ mod tests {
 
     #[test]
     fn unmounted_mount_points_are_rejected() {
-        let host = host();
+        let host = mock_host_root();
         let root = host.path().canonicalize().unwrap();
         let accepts = |dir: &str| {
             Location::new(&root, Path::new(dir))
@@ -279,30 +281,30 @@ mod tests {
                 .check_mounted()
                 .is_ok()
         };
-        let declared = [
+        let declared_dirs = [
             "/srv/disk-2",
             "/srv/disk-2/tenfour",
             "/link/tenfour",
             "/data/ssd/meta",
         ];
-        let conventional = [
+        let conventional_dirs = [
             "/mnt/disk-3",
             "/mnt/disk-3/tenfour",
             "/mnt/disks/4/tenfour",
             "/mnt/disk-9/tenfour",
             "/media/a",
         ];
-        for dir in declared.into_iter().chain(conventional) {
+        for dir in declared_dirs.into_iter().chain(conventional_dirs) {
             assert!(!accepts(dir), "{dir}");
         }
-        let mounted = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
-        let intentional = [
+        let mounted_dirs = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
+        let intentional_dirs = [
             "/mnt/trial/tenfour",
             "/mnt/trial/other",
             "/var/lib/tenfour/meta",
             "/data/old/tenfour",
         ];
-        for dir in mounted.into_iter().chain(intentional) {
+        for dir in mounted_dirs.into_iter().chain(intentional_dirs) {
             assert!(accepts(dir), "{dir}");
         }
     }

@@ -5,13 +5,13 @@ use tenfour_access::directory::escape_unprintable;
 /// Prints an aligned table, with numeric columns other than the first right-aligned. Control
 /// characters are escaped.
 pub fn print(header: &[&str], rows: &[Vec<String>]) {
-    let escaped = |row: &Vec<String>| {
+    let escape_row = |row: &Vec<String>| {
         row.iter()
             .map(|cell| escape_unprintable(cell).into_owned())
             .collect()
     };
-    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
-    let width = |column: usize| {
+    let rows: Vec<Vec<String>> = rows.iter().map(escape_row).collect();
+    let column_width = |column: usize| {
         let cells = rows
             .iter()
             .filter_map(|row| row.get(column))
@@ -21,31 +21,32 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
             .max()
             .unwrap_or(0)
     };
-    let widths: Vec<usize> = (0..header.len()).map(width).collect();
-    let right = |column: usize| {
+    let widths: Vec<usize> = (0..header.len()).map(column_width).collect();
+    let is_numeric_column = |column: usize| {
         column > 0
             && rows
                 .iter()
                 .filter_map(|row| row.get(column))
                 .all(|cell| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-'))
     };
-    let is_right_aligned: Vec<bool> = (0..header.len()).map(right).collect();
-    let print_row = |cells: &[String]| {
-        let padded =
-            cells
-                .iter()
-                .zip(&widths)
-                .zip(&is_right_aligned)
-                .map(|((cell, width), right)| {
+    let is_right_aligned: Vec<bool> = (0..header.len()).map(is_numeric_column).collect();
+    let print_row =
+        |cells: &[String]| {
+            let padded_cells = cells.iter().zip(&widths).zip(&is_right_aligned).map(
+                |((cell, width), align_right)| {
                     let padding = " ".repeat(width.saturating_sub(cell.chars().count()));
-                    if *right {
+                    if *align_right {
                         format!("{padding}{cell}")
                     } else {
                         format!("{cell}{padding}")
                     }
-                });
-        println!("  {}", padded.collect::<Vec<_>>().join("   ").trim_end());
-    };
+                },
+            );
+            println!(
+                "  {}",
+                padded_cells.collect::<Vec<_>>().join("   ").trim_end()
+            );
+        };
     print_row(
         &header
             .iter()

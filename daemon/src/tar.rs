@@ -9,7 +9,7 @@ pub const BLOCK_BYTES: usize = 512;
 const NAME_MAX: usize = 100;
 
 /// Builds the header of a file. `mtime` is in seconds since the Unix epoch.
-pub fn header(name: &str, bytes: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
+pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     if name.len() > NAME_MAX {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
@@ -23,7 +23,7 @@ pub fn header(name: &str, bytes: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYT
     write_field(100, b"0000600\0");
     write_field(108, b"0000000\0");
     write_field(116, b"0000000\0");
-    write_field(124, format!("{bytes:011o}\0").as_bytes());
+    write_field(124, format!("{size:011o}\0").as_bytes());
     write_field(136, format!("{mtime:011o}\0").as_bytes());
     // The checksum is computed with its own field filled with spaces.
     write_field(148, b"        ");

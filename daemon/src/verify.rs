@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::Fabric;
-use tenfour_report::stripes::page;
+use tenfour_report::stripes::fetch_page;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{ShardIndex, StripeRow};
 
@@ -22,7 +22,7 @@ pub struct WidthSummary {
     /// Total number of stripes.
     pub stripes: usize,
     /// Stripes with all 14 shards durable and intact.
-    pub full: usize,
+    pub full_width_stripes: usize,
     /// Lowest number of intact shards in any stripe (14 if there are no stripes).
     pub min_intact: usize,
 }
@@ -31,33 +31,34 @@ impl Default for WidthSummary {
     fn default() -> Self {
         Self {
             stripes: 0,
-            full: 0,
+            full_width_stripes: 0,
             min_intact: TOTAL_SHARDS,
         }
     }
 }
 
 impl WidthSummary {
-    fn add(&mut self, intact: usize) {
+    fn add(&mut self, intact_shards: usize) {
         self.stripes += 1;
-        self.full += usize::from(intact == TOTAL_SHARDS);
-        self.min_intact = self.min_intact.min(intact);
+        self.full_width_stripes += usize::from(intact_shards == TOTAL_SHARDS);
+        self.min_intact = self.min_intact.min(intact_shards);
     }
 }
 
 /// Verifies all stripes. Fails if any has fewer than 14 intact shards.
 pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
-    let mut widths = WidthSummary::default();
+    let mut summary = WidthSummary::default();
     with_internal_gateway(section, fabric, async |gateway| {
         for group in gateway.metadata().index_groups() {
-            let mut after = None;
-            let query = |after| IndexQuery::Stripes {
+            let mut cursor = None;
+            let page_query = |after| IndexQuery::Stripes {
                 after,
                 limit: BATCH_STRIPES,
             };
-            while let Some(rows) = page(gateway.metadata(), group, query(after)).await? {
-                after = rows.last().map(|row| row.id);
-                verify_rows(gateway, &rows, &mut widths).await?;
+            while let Some(rows) = fetch_page(gateway.metadata(), group, page_query(cursor)).await?
+            {
+                cursor = rows.last().map(|row| row.id);
+                verify_rows(gateway, &rows, &mut summary).await?;
             }
         }
         Ok(())
@@ -65,9 +66,9 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     .await?;
     let WidthSummary {
         stripes,
-        full,
+        full_width_stripes: full,
         min_intact,
-    } = widths;
+    } = summary;
     println!("{stripes} stripes; {full} with 14 intact shards; the worst has {min_intact}");
     if full < stripes {
         bail!("{} stripes are below full width", stripes - full);
@@ -77,34 +78,36 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
 
 /// Makes the nodes verify every shard of these stripes. Stripes deleted since their rows were read
 /// are not counted.
-pub async fn widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
-    let mut widths = WidthSummary::default();
-    verify_rows(gateway, rows, &mut widths).await?;
-    Ok(widths)
+pub async fn verify_widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
+    let mut summary = WidthSummary::default();
+    verify_rows(gateway, rows, &mut summary).await?;
+    Ok(summary)
 }
 
 async fn verify_rows(
     gateway: &Gateway,
     rows: &[StripeRow],
-    widths: &mut WidthSummary,
+    summary: &mut WidthSummary,
 ) -> Result<()> {
     let mut rows = rows.to_vec();
     for is_last_pass in [false, true] {
-        let intact = gateway.verify(&rows).await;
-        let (full, degraded): (Vec<_>, Vec<_>) = rows
+        let intact_shards = gateway.count_intact_shards(&rows).await;
+        let (full_width_rows, degraded_rows): (Vec<_>, Vec<_>) = rows
             .into_iter()
-            .zip(intact)
-            .partition(|(_, intact)| *intact == TOTAL_SHARDS);
+            .zip(intact_shards)
+            .partition(|(_, intact_shards)| *intact_shards == TOTAL_SHARDS);
         // A missing shard may have been moved, or deleted with its object, since the row was read.
-        let degraded = refresh_rows(gateway.metadata(), degraded).await?;
+        let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
-        let (settled, to_recheck): (Vec<_>, Vec<_>) = degraded
+        let (final_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
+            degraded_rows.into_iter().partition(|(row, intact_shards)| {
+                is_last_pass || *intact_shards >= reachable_shards(&map, row)
+            });
+        full_width_rows
             .into_iter()
-            .partition(|(row, intact)| is_last_pass || *intact >= reachable_shards(&map, row));
-        full.into_iter()
-            .chain(settled)
-            .for_each(|(_, intact)| widths.add(intact));
-        rows = to_recheck.into_iter().map(|(row, _)| row).collect();
+            .chain(final_rows)
+            .for_each(|(_, intact_shards)| summary.add(intact_shards));
+        rows = rows_to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
 }
@@ -119,7 +122,7 @@ fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     };
     let is_reachable = |index: &ShardIndex| {
         map.holders(row, *index)
-            .any(|target| map.node_of(target).is_some_and(is_up))
+            .any(|disk| map.node_of(disk).is_some_and(is_up))
     };
     ShardIndex::all().filter(is_reachable).count()
 }
@@ -130,12 +133,12 @@ async fn refresh_rows(
     metadata: &Metadata,
     rows: Vec<(StripeRow, usize)>,
 ) -> Result<Vec<(StripeRow, usize)>> {
-    let mut refreshed = Vec::new();
-    for rows in
+    let mut refreshed_rows = Vec::new();
+    for group_rows in
         rows.chunk_by(|(previous, _), (next, _)| previous.id.meta_group == next.id.meta_group)
     {
-        for rows in rows.chunks(STRIPE_STATES_MAX) {
-            let stripes: Vec<_> = rows.iter().map(|(row, _)| row.id).collect();
+        for batch in group_rows.chunks(STRIPE_STATES_MAX) {
+            let stripes: Vec<_> = batch.iter().map(|(row, _)| row.id).collect();
             let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else {
                 continue;
             };
@@ -145,26 +148,26 @@ async fn refresh_rows(
             let IndexResponse::StripeStates(states) = response.response else {
                 bail!("unexpected response type from {group}")
             };
-            for ((row, intact), state) in rows.iter().zip(states) {
+            for ((row, intact_shards), state) in batch.iter().zip(states) {
                 match state {
                     StripeState::Referenced { group, overrides } => {
-                        refreshed.push((
+                        refreshed_rows.push((
                             StripeRow {
                                 group,
                                 overrides,
                                 ..row.clone()
                             },
-                            *intact,
+                            *intact_shards,
                         ));
                     }
                     StripeState::Undecided | StripeState::Garbage => {}
-                    StripeState::Unknown => refreshed.push((row.clone(), *intact)),
+                    StripeState::Unknown => refreshed_rows.push((row.clone(), *intact_shards)),
                 }
             }
         }
     }
-    if !refreshed.is_empty() {
+    if !refreshed_rows.is_empty() {
         metadata.refresh_map().await?;
     }
-    Ok(refreshed)
+    Ok(refreshed_rows)
 }

@@ -32,7 +32,7 @@ pub struct TrafficClasses {
     /// Bitmask of the priorities with PFC enabled; `None` if the driver does not report it.
     pub pfc_priorities: Option<u8>,
     /// Pause frames sent and received, per priority.
-    pub pauses: [(u64, u64); 8],
+    pub pause_frames: [(u64, u64); 8],
     /// Maps DSCP values to priorities. If empty, the NIC uses only the VLAN priority.
     pub dscp_to_priority: BTreeMap<u8, u8>,
 }
@@ -57,8 +57,8 @@ fn encode_request(interface: &str) -> Vec<u8> {
     let mut message = vec![0; NETLINK_HEADER_BYTES];
     message.extend([0, DCB_CMD_IEEE_GET, 0, 0]);
     message.extend(encode_attribute(DCB_ATTR_IFNAME, &name));
-    let bytes = message.len() as u32;
-    message[..4].copy_from_slice(&bytes.to_ne_bytes());
+    let length = message.len() as u32;
+    message[..4].copy_from_slice(&length.to_ne_bytes());
     message[4..6].copy_from_slice(&RTM_GETDCB.to_ne_bytes());
     message[6..8].copy_from_slice(&NLM_F_REQUEST.to_ne_bytes());
     message
@@ -73,31 +73,34 @@ fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
-    let malformed = || {
+    let malformed_error = || {
         io::Error::new(
             io::ErrorKind::InvalidData,
             "failed to parse the kernel's netlink response",
         )
     };
-    let kind = u16_at(response, 4).ok_or_else(malformed)?;
-    let rest = response.get(NETLINK_HEADER_BYTES..).ok_or_else(malformed)?;
+    let kind = u16_at(response, 4).ok_or_else(malformed_error)?;
+    let rest = response
+        .get(NETLINK_HEADER_BYTES..)
+        .ok_or_else(malformed_error)?;
     if kind == NLMSG_ERROR {
         let code = rest
             .first_chunk()
             .map(|code| i32::from_ne_bytes(*code))
-            .ok_or_else(malformed)?;
+            .ok_or_else(malformed_error)?;
         return Err(io::Error::from_raw_os_error(-code));
     }
     let payload = rest
         .get(DCB_HEADER_BYTES..)
         .filter(|_| kind == RTM_GETDCB)
-        .ok_or_else(malformed)?;
+        .ok_or_else(malformed_error)?;
     let mut classes = TrafficClasses::default();
-    for (_, ieee) in parse_attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE) {
-        for (kind, value) in parse_attributes(ieee) {
+    for (_, ieee_attributes) in parse_attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE)
+    {
+        for (kind, value) in parse_attributes(ieee_attributes) {
             match kind {
-                DCB_ATTR_IEEE_PFC => read_pauses(value, &mut classes).ok_or_else(malformed)?,
-                DCB_ATTR_IEEE_APP_TABLE => read_priorities(value, &mut classes),
+                DCB_ATTR_IEEE_PFC => parse_pfc(value, &mut classes).ok_or_else(malformed_error)?,
+                DCB_ATTR_IEEE_APP_TABLE => parse_app_table(value, &mut classes),
                 _ => {}
             }
         }
@@ -107,17 +110,20 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
 
 /// Parses `struct ieee_pfc`: the priority mask at offset 1, and 8-byte counters of pause frames
 /// sent (offset 8) and received (offset 72).
-fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
+fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
-    let count = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
-    for (priority, pauses) in classes.pauses.iter_mut().enumerate() {
-        *pauses = (count(8 + 8 * priority)?, count(72 + 8 * priority)?);
+    let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
+    for (priority, pauses) in classes.pause_frames.iter_mut().enumerate() {
+        *pauses = (
+            counter_at(8 + 8 * priority)?,
+            counter_at(72 + 8 * priority)?,
+        );
     }
     Some(())
 }
 
 /// Parses `struct dcb_app` entries: selector, priority and protocol (here the DSCP value).
-fn read_priorities(table: &[u8], classes: &mut TrafficClasses) {
+fn parse_app_table(table: &[u8], classes: &mut TrafficClasses) {
     for (_, entry) in parse_attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) = (entry, u16_at(entry, 2)) {
             classes.dscp_to_priority.insert(dscp as u8, *priority);
@@ -143,7 +149,7 @@ fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 mod tests {
     use super::*;
 
-    fn response(kind: u16, payload: &[u8]) -> Vec<u8> {
+    fn build_response(kind: u16, payload: &[u8]) -> Vec<u8> {
         let mut message = vec![0; NETLINK_HEADER_BYTES];
         message[4..6].copy_from_slice(&kind.to_ne_bytes());
         [message, payload.to_vec()].concat()
@@ -151,15 +157,15 @@ mod tests {
 
     #[test]
     fn response_is_parsed() {
-        let mut pauses = vec![0; 136];
-        pauses[1] = 0b1000;
-        pauses[8 + 24] = 7;
-        pauses[72 + 24] = 9;
+        let mut pfc_bytes = vec![0; 136];
+        pfc_bytes[1] = 0b1000;
+        pfc_bytes[8 + 24] = 7;
+        pfc_bytes[72 + 24] = 9;
         let entries = [[5, 3, 26, 0], [1, 6, 0, 0]]
             .map(|entry| encode_attribute(DCB_ATTR_IEEE_APP, &entry))
             .concat();
         let ieee = [
-            encode_attribute(DCB_ATTR_IEEE_PFC, &pauses),
+            encode_attribute(DCB_ATTR_IEEE_PFC, &pfc_bytes),
             encode_attribute(DCB_ATTR_IEEE_APP_TABLE, &entries),
         ]
         .concat();
@@ -169,22 +175,22 @@ mod tests {
             encode_attribute(DCB_ATTR_IEEE, &ieee),
         ]
         .concat();
-        let classes = parse_response(&response(RTM_GETDCB, &payload)).unwrap();
+        let classes = parse_response(&build_response(RTM_GETDCB, &payload)).unwrap();
         assert_eq!(
-            (classes.pfc_priorities, classes.pauses[3]),
+            (classes.pfc_priorities, classes.pause_frames[3]),
             (Some(8), (7, 9))
         );
         assert_eq!(classes.dscp_to_priority, BTreeMap::from([(26, 3)]));
         for end in 0..payload.len() {
-            let _ = parse_response(&response(RTM_GETDCB, &payload[..end]));
+            let _ = parse_response(&build_response(RTM_GETDCB, &payload[..end]));
         }
     }
 
     #[test]
     fn netlink_error_is_returned() {
-        let rejected = response(NLMSG_ERROR, &(-libc::EOPNOTSUPP).to_ne_bytes());
+        let error_response = build_response(NLMSG_ERROR, &(-libc::EOPNOTSUPP).to_ne_bytes());
         assert_eq!(
-            parse_response(&rejected).unwrap_err().raw_os_error(),
+            parse_response(&error_response).unwrap_err().raw_os_error(),
             Some(libc::EOPNOTSUPP)
         );
         assert!(parse_response(&[0; 7]).is_err());

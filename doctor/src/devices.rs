@@ -4,13 +4,13 @@ use super::root::HostRoot;
 pub use tenfour_rdma::{Port, PortKind as Kind};
 
 pub fn ports(root: &HostRoot) -> Vec<Port> {
-    tenfour_rdma::ports(&root.path(""))
+    tenfour_rdma::list_ports(&root.path(""))
 }
 
 /// Sysfs files of a correctly configured card at 10.0.0.4. Tests override single files to inject
 /// faults.
 #[cfg(test)]
-pub const HEALTHY: &[(&str, &str)] = &[
+pub const HEALTHY_CARD_FILES: &[(&str, &str)] = &[
     ("sys/class/infiniband_verbs/abi_version", "6"),
     ("sys/class/misc/rdma_cm/abi_version", "4"),
     ("sys/class/infiniband/mlx5_0/node_type", "1: CA"),
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn port_is_read_from_sysfs() {
-        let (_dir, root) = fake_host(HEALTHY);
+        let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
         let [port] = &ports(&root)[..] else {
             panic!("expected exactly one port")
         };

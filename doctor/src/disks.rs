@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tenfour_daemon::files::{filesystem_size_bytes, free_bytes};
-use tenfour_daemon::mounts::{Mount, missing_mount, mount_of, mounts};
+use tenfour_daemon::mounts::{Mount, missing_mount, mount_of, read_mounts};
 use tenfour_node::disk::BLOCK_BYTES;
 use tenfour_node::store::SUPERBLOCK;
 use tenfour_report::units::ByteSize;
@@ -22,7 +22,7 @@ const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", 
 
 /// Runs all disk checks.
 pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
-    let mounts = mounts(&root.path("/"));
+    let mounts = read_mounts(&root.path("/"));
     let mut findings = Vec::new();
     // Node directories by mount point, and the mounts that were already checked.
     let mut dirs_by_mount: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
@@ -82,13 +82,13 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
             Finding::fatal(TOPIC, text).with_fix(format!("mount {}", mount_point.display())),
         );
     }
-    let size = disk
+    let filesystem_bytes = disk
         .dir
         .ancestors()
         .find_map(|ancestor| filesystem_size_bytes(&root.path(ancestor)).ok())?;
     let capacity = disk
         .capacity
-        .filter(|capacity| size > 0 && capacity / 8 * 7 > size)?;
+        .filter(|capacity| filesystem_bytes > 0 && capacity / 8 * 7 > filesystem_bytes)?;
     if !root.is_absent(disk.dir.join(SUPERBLOCK)) {
         return None;
     }
@@ -96,7 +96,7 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
         "{dir_name} has a configured capacity of {}, but its file system has only {}: the disk is \
          not mounted, or `capacity` is too large",
         ByteSize(capacity),
-        ByteSize(size)
+        ByteSize(filesystem_bytes)
     );
     Some(Finding::fatal(TOPIC, text).with_fix(format!(
         "lsblk -o NAME,SIZE,FSTYPE,LABEL,MOUNTPOINTS && mount DISK {}",
@@ -113,8 +113,8 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         );
         findings.push(Finding::warning(TOPIC, text));
     }
-    let tenfour_uid = root.read_text("etc/passwd").and_then(|users| {
-        users.lines().find_map(|line| {
+    let tenfour_uid = root.read_text("etc/passwd").and_then(|passwd| {
+        passwd.lines().find_map(|line| {
             line.strip_prefix("tenfour:")?
                 .split(':')
                 .nth(1)?
@@ -130,14 +130,14 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                 && root
                     .path(parent_of(&disk.dir))
                     .metadata()
-                    .is_ok_and(|ancestor| Some(ancestor.uid()) != tenfour_uid) =>
+                    .is_ok_and(|parent_metadata| Some(parent_metadata.uid()) != tenfour_uid) =>
         {
             let text = format!("{dir_name} does not exist, and the user tenfour cannot create it");
             findings.push(Finding::fatal(TOPIC, text).with_fix(format!(
                 "install -d -o tenfour -g tenfour -m 700 {dir_name}"
             )));
         }
-        Ok(dir) if tenfour_uid.is_some_and(|tenfour_uid| tenfour_uid != dir.uid()) => {
+        Ok(metadata) if tenfour_uid.is_some_and(|tenfour_uid| tenfour_uid != metadata.uid()) => {
             let text = format!(
                 "{dir_name} is not owned by the user tenfour, which runs the {}",
                 role.name
@@ -148,7 +148,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         }
         _ => {}
     }
-    let Some(free) = disk
+    let Some(available_bytes) = disk
         .dir
         .ancestors()
         .find_map(|ancestor| free_bytes(&root.path(ancestor)).ok())
@@ -157,20 +157,20 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     };
     let is_new = root.is_absent(disk.dir.join(SUPERBLOCK));
     findings.push(match disk.capacity {
-        Some(capacity) if is_new && capacity / 8 * 7 > free => {
+        Some(capacity) if is_new && capacity / 8 * 7 > available_bytes => {
             let text = format!(
                 "{dir_name} has a configured capacity of {}, but only {} are free: lower its \
                  `capacity`",
                 ByteSize(capacity),
-                ByteSize(free)
+                ByteSize(available_bytes)
             );
             Finding::warning(TOPIC, text)
         }
-        None if free < METADATA_BYTES_MIN => {
+        None if available_bytes < METADATA_BYTES_MIN => {
             let text = format!(
                 "the metadata directory {dir_name} has only {} free: metadata grows by 1 KiB per \
                  object",
-                ByteSize(free)
+                ByteSize(available_bytes)
             );
             Finding::fatal(TOPIC, text)
         }
@@ -180,7 +180,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                 "{dir_name} is on {} ({}), with {} free",
                 mount.mount_point.display(),
                 mount.fs_type,
-                ByteSize(free)
+                ByteSize(available_bytes)
             ),
         ),
     });
@@ -253,8 +253,8 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         .device
         .read_text("queue/write_cache")
         .unwrap_or_default();
-    let scsi = disk.device.list_dir("device/scsi_disk").into_iter().next();
-    let device_cache = scsi.and_then(|address| {
+    let scsi_address = disk.device.list_dir("device/scsi_disk").into_iter().next();
+    let device_cache = scsi_address.and_then(|address| {
         disk.device
             .read_text(format!("device/scsi_disk/{address}/cache_type"))
     });
@@ -284,13 +284,13 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             format!("acknowledged writes to {name} are durable: {detail}"),
         ));
     }
-    let sector = disk
+    let sector_bytes = disk
         .device
         .read_number("queue/logical_block_size")
         .unwrap_or(512);
-    if sector > BLOCK_BYTES as u64 {
+    if sector_bytes > BLOCK_BYTES as u64 {
         let text = format!(
-            "{name} has {sector}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: \
+            "{name} has {sector_bytes}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: \
              reformat it with smaller sectors, or use another disk"
         );
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{name}")));
@@ -333,18 +333,18 @@ mod tests {
     /// Checks a node with these directories and a metadata replica. All are on `sda1`, except those
     /// under `/srv`.
     fn run_checks(files: &[(&str, &str)], dirs: &[&str], capacity: u64) -> Vec<Finding> {
-        let disk = [
+        let disk_files = [
             ("proc/self/mountinfo", MOUNTS),
             ("sys/devices/sda/queue/write_cache", "write back"),
             ("sys/devices/sda/queue/logical_block_size", "512"),
             ("sys/devices/sda/sda1/partition", "1"),
             ("sys/devices/vda/queue/write_cache", "write back"),
         ];
-        let (_dir, root) = fake_host(&[&disk[..], files].concat());
+        let (_dir, root) = fake_host(&[&disk_files[..], files].concat());
         std::fs::create_dir_all(root.path("sys/dev/block")).unwrap();
         symlink("../../devices/sda/sda1", root.path("sys/dev/block/8:1")).unwrap();
         symlink("../../devices/vda", root.path("sys/dev/block/254:0")).unwrap();
-        let disks = |dirs: &[&str], capacity| {
+        let to_disks = |dirs: &[&str], capacity| {
             dirs.iter()
                 .map(|dir| Disk {
                     dir: dir.into(),
@@ -354,12 +354,12 @@ mod tests {
         };
         let node = Role {
             name: "node",
-            disks: disks(dirs, Some(capacity)),
+            disks: to_disks(dirs, Some(capacity)),
             ..Role::default()
         };
         let meta = Role {
             name: "meta",
-            disks: disks(&["/mnt/disk-1/meta"], None),
+            disks: to_disks(&["/mnt/disk-1/meta"], None),
             ..Role::default()
         };
         check(
@@ -390,9 +390,9 @@ mod tests {
             "LABEL=disk-3 /mnt/disk-3 ext4 noatime,nofail 0 2",
         );
         let findings = run_checks(&[fstab], &["/mnt/disk-3/tenfour"], 1 << 20);
-        let missing = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
+        let finding = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
         assert_eq!(
-            (missing.verdict, &*missing.commands[0]),
+            (finding.verdict, &*finding.commands[0]),
             (Severity::Stops, "mount /mnt/disk-3")
         );
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 60);
@@ -454,11 +454,11 @@ mod tests {
     #[test]
     fn directories_with_wrong_owner_are_reported() {
         let (dir, _) = fake_host(&[]);
-        let other = format!(
+        let passwd_line = format!(
             "tenfour:x:{}:998::/:/bin/false",
             dir.path().metadata().unwrap().uid() + 1
         );
-        let files = [("etc/passwd", &*other), ("mnt/disk-1/tenfour/x", "")];
+        let files = [("etc/passwd", &*passwd_line), ("mnt/disk-1/tenfour/x", "")];
         let findings = run_checks(&files, &["/mnt/disk-1/tenfour", "/mnt/disk-1/new"], 1 << 20);
         assert_eq!(
             find_by_prefix(&findings, "/mnt/disk-1/tenfour is not owned").commands,

@@ -30,10 +30,10 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(verdict: Severity, about: &'static str, text: impl Into<String>) -> Self {
+    fn new(severity: Severity, topic: &'static str, text: impl Into<String>) -> Self {
         Self {
-            verdict,
-            about,
+            verdict: severity,
+            about: topic,
             text: text.into(),
             commands: Vec::new(),
         }

@@ -70,12 +70,12 @@ pub struct DoctorArguments {
 /// Runs the checks and prints the findings. Fails if one is fatal, or, with `--strict`, a warning.
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let root = HostRoot::new(&arguments.root);
-    let loaded = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
+    let config_result = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
     let is_explicit =
         arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
-    let (host_config, mut findings) = match loaded {
+    let (host_config, mut findings) = match config_result {
         Err(error) if !is_explicit => (HostConfig::default(), vec![config_error_finding(&error)]),
-        loaded => (loaded?, Vec::new()),
+        config_result => (config_result?, Vec::new()),
     };
     if let Some(cluster) = &host_config.cluster {
         cluster.apply_to_process();
@@ -159,41 +159,42 @@ fn run_checks(
     findings
 }
 
-fn count_with_severity(findings: &[Finding], verdict: Severity) -> usize {
+fn count_with_severity(findings: &[Finding], severity: Severity) -> usize {
     findings
         .iter()
-        .filter(|finding| finding.verdict == verdict)
+        .filter(|finding| finding.verdict == severity)
         .count()
 }
 
 fn as_text(findings: &[Finding]) -> String {
     let mut text = String::new();
     for Finding {
-        verdict,
-        about,
-        text: sentence,
+        verdict: severity,
+        about: topic,
+        text: description,
         commands,
     } in findings
     {
-        let mark = match verdict {
+        let symbol = match severity {
             Severity::Stops => '✘',
             Severity::Warning => '!',
             Severity::Unseen => '?',
             Severity::Well => '✔',
         };
-        text += &format!("{mark} {about:<13} {sentence}\n");
+        text += &format!("{symbol} {topic:<13} {description}\n");
         for command in commands {
             text += &format!("{:16}    {command}\n", "");
         }
     }
-    let [fatal, warnings, unchecked] = [Severity::Stops, Severity::Warning, Severity::Unseen]
-        .map(|verdict| count_with_severity(findings, verdict));
-    let summary = match (fatal, warnings) {
+    let [fatal_count, warning_count, unchecked_count] =
+        [Severity::Stops, Severity::Warning, Severity::Unseen]
+            .map(|severity| count_with_severity(findings, severity));
+    let summary = match (fatal_count, warning_count) {
         (0, 0) => "no problems found".to_owned(),
-        (0, _) => format!("no fatal problems; {warnings} warnings"),
-        _ => format!("{fatal} fatal problems; {warnings} warnings"),
+        (0, _) => format!("no fatal problems; {warning_count} warnings"),
+        _ => format!("{fatal_count} fatal problems; {warning_count} warnings"),
     };
-    format!("{text}\n{summary}; {unchecked} checks could not be run")
+    format!("{text}\n{summary}; {unchecked_count} checks could not be run")
 }
 
 /// Formats the fixes as a shell script, with the findings as comments.
@@ -226,9 +227,10 @@ fn as_commands(findings: &[Finding]) -> String {
 }
 
 fn as_json(findings: &[Finding]) -> String {
-    let [fatal, warnings, unchecked] = [Severity::Stops, Severity::Warning, Severity::Unseen]
-        .map(|verdict| count_with_severity(findings, verdict));
-    json!({ "stops": fatal, "warnings": warnings, "unseen": unchecked, "findings": findings })
+    let [fatal_count, warning_count, unchecked_count] =
+        [Severity::Stops, Severity::Warning, Severity::Unseen]
+            .map(|severity| count_with_severity(findings, severity));
+    json!({ "stops": fatal_count, "warnings": warning_count, "unseen": unchecked_count, "findings": findings })
         .to_string()
 }
 
@@ -266,7 +268,7 @@ mod tests {
                  0  0 777 1 0 100\n",
             ),
         ];
-        let (_dir, root) = fake_host(&[devices::HEALTHY, &misconfigurations].concat());
+        let (_dir, root) = fake_host(&[devices::HEALTHY_CARD_FILES, &misconfigurations].concat());
         let host_config = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
         let mut findings = run_checks(&root, &host_config, |_| {
             Ok(TrafficClasses {
@@ -331,13 +333,15 @@ mod tests {
     #[test]
     fn invalid_config_is_fatal_and_unreadable_config_is_unchecked() {
         let (_dir, root) = fake_host(&[("node.toml", "id = ")]);
-        let malformed = HostConfig::read(Some(&root.path("node.toml")), None)
+        let parse_error = HostConfig::read(Some(&root.path("node.toml")), None)
             .err()
             .unwrap();
-        assert_eq!(config_error_finding(&malformed).verdict, Severity::Stops);
-        let denied = anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
+        assert_eq!(config_error_finding(&parse_error).verdict, Severity::Stops);
+        let permission_error =
+            anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
         assert_eq!(
-            config_error_finding(&denied.context("cannot read /etc/tenfour/node.toml")).verdict,
+            config_error_finding(&permission_error.context("cannot read /etc/tenfour/node.toml"))
+                .verdict,
             Severity::Unseen
         );
     }

@@ -60,29 +60,29 @@ pub fn check(
         }
     }
     findings.extend(check_huge_pages(root, host_config, has_device));
-    findings.extend(memory(root, host_config));
+    findings.extend(check_memory(root, host_config));
     findings
 }
 
 fn role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
-    let running = processes
+    let running_process = processes
         .iter()
         .find(|process| process.role.as_deref() == Some(role.name));
-    if let Some(process) = running {
-        let id = process.pid.to_string();
+    if let Some(process) = running_process {
+        let pid = process.pid.to_string();
         let is_tenfour_unit = process
             .service(root)
             .is_some_and(|service| service.starts_with("tenfour@"));
         let limits = process_limits(
             root,
-            &id,
+            &pid,
             if is_tenfour_unit {
                 LimitSource::Process
             } else {
                 LimitSource::Shell
             },
         )?;
-        let memlock = if has_ipc_lock(root, &id) {
+        let memlock = if has_ipc_lock(root, &pid) {
             u64::MAX
         } else {
             limits.memlock
@@ -92,24 +92,24 @@ fn role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Li
     service_limits(root, role.name).or_else(|| process_limits(root, "self", LimitSource::Shell))
 }
 
-fn process_limits(root: &HostRoot, id: &str, source: LimitSource) -> Option<Limits> {
-    let text = root.read_text(format!("proc/{id}/limits"))?;
+fn process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Option<Limits> {
+    let text = root.read_text(format!("proc/{pid}/limits"))?;
     // The columns after the name are soft limit, hard limit and unit.
-    let limit = |name: &str, column: usize| {
+    let read_limit = |name: &str, column: usize| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         parse_limit(line.split_whitespace().nth(column)?)
     };
     // Use the hard limit for open files: each process raises its own soft limit.
     Some(Limits {
-        memlock: limit("Max locked memory", 0)?,
-        nofile: limit("Max open files", 1)?,
+        memlock: read_limit("Max locked memory", 0)?,
+        nofile: read_limit("Max open files", 1)?,
         source,
     })
 }
 
-fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
+fn has_ipc_lock(root: &HostRoot, pid: &str) -> bool {
     let status = root
-        .read_text(format!("proc/{id}/status"))
+        .read_text(format!("proc/{pid}/status"))
         .unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let capabilities = capabilities.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
@@ -135,7 +135,7 @@ fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
             );
         }
     }
-    let limit = |name: &str| {
+    let read_limit = |name: &str| {
         let setting = text
             .lines()
             .filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))
@@ -143,8 +143,8 @@ fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
         parse_limit(setting.rsplit(':').next()?)
     };
     Some(Limits {
-        memlock: limit("LimitMEMLOCK").unwrap_or(SYSTEMD_DEFAULT_MEMLOCK),
-        nofile: limit("LimitNOFILE").unwrap_or(SYSTEMD_DEFAULT_NOFILE),
+        memlock: read_limit("LimitMEMLOCK").unwrap_or(SYSTEMD_DEFAULT_MEMLOCK),
+        nofile: read_limit("LimitNOFILE").unwrap_or(SYSTEMD_DEFAULT_NOFILE),
         source: LimitSource::Service,
     })
 }
@@ -171,14 +171,14 @@ fn parse_limit(text: &str) -> Option<u64> {
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role {
         name,
-        registered_bytes: registered,
+        registered_bytes,
         ..
     } = *role;
     let text = format!(
         "an RDMA device locks {} of the {name}'s memory, and the process may lock",
-        ByteSize(registered)
+        ByteSize(registered_bytes)
     );
-    let finding = if limits.memlock >= registered {
+    let finding = if limits.memlock >= registered_bytes {
         Finding::ok(TOPIC, format!("{text} that much"))
     } else {
         let finding = Finding::fatal(TOPIC, format!("{text} {}", ByteSize(limits.memlock)));
@@ -189,12 +189,14 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
         };
         with_limit_fix(finding, limits.source, "LimitMEMLOCK", "memlock", name)
     };
-    (registered > 0).then_some(finding)
+    (registered_bytes > 0).then_some(finding)
 }
 
 fn check_nofile(role: &Role, limits: Limits) -> Finding {
     let Role {
-        name, descriptors, ..
+        name,
+        file_descriptors: descriptors,
+        ..
     } = *role;
     if limits.nofile >= descriptors {
         return Finding::ok(
@@ -219,25 +221,25 @@ fn check_nofile(role: &Role, limits: Limits) -> Finding {
 fn with_limit_fix(
     finding: Finding,
     source: LimitSource,
-    option: &str,
-    kind: &str,
+    systemd_option: &str,
+    limit_name: &str,
     role: &str,
 ) -> Finding {
-    let shell = format!(
-        "echo 'tenfour - {kind} {}' >> /etc/security/limits.d/tenfour.conf",
-        match kind {
+    let shell_fix = format!(
+        "echo 'tenfour - {limit_name} {}' >> /etc/security/limits.d/tenfour.conf",
+        match limit_name {
             // A value above `fs.nr_open` is rejected, which would break every login.
             "nofile" => "524288",
             _ => "unlimited",
         }
     );
     if source == LimitSource::Shell {
-        return finding.with_fix(shell);
+        return finding.with_fix(shell_fix);
     }
     let dir = "/etc/systemd/system/tenfour@.service.d";
     let finding = finding
         .with_fix(format!(
-            "mkdir -p {dir} && printf '[Service]\\n{option}=infinity\\n' > {dir}/{kind}.conf"
+            "mkdir -p {dir} && printf '[Service]\\n{systemd_option}=infinity\\n' > {dir}/{limit_name}.conf"
         ))
         .with_fix("systemctl daemon-reload");
     if source == LimitSource::Process {
@@ -252,18 +254,18 @@ fn check_huge_pages(
     host_config: &HostConfig,
     has_device: bool,
 ) -> Option<Finding> {
-    let registered: u64 = host_config
+    let registered_bytes: u64 = host_config
         .roles
         .iter()
         .map(|role| role.registered_bytes)
         .sum();
-    let free = root
+    let free_bytes = root
         .meminfo("HugePages_Free")?
         .saturating_mul(root.meminfo("Hugepagesize")?);
-    if registered > 0 && free >= registered {
+    if registered_bytes > 0 && free_bytes >= registered_bytes {
         let text = format!(
             "{} of huge pages are reserved for registered memory",
-            ByteSize(free)
+            ByteSize(free_bytes)
         );
         return Some(Finding::ok(TOPIC, text));
     }
@@ -301,22 +303,22 @@ fn check_huge_pages(
     )
 }
 
-fn memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
-    let requested: u64 = host_config.roles.iter().map(|role| role.memory_bytes).sum();
-    let total = root.meminfo("MemTotal")?;
-    if requested == 0 {
+fn check_memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
+    let configured_bytes: u64 = host_config.roles.iter().map(|role| role.memory_bytes).sum();
+    let total_bytes = root.meminfo("MemTotal")?;
+    if configured_bytes == 0 {
         return None;
     }
     let text = format!(
         "this host's processes are configured to use {} of its {} of memory",
-        ByteSize(requested),
-        ByteSize(total)
+        ByteSize(configured_bytes),
+        ByteSize(total_bytes)
     );
-    Some(match requested {
-        _ if requested >= total => {
+    Some(match configured_bytes {
+        _ if configured_bytes >= total_bytes => {
             Finding::fatal(TOPIC, format!("{text}: lower `pool`, `cache` or `staging`"))
         }
-        _ if requested > total / 4 * 3 => Finding::warning(
+        _ if configured_bytes > total_bytes / 4 * 3 => Finding::warning(
             TOPIC,
             format!("{text}, which leaves little for anything else: lower `cache`"),
         ),
@@ -334,21 +336,21 @@ mod tests {
     const LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
          files            1024                 1024                 files\nMax locked \
          memory         8388608              8388608              bytes\n";
-    const MEMORY: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
-    const SHMEM: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
+    const MEMINFO: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
+    const SHMEM_THP_FILE: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-    fn run_checks(files: &[(&str, &str)], memory: u64) -> Vec<Finding> {
-        let all = [
-            &[("proc/self/limits", LIMITS), ("proc/meminfo", MEMORY)][..],
+    fn run_checks(files: &[(&str, &str)], memory_bytes: u64) -> Vec<Finding> {
+        let all_files = [
+            &[("proc/self/limits", LIMITS), ("proc/meminfo", MEMINFO)][..],
             files,
         ]
         .concat();
-        let (_dir, root) = fake_host(&all);
+        let (_dir, root) = fake_host(&all_files);
         let role = Role {
             name: "node",
-            memory_bytes: memory,
-            registered_bytes: memory,
-            descriptors: 2000,
+            memory_bytes,
+            registered_bytes: memory_bytes,
+            file_descriptors: 2000,
             ..Role::default()
         };
         let host_config = HostConfig {
@@ -362,19 +364,22 @@ mod tests {
     #[test]
     fn shell_limits_are_too_low() {
         let findings = run_checks(
-            &[(SHMEM, "always within_size advise [never] deny force")],
+            &[(
+                SHMEM_THP_FILE,
+                "always within_size advise [never] deny force",
+            )],
             1 << 30,
         );
-        let memlock = find_by_prefix(&findings, "an RDMA device locks");
-        assert_eq!(memlock.verdict, Severity::Stops);
+        let memlock_finding = find_by_prefix(&findings, "an RDMA device locks");
+        assert_eq!(memlock_finding.verdict, Severity::Stops);
         assert!(
-            memlock
+            memlock_finding
                 .text
                 .ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
             "{}",
-            memlock.text
+            memlock_finding.text
         );
-        assert!(memlock.commands[0].contains("memlock unlimited"));
+        assert!(memlock_finding.commands[0].contains("memlock unlimited"));
         assert_eq!(
             find_by_prefix(&findings, "the node is limited to 1024 open files").verdict,
             Severity::Warning
@@ -395,7 +400,7 @@ mod tests {
             "etc/systemd/system/tenfour@.service",
             "[Service]\nLimitNOFILE=infinity\nLimitMEMLOCK=infinity\n",
         );
-        let findings = run_checks(&[unit, (SHMEM, "[advise] never")], 1 << 30);
+        let findings = run_checks(&[unit, (SHMEM_THP_FILE, "[advise] never")], 1 << 30);
         assert!(
             findings
                 .iter()
@@ -413,7 +418,7 @@ mod tests {
                 .ends_with("may lock 64MiB")
         );
 
-        let process = [
+        let process_files = [
             ("proc/7/comm", "tenfour"),
             ("proc/7/cmdline", "tenfour\0node"),
             (
@@ -423,19 +428,22 @@ mod tests {
             ("proc/7/limits", LIMITS),
             ("proc/7/status", "CapEff:\t0000000000000000\n"),
         ];
-        let findings = run_checks(&[&[unit][..], &process].concat(), 1 << 30);
+        let findings = run_checks(&[&[unit][..], &process_files].concat(), 1 << 30);
         assert_eq!(
             find_by_prefix(&findings, "an RDMA device locks").commands[2],
             "systemctl restart tenfour@node"
         );
-        let started_manually = (
+        let user_session_cgroup = (
             "proc/7/cgroup",
             "0::/user.slice/user-1000.slice/session-1.scope",
         );
-        let findings = run_checks(&[&process[..], &[started_manually]].concat(), 1 << 30);
+        let findings = run_checks(
+            &[&process_files[..], &[user_session_cgroup]].concat(),
+            1 << 30,
+        );
         assert!(find_by_prefix(&findings, "an RDMA device locks").commands[0].contains("limits.d"));
-        let capable = ("proc/7/status", "CapEff:\t0000000000004000\n");
-        let findings = run_checks(&[&process[..], &[capable]].concat(), 1 << 30);
+        let ipc_lock_status = ("proc/7/status", "CapEff:\t0000000000004000\n");
+        let findings = run_checks(&[&process_files[..], &[ipc_lock_status]].concat(), 1 << 30);
         assert_eq!(
             find_by_prefix(&findings, "an RDMA device locks").verdict,
             Severity::Well

@@ -66,14 +66,18 @@ pub fn check(root: &HostRoot, ports: &[Port], host_config: &HostConfig) -> Vec<F
 /// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do
 /// not load automatically.
 fn report_no_device(root: &HostRoot, needs_rdma: bool) -> Finding {
-    let is_card = |address: &String| {
-        let text = |name: &str| {
+    let is_nvidia_nic = |address: &String| {
+        let read_attribute = |name: &str| {
             root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
                 .unwrap_or_default()
         };
-        text("vendor") == "0x15b3" && text("class").starts_with("0x02")
+        read_attribute("vendor") == "0x15b3" && read_attribute("class").starts_with("0x02")
     };
-    if root.list_dir("sys/bus/pci/devices").iter().any(is_card) {
+    if root
+        .list_dir("sys/bus/pci/devices")
+        .iter()
+        .any(is_nvidia_nic)
+    {
         let text = "an NVIDIA network card is installed, but its RDMA driver is not loaded";
         let finding = Finding::fatal(TOPIC, text).with_fix("modprobe mlx5_ib");
         return if needs_rdma {
@@ -98,26 +102,30 @@ fn report_no_device(root: &HostRoot, needs_rdma: bool) -> Finding {
     }
 }
 
-fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Finding {
-    let text = |name: &str| root.read_text(port.sysfs_path(name)).unwrap_or_default();
-    let (state, physical) = (text("state"), text("phys_state"));
+fn check_inactive_port(root: &HostRoot, port: &Port, has_active_port: bool) -> Finding {
+    let read_attribute = |name: &str| root.read_text(port.sysfs_path(name)).unwrap_or_default();
+    let (state, physical_state) = (read_attribute("state"), read_attribute("phys_state"));
     let (reason, command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
             "no subnet manager has configured it: run one on a host or switch of the network",
             Some("systemctl enable --now opensm".to_owned()),
         ),
-        (_, Some(interface)) if !physical.contains("LinkUp") && is_admin_down(root, interface) => (
-            "its interface is down",
-            Some(format!("ip link set dev {interface} up")),
-        ),
-        _ if physical.contains("LinkUp") => ("the link is up, but the port is not", None),
+        (_, Some(interface))
+            if !physical_state.contains("LinkUp") && is_admin_down(root, interface) =>
+        {
+            (
+                "its interface is down",
+                Some(format!("ip link set dev {interface} up")),
+            )
+        }
+        _ if physical_state.contains("LinkUp") => ("the link is up, but the port is not", None),
         _ => ("no link partner: check the cable and the switch port", None),
     };
     let text = format!(
-        "{} is not active ({state}, {physical}): {reason}",
+        "{} is not active ({state}, {physical_state}): {reason}",
         port.name()
     );
-    let finding = if others_active {
+    let finding = if has_active_port {
         Finding::warning(TOPIC, text)
     } else {
         Finding::fatal(TOPIC, text)
@@ -202,35 +210,40 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
         );
     }
     // If this configfs directory was created, it sets the RoCE version of new connections.
-    let mode = format!(
+    let mode_file = format!(
         "sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode",
         port.device,
         port.number()
     );
     if root
-        .read_text(&mode)
+        .read_text(&mode_file)
         .is_some_and(|mode| mode.ends_with("v1"))
     {
         let text = format!("connections from {name} default to RoCE v1, which is not routable");
-        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode}")));
+        findings
+            .push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode_file}")));
     }
     findings
 }
 
 fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let lanes =
+    let read_lanes =
         |prefix: &str| root.read_number(port.device_sysfs_path(&format!("{prefix}_link_width")));
-    let speed = |prefix: &str| {
+    let read_speed = |prefix: &str| {
         let text = root.read_text(port.device_sysfs_path(&format!("{prefix}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
-    let (current, max) = (lanes("current")?, lanes("max")?);
-    let degraded_speed = speed("current")
-        .zip(speed("max"))
-        .filter(|(current, max)| current < max);
+    let (current_lanes, max_lanes) = (read_lanes("current")?, read_lanes("max")?);
+    let degraded_speed = read_speed("current")
+        .zip(read_speed("max"))
+        .filter(|(current_speed, max_speed)| current_speed < max_speed);
     let degraded_link = match degraded_speed {
-        _ if current < max => format!("{current} of its {max} PCI Express lanes"),
-        Some((current, max)) => format!("{current} of the {max} GT/s of its PCI Express link"),
+        _ if current_lanes < max_lanes => {
+            format!("{current_lanes} of its {max_lanes} PCI Express lanes")
+        }
+        Some((current_speed, max_speed)) => {
+            format!("{current_speed} of the {max_speed} GT/s of its PCI Express link")
+        }
         None => return None,
     };
     let text = format!(
@@ -257,12 +270,12 @@ fn check_listen_addresses(ports: &[Port], host_config: &HostConfig) -> Vec<Findi
                 HostPort::Ip(address) => Some((address.ip().to_canonical(), endpoint.is_tcp)),
                 HostPort::Name(_) => None,
             });
-        let first = addresses.next();
+        let first_address = addresses.next();
         let is_rdma_address = |(address, _): (IpAddr, bool)| {
             address.is_unspecified() || rdma_addresses.contains(&address)
         };
-        let Some((address, is_tcp)) =
-            first.filter(|first| !is_rdma_address(*first) && !addresses.any(is_rdma_address))
+        let Some((address, is_tcp)) = first_address
+            .filter(|first| !is_rdma_address(*first) && !addresses.any(is_rdma_address))
         else {
             continue;
         };
@@ -287,15 +300,15 @@ fn check_listen_addresses(ports: &[Port], host_config: &HostConfig) -> Vec<Findi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY, ports};
+    use crate::devices::{HEALTHY_CARD_FILES, ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::roles::{ListenEndpoint, Role};
     use crate::root::fake_host;
 
-    const PORT: &str = "sys/class/infiniband/mlx5_0/ports/1";
+    const PORT_DIR: &str = "sys/class/infiniband/mlx5_0/ports/1";
 
     fn run_checks(overrides: &[(&str, &str)], host_config: &HostConfig) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY, overrides].concat());
+        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, overrides].concat());
         check(&root, &ports(&root), host_config)
     }
 
@@ -313,14 +326,14 @@ mod tests {
 
     #[test]
     fn each_misconfiguration_has_message_and_fix() {
-        let rdma_required = HostConfig {
+        let rdma_required_config = HostConfig {
             needs_rdma: true,
             ..HostConfig::default()
         };
         let findings = run_checks(
             &[
                 (
-                    &format!("{PORT}/gids/1"),
+                    &format!("{PORT_DIR}/gids/1"),
                     "fe80:0000:0000:0000:0ac0:ebff:fe12:3456",
                 ),
                 ("sys/class/net/eth1/mtu", "1500"),
@@ -330,7 +343,7 @@ mod tests {
                     "IB/RoCE v1",
                 ),
             ],
-            &rdma_required,
+            &rdma_required_config,
         );
         let mtu_finding = find_by_prefix(&findings, "eth1 has an MTU of 1500");
         assert_eq!(
@@ -355,23 +368,23 @@ mod tests {
         );
 
         let port_down_files = [
-            (&*format!("{PORT}/state"), "1: DOWN"),
-            (&*format!("{PORT}/phys_state"), "3: Disabled"),
+            (&*format!("{PORT_DIR}/state"), "1: DOWN"),
+            (&*format!("{PORT_DIR}/phys_state"), "3: Disabled"),
         ];
         let port_down_files = [
             &port_down_files[..],
             &[("sys/class/net/eth1/flags", "0x1002")],
         ]
         .concat();
-        for (host_config, verdict) in [
-            (rdma_required, Severity::Stops),
+        for (host_config, severity) in [
+            (rdma_required_config, Severity::Stops),
             (HostConfig::default(), Severity::Warning),
         ] {
             let findings = run_checks(&port_down_files, &host_config);
-            let down = find_by_prefix(&findings, "mlx5_0 (eth1) is not active");
+            let finding = find_by_prefix(&findings, "mlx5_0 (eth1) is not active");
             assert_eq!(
-                (down.verdict, &*down.commands[0]),
-                (verdict, "ip link set dev eth1 up")
+                (finding.verdict, &*finding.commands[0]),
+                (severity, "ip link set dev eth1 up")
             );
         }
     }
@@ -383,22 +396,22 @@ mod tests {
             check(&root, &[], &HostConfig::default())[0].verdict,
             Severity::Unseen
         );
-        let rdma_required = HostConfig {
+        let rdma_required_config = HostConfig {
             needs_rdma: true,
             ..HostConfig::default()
         };
         assert_eq!(
-            check(&root, &[], &rdma_required)[0].verdict,
+            check(&root, &[], &rdma_required_config)[0].verdict,
             Severity::Stops
         );
-        let card = "sys/bus/pci/devices/0000:3b:00.0";
+        let card_dir = "sys/bus/pci/devices/0000:3b:00.0";
         let (_dir, root) = fake_host(&[
-            (&format!("{card}/vendor"), "0x15b3"),
-            (&format!("{card}/class"), "0x020000"),
+            (&format!("{card_dir}/vendor"), "0x15b3"),
+            (&format!("{card_dir}/class"), "0x020000"),
         ]);
-        let unloaded = &check(&root, &[], &rdma_required)[0];
+        let finding = &check(&root, &[], &rdma_required_config)[0];
         assert_eq!(
-            (unloaded.verdict, &*unloaded.commands[0]),
+            (finding.verdict, &*finding.commands[0]),
             (Severity::Stops, "modprobe mlx5_ib")
         );
     }

@@ -53,13 +53,13 @@ pub fn check(
 }
 
 fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let count = |name: &&'static str| {
+    let read_counter = |name: &&'static str| {
         Some((
             *name,
             root.read_number(port.sysfs_path(&format!("hw_counters/{name}")))?,
         ))
     };
-    let counts: Vec<_> = LOSS_COUNTERS.iter().filter_map(count).collect();
+    let counts: Vec<_> = LOSS_COUNTERS.iter().filter_map(read_counter).collect();
     let nonzero_counters: Vec<String> = counts
         .iter()
         .filter(|(_, count)| *count > 0)
@@ -133,8 +133,8 @@ fn check_card(
             format!("{interface} maps RDMA packets (DSCP {dscp}) to priority {priority}"),
         ));
     }
-    let (sent, received) = classes
-        .pauses
+    let (pauses_sent, pauses_received) = classes
+        .pause_frames
         .get(usize::from(priority))
         .copied()
         .unwrap_or_default();
@@ -145,8 +145,8 @@ fn check_card(
         )),
         Some(enabled_mask) if enabled_mask >> priority & 1 == 1 => {
             let text = format!(
-                "{interface} has PFC enabled for priority {priority}: {sent} pause frames sent, \
-                 {received} received"
+                "{interface} has PFC enabled for priority {priority}: {pauses_sent} pause frames sent, \
+                 {pauses_received} received"
             );
             findings.push(Finding::ok(TOPIC, text));
         }
@@ -203,13 +203,17 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
 }
 
 fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let count = |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
-    let (marked, sent) = (count("np_ecn_marked_roce_packets")?, count("np_cnp_sent")?);
-    let handled = count("rp_cnp_handled")?;
+    let read_counter =
+        |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
+    let (marked_packets, notifications_sent) = (
+        read_counter("np_ecn_marked_roce_packets")?,
+        read_counter("np_cnp_sent")?,
+    );
+    let notifications_handled = read_counter("rp_cnp_handled")?;
     let name = port.name();
     let text = format!(
-        "{name}: {marked} ECN-marked packets received, {sent} congestion notifications sent, \
-         {handled} handled"
+        "{name}: {marked_packets} ECN-marked packets received, {notifications_sent} congestion notifications sent, \
+         {notifications_handled} handled"
     );
     Some(Finding::ok(TOPIC, text))
 }
@@ -217,20 +221,20 @@ fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY, ports};
+    use crate::devices::{HEALTHY_CARD_FILES, ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::root::fake_host;
     use std::collections::BTreeMap;
 
     fn run_checks(files: &[(&str, &str)], classes: &TrafficClasses) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY, files].concat());
+        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, files].concat());
         check(&root, &ports(&root), 106, |interface| {
             assert_eq!(interface, "eth1");
             Ok(classes.clone())
         })
     }
 
-    fn healthy() -> TrafficClasses {
+    fn healthy_classes() -> TrafficClasses {
         TrafficClasses {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 3)]),
@@ -248,7 +252,7 @@ mod tests {
                 "0",
             ),
         ];
-        let findings = run_checks(&files, &healthy());
+        let findings = run_checks(&files, &healthy_classes());
         assert!(
             findings.len() > 3
                 && findings
@@ -268,23 +272,23 @@ mod tests {
                 "12",
             ),
         ];
-        let unconfigured = TrafficClasses {
+        let unconfigured_classes = TrafficClasses {
             pfc_priorities: Some(0),
             ..TrafficClasses::default()
         };
-        let findings = run_checks(&files, &unconfigured);
-        let commands =
+        let findings = run_checks(&files, &unconfigured_classes);
+        let fix_commands =
             |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
         assert_eq!(
-            commands(&findings, "eth1 ignores the DSCP"),
+            fix_commands(&findings, "eth1 ignores the DSCP"),
             "dcb app replace dev eth1 dscp-prio 26:3"
         );
         assert_eq!(
-            commands(&findings, "eth1 has PFC disabled for priority 3"),
+            fix_commands(&findings, "eth1 has PFC disabled for priority 3"),
             "dcb pfc set dev eth1 prio-pfc 3:on"
         );
         assert_eq!(
-            commands(&findings, "eth1 has ECN disabled"),
+            fix_commands(&findings, "eth1 has ECN disabled"),
             "echo 1 > /sys/class/net/eth1/ecn/roce_rp/enable/3"
         );
         assert!(
@@ -293,51 +297,51 @@ mod tests {
                 .contains("packet_seq_err 12")
         );
 
-        let with_tool = run_checks(
+        let mlnx_qos_findings = run_checks(
             &[
                 ("usr/bin/mlnx_qos", ""),
                 ("sys/class/net/eth1/qos/trust", "pcp"),
             ],
-            &unconfigured,
+            &unconfigured_classes,
         );
         assert_eq!(
-            commands(&with_tool, "eth1 ignores the DSCP"),
+            fix_commands(&mlnx_qos_findings, "eth1 ignores the DSCP"),
             "mlnx_qos -i eth1 --trust dscp"
         );
         assert_eq!(
-            commands(&with_tool, "eth1 has PFC disabled"),
+            fix_commands(&mlnx_qos_findings, "eth1 has PFC disabled"),
             "mlnx_qos -i eth1 --pfc 0,0,0,1,0,0,0,0"
         );
     }
 
     #[test]
     fn custom_priority_is_used_and_missing_data_is_reported() {
-        let custom_priority = TrafficClasses {
+        let custom_priority_classes = TrafficClasses {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 5)]),
             ..TrafficClasses::default()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &custom_priority),
+                &run_checks(&[], &custom_priority_classes),
                 "eth1 has PFC disabled for priority 5"
             )
             .verdict,
             Severity::Warning
         );
-        let default_priority = TrafficClasses {
+        let default_priority_classes = TrafficClasses {
             dscp_to_priority: BTreeMap::from([(26, 0)]),
-            ..healthy()
+            ..healthy_classes()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &default_priority),
+                &run_checks(&[], &default_priority_classes),
                 "eth1 gives RDMA packets (DSCP 26)"
             )
             .commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
-        let (_dir, root) = fake_host(HEALTHY);
+        let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
         let unsupported_findings = check(&root, &ports(&root), 106, |_| {
             Err(io::ErrorKind::Unsupported.into())
         });

@@ -37,20 +37,20 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
 /// in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
 fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
-    let Some(kind) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
+    let Some(group_type) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
         return Some(Finding::ok(
             TOPIC,
             format!("no IOMMU is between {device} and memory"),
         ));
     };
-    if kind == "identity" {
+    if group_type == "identity" {
         return Some(Finding::ok(
             TOPIC,
             format!("the IOMMU is in passthrough mode for {device}"),
         ));
     }
     let text = format!(
-        "the IOMMU translates every address for {device} ({kind}), which reduces throughput: boot \
+        "the IOMMU translates every address for {device} ({group_type}), which reduces throughput: boot \
          with `iommu=pt` to enable passthrough for the host's own devices"
     );
     let command = "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
@@ -102,7 +102,7 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
 
 /// Finds bridges that route transfers between a card and a GPU through the CPU.
 fn check_acs(root: &HostRoot) -> Finding {
-    let (mut bridges, mut is_unreadable) = (Vec::new(), false);
+    let (mut redirecting_bridges, mut is_unreadable) = (Vec::new(), false);
     for address in root.list_dir("sys/bus/pci/devices") {
         if !device_attribute(root, &address, "class").starts_with("0x0604") {
             continue;
@@ -112,10 +112,10 @@ fn check_acs(root: &HostRoot) -> Finding {
         // Non-root users can read only the first 64 bytes.
         is_unreadable |= registers.len() < EXTENDED_CAPABILITIES_OFFSET;
         if acs_control(&registers).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
-            bridges.push(address);
+            redirecting_bridges.push(address);
         }
     }
-    match &bridges[..] {
+    match &redirecting_bridges[..] {
         [] if is_unreadable => Finding::unchecked(
             TOPIC,
             "only root can check whether PCI bridges redirect transfers to GPUs (ACS)",
@@ -129,11 +129,11 @@ fn check_acs(root: &HostRoot) -> Finding {
                 "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): \
                  disable ACS at each boot, unless devices are passed through to virtual machines \
                  here",
-                bridges.len()
+                redirecting_bridges.len()
             );
             let disable_command =
                 |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");
-            bridges
+            redirecting_bridges
                 .iter()
                 .map(disable_command)
                 .fold(Finding::warning(TOPIC, text), Finding::with_fix)
@@ -161,25 +161,25 @@ fn acs_control(registers: &[u8]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY, ports};
+    use crate::devices::{HEALTHY_CARD_FILES, ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::root::fake_host;
 
-    const GPU: [(&str, &str); 2] = [
+    const GPU_FILES: [(&str, &str); 2] = [
         ("sys/bus/pci/devices/0000:17:00.0/vendor", "0x10de"),
         ("sys/bus/pci/devices/0000:17:00.0/class", "0x030200"),
     ];
-    const BRIDGE: &str = "sys/bus/pci/devices/0000:16:00.0";
+    const BRIDGE_DIR: &str = "sys/bus/pci/devices/0000:16:00.0";
 
-    fn run_checks(files: &[(&str, &str)], control: u8) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY, files].concat());
+    fn run_checks(files: &[(&str, &str)], acs_control_bits: u8) -> Vec<Finding> {
+        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, files].concat());
         let mut registers = vec![0; 4096];
         // An unrelated capability, followed by ACS at 0x148.
         registers[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
         registers[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS_CAPABILITY_ID).to_le_bytes());
-        registers[0x14e] = control;
-        if root.exists(BRIDGE) {
-            fs::write(root.path(format!("{BRIDGE}/config")), registers).unwrap();
+        registers[0x14e] = acs_control_bits;
+        if root.exists(BRIDGE_DIR) {
+            fs::write(root.path(format!("{BRIDGE_DIR}/config")), registers).unwrap();
         }
         check(&root, &ports(&root))
     }
@@ -198,14 +198,14 @@ mod tests {
             )],
             0,
         );
-        let slow = find_by_prefix(&findings, "the IOMMU translates");
-        assert!(slow.verdict == Severity::Warning && slow.commands[0].contains("iommu=pt"));
+        let finding = find_by_prefix(&findings, "the IOMMU translates");
+        assert!(finding.verdict == Severity::Warning && finding.commands[0].contains("iommu=pt"));
     }
 
     #[test]
     fn gpudirect_obstacles_are_reported() {
-        let bridge = (&*format!("{BRIDGE}/class"), "0x060400");
-        let findings = run_checks(&[&GPU[..], &[bridge]].concat(), 0x1d);
+        let bridge = (&*format!("{BRIDGE_DIR}/class"), "0x060400");
+        let findings = run_checks(&[&GPU_FILES[..], &[bridge]].concat(), 0x1d);
         let redirected = find_by_prefix(&findings, "1 PCI bridges");
         assert_eq!(
             redirected.commands,
@@ -216,7 +216,7 @@ mod tests {
             "modprobe nvidia-peermem"
         );
         let module = ("sys/module/nvidia_peermem/refcnt", "0");
-        let findings = run_checks(&[&GPU[..], &[bridge, module]].concat(), 0x01);
+        let findings = run_checks(&[&GPU_FILES[..], &[bridge, module]].concat(), 0x01);
         assert!(
             findings
                 .iter()

@@ -20,7 +20,7 @@ struct Listener {
 
 /// Checks every configured listen address.
 pub fn check(root: &HostRoot, host_config: &HostConfig, processes: &[Process]) -> Vec<Finding> {
-    let (listeners, local_addresses) = (listeners(root), addresses(root));
+    let (listeners, local_addresses) = (read_listeners(root), read_local_addresses(root));
     let endpoints = host_config
         .roles
         .iter()
@@ -62,16 +62,20 @@ fn check_endpoint(
         return Finding::fatal(TOPIC, text)
             .with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
     }
-    let conflicts = |listener: &&Listener| {
+    let is_conflicting = |listener: &&Listener| {
         let overlaps = |ip: IpAddr| {
             ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified()
         };
         listener.port == port && ip.is_none_or(overlaps)
     };
-    let Some(occupant) = listeners.iter().filter(|_| endpoint.is_tcp).find(conflicts) else {
+    let Some(conflicting_listener) = listeners
+        .iter()
+        .filter(|_| endpoint.is_tcp)
+        .find(is_conflicting)
+    else {
         return Finding::ok(TOPIC, format!("{address} is free for the {name}"));
     };
-    match socket_owner(root, processes, &occupant.inode) {
+    match socket_owner(root, processes, &conflicting_listener.inode) {
         None => {
             let text = format!(
                 "{address}, the {name}'s listen address, is in use; only root can see by which \
@@ -105,17 +109,17 @@ fn check_endpoint(
     }
 }
 
-fn listeners(root: &HostRoot) -> Vec<Listener> {
+fn read_listeners(root: &HostRoot) -> Vec<Listener> {
     let text =
         ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.read_text(file).unwrap_or_default());
     text.iter()
         .flat_map(|text| text.lines().skip(1))
-        .filter_map(listener)
+        .filter_map(parse_listener)
         .collect()
 }
 
 /// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
-fn listener(line: &str) -> Option<Listener> {
+fn parse_listener(line: &str) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, port) = fields.get(1)?.split_once(':')?;
     let inode = (*fields.get(9)?).to_owned();
@@ -147,7 +151,7 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 }
 
 /// Returns this host's IP addresses, or none if they cannot be read.
-fn addresses(root: &HostRoot) -> Vec<IpAddr> {
+fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
     // A local address is a line `|-- 10.0.0.4` followed by `/32 host LOCAL`.
     let routes = root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
@@ -180,18 +184,18 @@ mod tests {
     use crate::root::fake_host;
     use std::os::unix::fs::symlink;
 
-    const TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+    const PROC_NET_TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
          timeout inode\n0: 00000000:2328 00000000:0000 0A 00000000:00000000 00:00000000 00000000  \
          0  0 777 1 0 100 0 0 10 0\n1: 0400000A:23F1 00000000:0000 0A 00000000:00000000 \
          00:00000000 00000000  0  0 888 1 0 100 0 0 10 0\n2: 0400000A:2500 0400000A:2500 01 \
          00000000:00000000 00:00000000 00000000  0  0 999 1 0 100 0 0 10 0\n";
-    const ROUTES: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- \
+    const FIB_TRIE: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- \
          10.0.0.4\n        /32 host LOCAL\n";
 
     fn run_check(name: &'static str, address: &str) -> Finding {
         let (_dir, root) = fake_host(&[
-            ("proc/net/tcp", TCP),
-            ("proc/net/fib_trie", ROUTES),
+            ("proc/net/tcp", PROC_NET_TCP),
+            ("proc/net/fib_trie", FIB_TRIE),
             ("proc/41/comm", "nginx\n"),
             ("proc/41/cmdline", "nginx: master\0"),
             ("proc/41/cgroup", "0::/system.slice/nginx.service\n"),
@@ -201,10 +205,10 @@ mod tests {
                 "/usr/local/bin/tenfour\0node\0--config\0x\0",
             ),
         ]);
-        for (process, inode) in [(41, 777), (42, 888)] {
-            let files = root.path(format!("proc/{process}/fd"));
-            std::fs::create_dir_all(&files).unwrap();
-            symlink(format!("socket:[{inode}]"), files.join("3")).unwrap();
+        for (pid, inode) in [(41, 777), (42, 888)] {
+            let fd_dir = root.path(format!("proc/{pid}/fd"));
+            std::fs::create_dir_all(&fd_dir).unwrap();
+            symlink(format!("socket:[{inode}]"), fd_dir.join("3")).unwrap();
         }
         let endpoint = ListenEndpoint {
             address: address.parse().unwrap(),
@@ -225,20 +229,23 @@ mod tests {
 
     #[test]
     fn ports_are_free_or_taken_by_the_right_process() {
-        let occupant = run_check("gateway", "10.0.0.4:9000");
+        let nginx_finding = run_check("gateway", "10.0.0.4:9000");
         assert!(
-            occupant.text.contains("is in use by nginx (process 41)"),
+            nginx_finding
+                .text
+                .contains("is in use by nginx (process 41)"),
             "{}",
-            occupant.text
+            nginx_finding.text
         );
         assert_eq!(
-            (occupant.verdict, &*occupant.commands[0]),
+            (nginx_finding.verdict, &*nginx_finding.commands[0]),
             (Severity::Stops, "systemctl disable --now nginx.service")
         );
-        let other = run_check("meta", "10.0.0.4:9201");
+        let node_finding = run_check("meta", "10.0.0.4:9201");
         assert!(
-            other.text.contains("in use by `tenfour node`") && other.commands == ["kill 42"],
-            "{other:?}"
+            node_finding.text.contains("in use by `tenfour node`")
+                && node_finding.commands == ["kill 42"],
+            "{node_finding:?}"
         );
         assert!(
             run_check("node", "10.0.0.4:9201")
@@ -253,10 +260,12 @@ mod tests {
             run_check("meta", "127.0.0.2:9101").text.contains("is free"),
             "all of 127.0.0.0/8 is local"
         );
-        let foreign = run_check("meta", "10.0.0.5:9101");
+        let non_local_finding = run_check("meta", "10.0.0.5:9101");
         assert!(
-            foreign.verdict == Severity::Stops
-                && foreign.text.contains("not an address of this host")
+            non_local_finding.verdict == Severity::Stops
+                && non_local_finding
+                    .text
+                    .contains("not an address of this host")
         );
     }
 

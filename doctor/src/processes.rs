@@ -16,11 +16,11 @@ pub struct Process {
 impl Process {
     /// Returns the systemd system service that the process belongs to, if any.
     pub fn service(&self, root: &HostRoot) -> Option<String> {
-        let groups = root.read_text(format!("proc/{}/cgroup", self.pid))?;
-        let groups = groups
+        let cgroup_text = root.read_text(format!("proc/{}/cgroup", self.pid))?;
+        let cgroups = cgroup_text
             .lines()
             .filter(|line| line.contains("/system.slice/"));
-        let services = groups.filter_map(|line| line.rsplit('/').next());
+        let services = cgroups.filter_map(|line| line.rsplit('/').next());
         services
             .map(str::to_owned)
             .find(|name| name.ends_with(".service"))
@@ -29,16 +29,16 @@ impl Process {
 
 /// Returns all visible processes.
 pub fn list_processes(root: &HostRoot) -> Vec<Process> {
-    let ids = root
+    let pids = root
         .list_dir("proc")
         .into_iter()
         .filter_map(|name| name.parse::<u32>().ok());
-    let process = |id: u32| {
-        let name = root.read_text(format!("proc/{id}/comm"))?;
-        let line = root
-            .read_text(format!("proc/{id}/cmdline"))
+    let read_process = |pid: u32| {
+        let name = root.read_text(format!("proc/{pid}/comm"))?;
+        let cmdline = root
+            .read_text(format!("proc/{pid}/cmdline"))
             .unwrap_or_default();
-        let mut words = line.split('\0');
+        let mut words = cmdline.split('\0');
         let program = words
             .next()
             .and_then(|path| Path::new(path).file_name())
@@ -47,13 +47,9 @@ pub fn list_processes(root: &HostRoot) -> Vec<Process> {
             .next()
             .filter(|_| program == "tenfour")
             .map(str::to_owned);
-        Some(Process {
-            pid: id,
-            name,
-            role,
-        })
+        Some(Process { pid, name, role })
     };
-    ids.filter_map(process).collect()
+    pids.filter_map(read_process).collect()
 }
 
 /// Returns the process that has the socket with this inode open.

@@ -7,7 +7,7 @@ use tenfour_daemon::config::{
     self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHost,
     SharedConfig, default_config_path,
 };
-use tenfour_daemon::process::node::DESCRIPTORS_PER_TARGET;
+use tenfour_daemon::process::node::DESCRIPTORS_PER_DISK;
 use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta};
 use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS;
@@ -36,7 +36,7 @@ pub struct Role {
     /// The part of `memory_bytes` that an RDMA device locks.
     pub registered_bytes: u64,
     /// Number of file descriptors that the process may need.
-    pub descriptors: u64,
+    pub file_descriptors: u64,
 }
 
 /// A listen address of a process.
@@ -93,13 +93,13 @@ impl HostConfig {
     /// run.
     pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
         let mut host_config = Self::default();
-        host_config.add::<MetaFile>(file, host)?;
-        host_config.add::<NodeFile>(file, host)?;
-        host_config.add::<GatewayFile>(file, host)?;
+        host_config.add_role::<MetaFile>(file, host)?;
+        host_config.add_role::<NodeFile>(file, host)?;
+        host_config.add_role::<GatewayFile>(file, host)?;
         Ok(host_config)
     }
 
-    fn add<T: ProcessFile + Requirements>(
+    fn add_role<T: ProcessFile + Requirements>(
         &mut self,
         file: Option<&Path>,
         host: Option<&str>,
@@ -119,7 +119,7 @@ impl HostConfig {
         self.needs_rdma |= process_config.needs_rdma();
         self.roles.push(Role {
             name: T::ROLE,
-            ..process_config.role()
+            ..process_config.to_role()
         });
         self.cluster
             .get_or_insert_with(|| process_config.cluster().clone());
@@ -139,18 +139,18 @@ impl HostConfig {
 /// kinds.
 fn configures_role<T: ProcessFile>(file: &Path) -> Result<bool> {
     let table = config::read_table(file)?;
-    let kind = match () {
+    let file_role = match () {
         () if SharedConfig::is_shared(&table) => T::ROLE,
         () if table.contains_key("peers") => "meta",
         () if table.contains_key("target") => "node",
         () => "gateway",
     };
-    Ok(kind == T::ROLE)
+    Ok(file_role == T::ROLE)
 }
 
 /// Extracts a process's requirements from its configuration.
 trait Requirements {
-    fn role(&self) -> Role;
+    fn to_role(&self) -> Role;
     fn cluster(&self) -> &ClusterSection;
     fn needs_rdma(&self) -> bool;
 }
@@ -170,11 +170,11 @@ fn disk(dir: &Path, capacity: Option<u64>) -> Disk {
 }
 
 impl Requirements for MetaFile {
-    fn role(&self) -> Role {
+    fn to_role(&self) -> Role {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
             disks: vec![disk(&self.folder, None)],
-            descriptors: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS) as u64,
+            file_descriptors: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -189,12 +189,13 @@ impl Requirements for MetaFile {
 }
 
 impl Requirements for NodeFile {
-    fn role(&self) -> Role {
+    fn to_role(&self) -> Role {
         let repair = RepairConfig {
             memory_bytes: self.repair_memory.as_usize(),
             ..RepairConfig::default()
         };
-        let memory = self.staging.0 + repair.memory_for(self.targets.len()) as u64;
+        let memory_bytes =
+            self.staging.0 + repair.memory_bytes_for_disks(self.targets.len()) as u64;
         Role {
             endpoints: self
                 .listen
@@ -206,9 +207,9 @@ impl Requirements for NodeFile {
                 .iter()
                 .map(|section| disk(&section.folder, Some(section.capacity.0)))
                 .collect(),
-            memory_bytes: memory,
-            registered_bytes: memory,
-            descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + CONNECTION_DESCRIPTORS)
+            memory_bytes,
+            registered_bytes: memory_bytes,
+            file_descriptors: (self.targets.len() * DESCRIPTORS_PER_DISK + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
         }
@@ -224,24 +225,24 @@ impl Requirements for NodeFile {
 }
 
 impl Requirements for GatewayFile {
-    fn role(&self) -> Role {
+    fn to_role(&self) -> Role {
         let client_memory = if self.rdma_listen.is_empty() {
             0
         } else {
             self.rdma_memory.0
         };
-        let rdma = self
+        let rdma_endpoints = self
             .rdma_listen
             .iter()
             .filter_map(|text| ListenEndpoint::from_fabric(text, "auto"));
         Role {
             endpoints: [ListenEndpoint::tcp(&self.listen)]
                 .into_iter()
-                .chain(rdma)
+                .chain(rdma_endpoints)
                 .collect(),
             memory_bytes: self.pool.0 + self.cache.0 + client_memory,
             registered_bytes: self.pool.0 + client_memory,
-            descriptors: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
+            file_descriptors: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -289,19 +290,21 @@ gateway = true
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.toml");
         std::fs::write(&file, FILE).unwrap();
-        let storage = HostConfig::read(Some(&file), Some("storage-2")).unwrap();
-        let [meta, node] = &storage.roles[..] else {
-            panic!("{} roles", storage.roles.len())
+        let storage_config = HostConfig::read(Some(&file), Some("storage-2")).unwrap();
+        let [meta, node] = &storage_config.roles[..] else {
+            panic!("{} roles", storage_config.roles.len())
         };
         assert_eq!(
-            (meta.name, node.name, storage.traffic_class()),
+            (meta.name, node.name, storage_config.traffic_class()),
             ("meta", "node", 96)
         );
         assert_eq!(
             (meta.endpoints[0].port(), node.endpoints[0].port()),
             (9101, 9201)
         );
-        assert!(node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage.needs_rdma);
+        assert!(
+            node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage_config.needs_rdma
+        );
         assert_eq!(
             (node.disks.len(), node.disks[1].capacity),
             (2, Some(1 << 40))
@@ -311,11 +314,11 @@ gateway = true
             (1 << 30) + 2 * (32 << 20),
             "includes repair memory for each disk"
         );
-        assert!(node.descriptors > 1300);
-        let edge = HostConfig::read(Some(&file), Some("edge")).unwrap();
-        let endpoints = &edge.roles[0].endpoints;
+        assert!(node.file_descriptors > 1300);
+        let edge_config = HostConfig::read(Some(&file), Some("edge")).unwrap();
+        let endpoints = &edge_config.roles[0].endpoints;
         assert!(
-            edge.needs_rdma && endpoints.len() == 2 && !endpoints[1].is_tcp,
+            edge_config.needs_rdma && endpoints.len() == 2 && !endpoints[1].is_tcp,
             "{endpoints:?}"
         );
         assert!(HostConfig::read(Some(&file), Some("nobody")).is_err());

@@ -65,7 +65,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
         match root.read_number("proc/sys/kernel/io_uring_disabled") {
             None | Some(0) => Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"),
             Some(1) => {
-                let group = root.read_number("proc/sys/kernel/io_uring_group");
+                let io_uring_gid = root.read_number("proc/sys/kernel/io_uring_group");
                 let tenfour_gid = root.read_text("etc/group").and_then(|groups| {
                     groups.lines().find_map(|line| {
                         line.strip_prefix("tenfour:")?
@@ -75,7 +75,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
                             .ok()
                     })
                 });
-                if tenfour_gid.is_some() && tenfour_gid == group {
+                if tenfour_gid.is_some() && tenfour_gid == io_uring_gid {
                     return Some(Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"));
                 }
                 let text = format!("{text} for all groups but one");
@@ -94,33 +94,36 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
 
 /// With a slow clock source, each clock read costs a system call, or a microsecond on a slow bus.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
-    let current = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
-    if !["hpet", "acpi_pm", "jiffies"].contains(&current.as_str()) {
+    let current_source = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
+    if !["hpet", "acpi_pm", "jiffies"].contains(&current_source.as_str()) {
         return Some(Finding::ok(
             CLOCK_TOPIC,
-            format!("the clock source is fast ({current})"),
+            format!("the clock source is fast ({current_source})"),
         ));
     }
-    let text =
-        format!("the clock source is slow ({current}), and every request reads it many times");
-    let available = root
+    let text = format!(
+        "the clock source is slow ({current_source}), and every request reads it many times"
+    );
+    let available_sources = root
         .read_text(format!("{CLOCKSOURCE_DIR}/available_clocksource"))
         .unwrap_or_default();
-    Some(match available.split(' ').find(|source| *source == "tsc") {
-        Some(_) => Finding::warning(CLOCK_TOPIC, text)
-            .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
-        None => Finding::warning(
-            CLOCK_TOPIC,
-            format!("{text}: the kernel marked the TSC as unreliable (dmesg | grep -i tsc)"),
-        ),
-    })
+    Some(
+        match available_sources.split(' ').find(|source| *source == "tsc") {
+            Some(_) => Finding::warning(CLOCK_TOPIC, text)
+                .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
+            None => Finding::warning(
+                CLOCK_TOPIC,
+                format!("{text}: the kernel marked the TSC as unreliable (dmesg | grep -i tsc)"),
+            ),
+        },
+    )
 }
 
 fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
-    let running = processes
+    let time_daemon = processes
         .iter()
         .find(|process| TIME_SERVICES.contains(&process.name.as_str()));
-    match running {
+    match time_daemon {
         // This file exists once the clock has been synchronised (systemd-timesyncd.service(8)).
         Some(process)
             if process.name == "systemd-timesyn"
@@ -231,7 +234,7 @@ mod tests {
 
     #[test]
     fn io_uring_group_must_be_tenfour() {
-        let with_group = |group: &str| {
+        let check_with_group = |group: &str| {
             run_checks(&[
                 ("proc/sys/kernel/osrelease", "6.12.3"),
                 ("proc/sys/kernel/io_uring_disabled", "1"),
@@ -240,11 +243,11 @@ mod tests {
             ])
         };
         assert_eq!(
-            find_by_prefix(&with_group("998"), "io_uring is available").verdict,
+            find_by_prefix(&check_with_group("998"), "io_uring is available").verdict,
             Severity::Well
         );
         assert!(
-            find_by_prefix(&with_group("-1"), "nodes read sequentially").commands[0]
+            find_by_prefix(&check_with_group("-1"), "nodes read sequentially").commands[0]
                 .contains("io_uring_group=$(id -g tenfour)")
         );
     }

@@ -27,42 +27,43 @@ pub const PACKAGE_BYTES: usize = 64 << 10;
 /// Size of a package's trailer: the authentication tag and the nonce.
 pub const TRAILER_BYTES: usize = TAG_BYTES + NONCE_LEN;
 /// Plaintext bytes in a full package.
-pub const PLAIN_BYTES: usize = PACKAGE_BYTES - TRAILER_BYTES;
+pub const PACKAGE_PLAINTEXT_BYTES: usize = PACKAGE_BYTES - TRAILER_BYTES;
 
 const TAG_BYTES: usize = 16;
-const CONTEXT: &[u8] = b"tenfour extent v1";
+const HKDF_SALT: &[u8] = b"tenfour extent v1";
 
 /// Returns the stored size of `plaintext_len` bytes of plaintext.
-pub const fn stored_bytes(plain: usize) -> usize {
-    plain + plain.div_ceil(PLAIN_BYTES) * TRAILER_BYTES
+pub const fn stored_bytes(plaintext_len: usize) -> usize {
+    plaintext_len + plaintext_len.div_ceil(PACKAGE_PLAINTEXT_BYTES) * TRAILER_BYTES
 }
 
 /// Returns the maximum plaintext size that fits in `stored_len` bytes.
-pub const fn plain_bytes(stored: usize) -> usize {
-    stored / PACKAGE_BYTES * PLAIN_BYTES + (stored % PACKAGE_BYTES).saturating_sub(TRAILER_BYTES)
+pub const fn plaintext_bytes(stored_len: usize) -> usize {
+    stored_len / PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES
+        + (stored_len % PACKAGE_BYTES).saturating_sub(TRAILER_BYTES)
 }
 
 /// The packages that cover a plaintext range of an extent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackageRange {
     /// Number of the first package.
-    pub first: u32,
+    pub first_package: u32,
     /// Byte range of the packages, relative to the start of the stored extent.
-    pub stored: Range<usize>,
+    pub stored_range: Range<usize>,
     /// Plaintext bytes of the first package that precede the range.
-    pub skipped: usize,
+    pub skip_bytes: usize,
 }
 
 /// Finds the packages that cover the non-empty `range` of an extent with `extent_len` bytes of
 /// plaintext.
-pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
-    let first = range.start / PLAIN_BYTES;
-    let end = range.end.div_ceil(PLAIN_BYTES) * PACKAGE_BYTES;
-    let stored = first * PACKAGE_BYTES..end.min(stored_bytes(bytes));
+pub fn covering_packages(range: Range<usize>, extent_len: usize) -> PackageRange {
+    let first_package = range.start / PACKAGE_PLAINTEXT_BYTES;
+    let end = range.end.div_ceil(PACKAGE_PLAINTEXT_BYTES) * PACKAGE_BYTES;
+    let stored_range = first_package * PACKAGE_BYTES..end.min(stored_bytes(extent_len));
     PackageRange {
-        first: first as u32,
-        stored,
-        skipped: range.start - first * PLAIN_BYTES,
+        first_package: first_package as u32,
+        stored_range,
+        skip_bytes: range.start - first_package * PACKAGE_PLAINTEXT_BYTES,
     }
 }
 
@@ -71,7 +72,7 @@ pub struct Sealer {
     key: LessSafeKey,
     /// Nonce of the first package. Each later package uses this nonce XORed with its package
     /// number.
-    nonce: [u8; NONCE_LEN],
+    base_nonce: [u8; NONCE_LEN],
     next_package: u32,
 }
 
@@ -83,18 +84,18 @@ impl Sealer {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).expect("failed to get random bytes from the operating system");
         Self {
-            key: derive(key, stripe, offset),
-            nonce,
+            key: derive_extent_key(key, stripe, offset),
+            base_nonce: nonce,
             next_package: 0,
         }
     }
 
     /// Encrypts the next package and appends it to `output`. `plaintext` must have
     /// [`PACKAGE_PLAINTEXT_BYTES`] bytes, or fewer for the last package.
-    pub fn seal(&mut self, plain: &[u8], is_last: bool, stored: &mut Vec<u8>) {
-        let start = stored.len();
-        stored.resize(start + plain.len() + TRAILER_BYTES, 0);
-        self.seal_into(plain, is_last, stored.split_at_mut(start).1);
+    pub fn seal(&mut self, plaintext: &[u8], is_last: bool, output: &mut Vec<u8>) {
+        let start = output.len();
+        output.resize(start + plaintext.len() + TRAILER_BYTES, 0);
+        self.seal_into(plaintext, is_last, output.split_at_mut(start).1);
     }
 
     /// Like `seal`, but writes to `output`, which must be [`TRAILER_BYTES`] longer than
@@ -103,22 +104,22 @@ impl Sealer {
     /// # Panics
     /// If `output` has another length, or the package exceeds 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
-    pub fn seal_into(&mut self, plain: &[u8], is_last: bool, stored: &mut [u8]) {
-        let mut nonce = self.nonce;
-        for (byte, number) in nonce.iter_mut().rev().zip(self.next_package.to_le_bytes()) {
-            *byte ^= number;
+    pub fn seal_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
+        let mut nonce = self.base_nonce;
+        for (byte, number_byte) in nonce.iter_mut().rev().zip(self.next_package.to_le_bytes()) {
+            *byte ^= number_byte;
         }
         let associated_data = Aad::from(aad(self.next_package, is_last));
         self.next_package += 1;
         let unique_nonce = Nonce::assume_unique_for_key(nonce);
-        let (sealed, trailer) = stored.split_at_mut(plain.len());
+        let (ciphertext, trailer) = output.split_at_mut(plaintext.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
         nonce_out.copy_from_slice(&nonce);
         let result = self.key.seal_out_of_place_scatter(
             unique_nonce,
             associated_data,
-            plain,
-            sealed,
+            plaintext,
+            ciphertext,
             &[],
             tag_out,
         );
@@ -126,13 +127,13 @@ impl Sealer {
     }
 
     /// Encrypts a whole, short extent, and returns its stored form.
-    pub fn seal_all(mut self, plain: &[u8]) -> Vec<u8> {
-        let mut stored = Vec::with_capacity(stored_bytes(plain.len()));
-        let mut packages = plain.chunks(PLAIN_BYTES).peekable();
+    pub fn seal_all(mut self, plaintext: &[u8]) -> Vec<u8> {
+        let mut output = Vec::with_capacity(stored_bytes(plaintext.len()));
+        let mut packages = plaintext.chunks(PACKAGE_PLAINTEXT_BYTES).peekable();
         while let Some(package) = packages.next() {
-            self.seal(package, packages.peek().is_none(), &mut stored);
+            self.seal(package, packages.peek().is_none(), &mut output);
         }
-        stored
+        output
     }
 }
 
@@ -144,10 +145,10 @@ pub struct Opener {
 
 impl Opener {
     pub(crate) fn new(key: &DataKey, extent: &Extent) -> Self {
-        let packages = (extent.bytes as usize).div_ceil(PLAIN_BYTES) as u32;
+        let package_count = (extent.bytes as usize).div_ceil(PACKAGE_PLAINTEXT_BYTES) as u32;
         Self {
-            key: derive(key, extent.stripe, extent.offset),
-            package_count: packages,
+            key: derive_extent_key(key, extent.stripe, extent.offset),
+            package_count,
         }
     }
 
@@ -160,43 +161,43 @@ impl Opener {
         &self,
         number: u32,
         package: &[u8],
-        plain: &mut [u8],
+        plaintext: &mut [u8],
     ) -> Result<usize, DecryptError> {
-        let bytes = package
+        let plaintext_len = package
             .len()
             .checked_sub(TRAILER_BYTES)
             .ok_or(DecryptError)?;
-        let plain = plain.get_mut(..bytes).ok_or(DecryptError)?;
-        self.open_exact(number, package, plain)
-            .inspect_err(|DecryptError| plain.fill(0))?;
-        Ok(bytes)
+        let plaintext = plaintext.get_mut(..plaintext_len).ok_or(DecryptError)?;
+        self.open_exact(number, package, plaintext)
+            .inspect_err(|DecryptError| plaintext.fill(0))?;
+        Ok(plaintext_len)
     }
 
     fn open_exact(
         &self,
         number: u32,
         package: &[u8],
-        plain: &mut [u8],
+        plaintext: &mut [u8],
     ) -> Result<(), DecryptError> {
-        let (sealed, trailer) = package.split_at(plain.len());
+        let (ciphertext, trailer) = package.split_at(plaintext.len());
         let (tag, nonce) = trailer.split_at(TAG_BYTES);
         let associated_data = Aad::from(aad(number, number + 1 == self.package_count));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
             // In counter mode, encrypting also decrypts, but without checking the tag.
-            let ignored = &mut [0; TAG_BYTES];
-            let decrypted = self.key.seal_out_of_place_scatter(
+            let ignored_tag = &mut [0; TAG_BYTES];
+            let result = self.key.seal_out_of_place_scatter(
                 nonce()?,
                 associated_data,
-                sealed,
-                plain,
+                ciphertext,
+                plaintext,
                 &[],
-                ignored,
+                ignored_tag,
             );
-            return decrypted.map_err(|_| DecryptError);
+            return result.map_err(|_| DecryptError);
         }
         self.key
-            .open_separate_gather(nonce()?, associated_data, sealed, tag, plain)
+            .open_separate_gather(nonce()?, associated_data, ciphertext, tag, plaintext)
             .map_err(|_| DecryptError)
     }
 }
@@ -218,18 +219,18 @@ impl DataKey {
 
 /// Derives the key for the extent at `offset` in `stripe`.
 #[allow(clippy::expect_used)] // The lengths are constants.
-fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
+fn derive_extent_key(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
     let id = if is_planted(Bug::StripeNotAuthenticated) {
         [0; _]
     } else {
         stripe.to_bytes()
     };
     let info = [&id[..], &offset.to_be_bytes()];
-    let secret = Salt::new(HKDF_SHA256, CONTEXT).extract(key.bytes());
-    let derived = secret
+    let secret = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.bytes());
+    let key_material = secret
         .expand(&info, &AES_256_GCM)
         .expect("the key length is within HKDF's output limit");
-    LessSafeKey::new(UnboundKey::from(derived))
+    LessSafeKey::new(UnboundKey::from(key_material))
 }
 
 /// Returns a package's additional authenticated data.
@@ -257,87 +258,97 @@ mod tests {
     };
     const OFFSET: u32 = 777;
 
-    fn pattern(bytes: usize) -> Vec<u8> {
+    fn test_plaintext(bytes: usize) -> Vec<u8> {
         (0..bytes)
             .map(|index| (index.wrapping_mul(2_654_435_761) >> 11) as u8)
             .collect()
     }
 
     /// Decrypts a range of an extent from the packages that cover it.
-    fn read(
+    fn decrypt_range(
         key: &DataKey,
-        stored: &[u8],
+        ciphertext: &[u8],
         range: Range<usize>,
-        bytes: usize,
+        extent_len: usize,
     ) -> Result<Vec<u8>, DecryptError> {
         let opener = key.opener(&Extent {
             stripe: STRIPE,
             offset: OFFSET,
-            bytes: bytes as u32,
+            bytes: extent_len as u32,
         });
         let PackageRange {
-            first,
-            stored: buffer,
-            skipped,
-        } = covering_packages(range.clone(), bytes);
-        let mut plain = Vec::new();
-        for (number, package) in (first..).zip(stored[buffer].chunks(PACKAGE_BYTES)) {
-            let mut buffer = vec![0; PLAIN_BYTES];
+            first_package: first,
+            stored_range,
+            skip_bytes: skipped,
+        } = covering_packages(range.clone(), extent_len);
+        let mut plaintext = Vec::new();
+        for (number, package) in (first..).zip(ciphertext[stored_range].chunks(PACKAGE_BYTES)) {
+            let mut buffer = vec![0; PACKAGE_PLAINTEXT_BYTES];
             let result = opener.open(number, package, &mut buffer);
             assert!(
                 result.is_ok() || buffer.iter().all(|byte| *byte == 0),
                 "the output must be zeroed on failure"
             );
-            plain.extend_from_slice(&buffer[..result?]);
+            plaintext.extend_from_slice(&buffer[..result?]);
         }
         assert!(
-            plain.len() < range.len() + 2 * PLAIN_BYTES,
+            plaintext.len() < range.len() + 2 * PACKAGE_PLAINTEXT_BYTES,
             "more packages were read than necessary"
         );
-        Ok(plain[skipped..skipped + range.len()].to_vec())
+        Ok(plaintext[skipped..skipped + range.len()].to_vec())
     }
 
     /// Generates lengths near package boundaries, and arbitrary ones.
     fn lengths() -> impl Strategy<Value = usize> {
-        let boundary = (1..4_usize, 0..5_usize)
-            .prop_map(|(packages, delta)| packages * PLAIN_BYTES + delta - 2);
-        prop_oneof![boundary, 1..100_usize, 1..4 * PLAIN_BYTES]
+        let near_boundary = (1..4_usize, 0..5_usize)
+            .prop_map(|(packages, delta)| packages * PACKAGE_PLAINTEXT_BYTES + delta - 2);
+        prop_oneof![near_boundary, 1..100_usize, 1..4 * PACKAGE_PLAINTEXT_BYTES]
     }
 
     #[test]
     fn lengths_at_package_boundaries() {
-        for (plain, stored) in [
+        for (plaintext_len, stored_len) in [
             (0, 0),
             (1, 1 + TRAILER_BYTES),
-            (PLAIN_BYTES - 1, PACKAGE_BYTES - 1),
-            (PLAIN_BYTES, PACKAGE_BYTES),
-            (PLAIN_BYTES + 1, PACKAGE_BYTES + 1 + TRAILER_BYTES),
-            (160 * PLAIN_BYTES, 10 << 20),
+            (PACKAGE_PLAINTEXT_BYTES - 1, PACKAGE_BYTES - 1),
+            (PACKAGE_PLAINTEXT_BYTES, PACKAGE_BYTES),
+            (
+                PACKAGE_PLAINTEXT_BYTES + 1,
+                PACKAGE_BYTES + 1 + TRAILER_BYTES,
+            ),
+            (160 * PACKAGE_PLAINTEXT_BYTES, 10 << 20),
         ] {
-            assert_eq!((stored_bytes(plain), plain_bytes(stored)), (stored, plain));
+            assert_eq!(
+                (stored_bytes(plaintext_len), plaintext_bytes(stored_len)),
+                (stored_len, plaintext_len)
+            );
         }
-        assert_eq!(plain_bytes(TRAILER_BYTES), 0);
+        assert_eq!(plaintext_bytes(TRAILER_BYTES), 0);
         assert_eq!(
-            plain_bytes(PACKAGE_BYTES + 3),
-            PLAIN_BYTES,
+            plaintext_bytes(PACKAGE_BYTES + 3),
+            PACKAGE_PLAINTEXT_BYTES,
             "too little space for a one-byte package"
         );
     }
 
     #[test]
     fn ciphertexts_never_repeat() {
-        let (key, plain) = (DataKey::random(), pattern(2 * PLAIN_BYTES));
-        let [first, second] = [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plain));
-        let nonces = |stored: &[u8]| {
-            stored
+        let (key, plaintext) = (
+            DataKey::random(),
+            test_plaintext(2 * PACKAGE_PLAINTEXT_BYTES),
+        );
+        let [first, second] = [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plaintext));
+        let nonces = |ciphertext: &[u8]| {
+            ciphertext
                 .chunks(PACKAGE_BYTES)
                 .map(|package| package[PACKAGE_BYTES - NONCE_LEN..].to_vec())
                 .collect()
         };
         let all_nonces: [Vec<Vec<u8>>; 2] = [nonces(&first), nonces(&second)];
-        let distinct: std::collections::BTreeSet<&Vec<u8>> = all_nonces.iter().flatten().collect();
+        let distinct_nonces: std::collections::BTreeSet<&Vec<u8>> =
+            all_nonces.iter().flatten().collect();
         assert_eq!(
-            distinct.len(),
+            distinct_nonces.len(),
             4,
             "nonces must differ even if a stripe id is reused"
         );
@@ -350,8 +361,8 @@ mod tests {
         assert!(
             first
                 .chunks(16)
-                .zip(plain.chunks(16))
-                .all(|(first, plain)| first != plain)
+                .zip(plaintext.chunks(16))
+                .all(|(first, plaintext_block)| first != plaintext_block)
         );
     }
 
@@ -359,38 +370,38 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn any_range_of_any_length_opens_to_the_same_bytes(
+        fn any_range_of_any_length_decrypts_to_the_plaintext(
             bytes in lengths(),
-            ends in any::<[prop::sample::Index; 2]>(),
+            range_ends in any::<[prop::sample::Index; 2]>(),
         ) {
-            let (key, plain) = (DataKey::random(), pattern(bytes));
-            let stored = key.sealer(STRIPE, OFFSET).seal_all(&plain);
-            prop_assert_eq!((stored.len(), plain_bytes(stored.len())), (stored_bytes(bytes), bytes));
-            let [a, b] = ends.map(|end| end.index(bytes));
-            let range = a.min(b)..a.max(b) + 1;
-            prop_assert!(read(&key, &stored, range.clone(), bytes).unwrap() == plain[range]);
+            let (key, plaintext) = (DataKey::random(), test_plaintext(bytes));
+            let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&plaintext);
+            prop_assert_eq!((ciphertext.len(), plaintext_bytes(ciphertext.len())), (stored_bytes(bytes), bytes));
+            let [first_end, second_end] = range_ends.map(|end| end.index(bytes));
+            let range = first_end.min(second_end)..first_end.max(second_end) + 1;
+            prop_assert!(decrypt_range(&key, &ciphertext, range.clone(), bytes).unwrap() == plaintext[range]);
         }
 
         #[test]
-        fn a_bit_that_flipped_anywhere_is_found(
+        fn any_flipped_bit_is_detected(
             bytes in lengths(),
-            at: prop::sample::Index,
+            position: prop::sample::Index,
             bit in 0..8_u8,
         ) {
             let key = DataKey::random();
-            let mut stored = key.sealer(STRIPE, OFFSET).seal_all(&pattern(bytes));
-            let at = at.index(stored.len());
-            stored[at] ^= 1 << bit;
-            prop_assert_eq!(read(&key, &stored, 0..bytes, bytes), Err(DecryptError));
+            let mut ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(bytes));
+            let offset = position.index(ciphertext.len());
+            ciphertext[offset] ^= 1 << bit;
+            prop_assert_eq!(decrypt_range(&key, &ciphertext, 0..bytes, bytes), Err(DecryptError));
         }
 
         #[test]
-        fn another_length_of_the_extent_opens_nothing_of_its_end(bytes in lengths(), other in lengths()) {
+        fn truncated_extent_fails_to_decrypt_its_last_package(bytes in lengths(), other_len in lengths()) {
             let key = DataKey::random();
-            let stored = key.sealer(STRIPE, OFFSET).seal_all(&pattern(bytes));
-            let cut = other.min(bytes);
-            prop_assume!(cut < bytes);
-            prop_assert_eq!(read(&key, &stored, cut - 1..cut, cut), Err(DecryptError));
+            let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(bytes));
+            let truncated_len = other_len.min(bytes);
+            prop_assume!(truncated_len < bytes);
+            prop_assert_eq!(decrypt_range(&key, &ciphertext, truncated_len - 1..truncated_len, truncated_len), Err(DecryptError));
         }
     }
 }

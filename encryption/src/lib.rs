@@ -11,8 +11,8 @@ pub mod wrap;
 
 pub use data_key::DataKey;
 pub use extent::{
-    Opener, PACKAGE_BYTES, PLAIN_BYTES, Sealer, TRAILER_BYTES, covering_packages, plain_bytes,
-    stored_bytes,
+    Opener, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, Sealer, TRAILER_BYTES, covering_packages,
+    plaintext_bytes, stored_bytes,
 };
 pub use wrap::WrappingKey;
 

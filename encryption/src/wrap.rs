@@ -17,7 +17,7 @@ pub const WRAPPED_BYTES: usize = SALT_BYTES + KEY_BYTES + TAG_BYTES;
 
 const SALT_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
-const PURPOSE: &[u8] = b"tenfour wrapped key v1";
+const HKDF_INFO: &[u8] = b"tenfour wrapped key v1";
 
 /// A key that wraps data keys. Zeroized when the last clone is dropped.
 #[derive(Clone)]
@@ -34,12 +34,12 @@ impl WrappingKey {
     }
 
     #[allow(clippy::expect_used)] // The lengths are constants.
-    fn derive(&self, salt: &[u8]) -> LessSafeKey {
+    fn derive_key(&self, salt: &[u8]) -> LessSafeKey {
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.bytes());
-        let derived = secret
-            .expand(&[PURPOSE], &AES_256_GCM)
+        let key_material = secret
+            .expand(&[HKDF_INFO], &AES_256_GCM)
             .expect("the key length is within HKDF's output limit");
-        LessSafeKey::new(UnboundKey::from(derived))
+        LessSafeKey::new(UnboundKey::from(key_material))
     }
 
     /// Encrypts a key. Unwrapping requires the same `context`.
@@ -48,29 +48,33 @@ impl WrappingKey {
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot, and a key is far below AES-GCM's length limit.
     pub fn wrap(&self, key: &DataKey, context: &[u8]) -> Vec<u8> {
-        let mut wrapped = vec![0; WRAPPED_BYTES];
-        let (salt, sealed) = wrapped.split_at_mut(SALT_BYTES);
-        let (sealed, tag) = sealed.split_at_mut(KEY_BYTES);
+        let mut wrapped_key = vec![0; WRAPPED_BYTES];
+        let (salt, ciphertext_and_tag) = wrapped_key.split_at_mut(SALT_BYTES);
+        let (ciphertext, tag) = ciphertext_and_tag.split_at_mut(KEY_BYTES);
         getrandom::fill(salt).expect("failed to get random bytes from the operating system");
-        sealed.copy_from_slice(key.bytes());
-        let result =
-            self.derive(salt)
-                .seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
+        ciphertext.copy_from_slice(key.bytes());
+        let result = self.derive_key(salt).seal_in_place_separate_tag(
+            nonce(),
+            Aad::from(context),
+            ciphertext,
+        );
         tag.copy_from_slice(
             result
                 .expect("a key is within AES-GCM's length limit")
                 .as_ref(),
         );
-        wrapped
+        wrapped_key
     }
 
     /// Decrypts a key that was wrapped with the same `context`.
-    pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
-        let (salt, sealed) = wrapped.split_at_checked(SALT_BYTES).ok_or(DecryptError)?;
-        let mut sealed = Zeroizing::new(sealed.to_vec());
-        let plaintext = self
-            .derive(salt)
-            .open_in_place(nonce(), Aad::from(context), &mut sealed);
+    pub fn unwrap(&self, wrapped_key: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
+        let (salt, ciphertext) = wrapped_key
+            .split_at_checked(SALT_BYTES)
+            .ok_or(DecryptError)?;
+        let mut buffer = Zeroizing::new(ciphertext.to_vec());
+        let plaintext =
+            self.derive_key(salt)
+                .open_in_place(nonce(), Aad::from(context), &mut buffer);
         let plaintext = plaintext.map_err(|_| DecryptError)?;
         Ok(DataKey::new(
             <[u8; KEY_BYTES]>::try_from(&*plaintext).map_err(|_| DecryptError)?,
@@ -96,24 +100,27 @@ mod tests {
     #[test]
     fn only_the_same_key_and_context_unwrap() {
         let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let wrapped = wrapping_key.wrap(&key, b"here");
-        assert_eq!(wrapped.len(), WRAPPED_BYTES);
+        let wrapped_key = wrapping_key.wrap(&key, b"here");
+        assert_eq!(wrapped_key.len(), WRAPPED_BYTES);
         assert_eq!(
-            wrapping_key.unwrap(&wrapped, b"here").unwrap().bytes(),
+            wrapping_key.unwrap(&wrapped_key, b"here").unwrap().bytes(),
             key.bytes()
         );
-        assert!(wrapping_key.unwrap(&wrapped, b"there").is_err());
+        assert!(wrapping_key.unwrap(&wrapped_key, b"there").is_err());
         assert!(
             WrappingKey::new(&[8; KEY_BYTES])
-                .unwrap(&wrapped, b"here")
+                .unwrap(&wrapped_key, b"here")
                 .is_err()
         );
-        for index in 0..wrapped.len() {
-            let mut corrupted = wrapped.clone();
-            corrupted[index] ^= 1;
-            assert!(wrapping_key.unwrap(&corrupted, b"here").is_err(), "{index}");
+        for index in 0..wrapped_key.len() {
+            let mut corrupted_key = wrapped_key.clone();
+            corrupted_key[index] ^= 1;
             assert!(
-                wrapping_key.unwrap(&wrapped[..index], b"here").is_err(),
+                wrapping_key.unwrap(&corrupted_key, b"here").is_err(),
+                "{index}"
+            );
+            assert!(
+                wrapping_key.unwrap(&wrapped_key[..index], b"here").is_err(),
                 "{index}"
             );
         }

@@ -1,7 +1,7 @@
 //! Tests that modified, moved, dropped or replayed packages are rejected, and that each forgery is
 //! accepted when the corresponding bug is deliberately injected (feature `planted-bugs`).
 
-use tenfour_encryption::{DataKey, PACKAGE_BYTES, PLAIN_BYTES};
+use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES};
 use tenfour_types::bugs::Bug;
 use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
@@ -10,7 +10,7 @@ const STRIPE: StripeId = StripeId {
     lease: LeaseId(2),
     counter: 3,
 };
-const PACKAGES: usize = 3;
+const PACKAGE_COUNT: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Forgery {
@@ -35,15 +35,15 @@ const FORGERIES: [(Forgery, Bug); 4] = [
 /// Whether the extent still decrypts after the forgery.
 fn is_accepted(forgery: Option<Forgery>) -> bool {
     let key = DataKey::random();
-    let plain: Vec<u8> = (0..PACKAGES * PLAIN_BYTES)
+    let plaintext: Vec<u8> = (0..PACKAGE_COUNT * PACKAGE_PLAINTEXT_BYTES)
         .map(|index| (index / 1000) as u8)
         .collect();
-    let mut stored = key.sealer(STRIPE, 0).seal_all(&plain);
+    let mut ciphertext = key.sealer(STRIPE, 0).seal_all(&plaintext);
     match forgery {
         None => {}
-        Some(Forgery::Flipped) => stored[PACKAGE_BYTES + 5] ^= 1,
+        Some(Forgery::Flipped) => ciphertext[PACKAGE_BYTES + 5] ^= 1,
         Some(Forgery::Replayed) => {
-            let earlier = key
+            let earlier_ciphertext = key
                 .sealer(
                     StripeId {
                         counter: 2,
@@ -51,13 +51,13 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
                     },
                     0,
                 )
-                .seal_all(&plain);
-            stored[..PACKAGE_BYTES].copy_from_slice(&earlier[..PACKAGE_BYTES]);
+                .seal_all(&plaintext);
+            ciphertext[..PACKAGE_BYTES].copy_from_slice(&earlier_ciphertext[..PACKAGE_BYTES]);
         }
-        Some(Forgery::Swapped) => stored[..2 * PACKAGE_BYTES].rotate_left(PACKAGE_BYTES),
-        Some(Forgery::Truncated) => stored.truncate(2 * PACKAGE_BYTES),
+        Some(Forgery::Swapped) => ciphertext[..2 * PACKAGE_BYTES].rotate_left(PACKAGE_BYTES),
+        Some(Forgery::Truncated) => ciphertext.truncate(2 * PACKAGE_BYTES),
     }
-    let bytes = (stored.len() / PACKAGE_BYTES * PLAIN_BYTES) as u32;
+    let bytes = (ciphertext.len() / PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES) as u32;
     let opener = key.opener(&Extent {
         stripe: STRIPE,
         offset: 0,
@@ -65,10 +65,10 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
     });
     let decrypts = |(number, package)| {
         opener
-            .open(number, package, &mut vec![0; PLAIN_BYTES])
+            .open(number, package, &mut vec![0; PACKAGE_PLAINTEXT_BYTES])
             .is_ok()
     };
-    (0..).zip(stored.chunks(PACKAGE_BYTES)).all(decrypts)
+    (0..).zip(ciphertext.chunks(PACKAGE_BYTES)).all(decrypts)
 }
 
 /// A single test, because planted bugs are process-wide.
@@ -83,10 +83,10 @@ fn forgeries_are_rejected_unless_their_bug_is_planted() {
         tenfour_types::bugs::plant(Some(bug));
         assert!(is_accepted(None), "{bug:?}");
         for (forgery, enabling_bug) in FORGERIES {
-            let is_expected = enabling_bug == bug || bug == Bug::AuthTagIgnored;
+            let should_be_accepted = enabling_bug == bug || bug == Bug::AuthTagIgnored;
             assert_eq!(
                 is_accepted(Some(forgery)),
-                is_expected,
+                should_be_accepted,
                 "{forgery:?} with {bug:?}"
             );
         }

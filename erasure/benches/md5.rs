@@ -19,7 +19,7 @@ const UPDATE_BYTES: usize = 64 << 10;
 const COLD_BYTES: usize = 192 << 20;
 const STREAM_COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 
-fn measure(streams: &[&[u8]], mut step: impl FnMut(&[&[u8]])) -> f64 {
+fn measure(streams: &[&[u8]], mut hash_chunks: impl FnMut(&[&[u8]])) -> f64 {
     let (mut hashed_bytes, mut offset) = (0_usize, 0);
     let start = Instant::now();
     while start.elapsed() < MEASURE_DURATION {
@@ -27,7 +27,7 @@ fn measure(streams: &[&[u8]], mut step: impl FnMut(&[&[u8]])) -> f64 {
             .iter()
             .map(|stream| &stream[offset..offset + UPDATE_BYTES])
             .collect();
-        step(&chunks);
+        hash_chunks(&chunks);
         hashed_bytes += UPDATE_BYTES * streams.len();
         offset = if offset + 2 * UPDATE_BYTES > streams[0].len() {
             0
@@ -61,9 +61,9 @@ fn main() {
     println!("   (GB/s of all streams, ratio to md-5)");
     for count in STREAM_COUNTS {
         let stride = COLD_BYTES / count;
-        for (residency, bytes) in [("warm", UPDATE_BYTES), ("cold", stride)] {
+        for (residency, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride)] {
             let streams: Vec<&[u8]> = (0..count)
-                .map(|stream| &memory[stream * stride..stream * stride + bytes])
+                .map(|stream| &memory[stream * stride..stream * stride + stream_bytes])
                 .collect();
             let mut samples = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
@@ -72,7 +72,7 @@ fn main() {
                     reference
                         .iter_mut()
                         .zip(chunks)
-                        .for_each(|(md5, run)| md5.update(run));
+                        .for_each(|(md5, chunk)| md5.update(chunk));
                 }));
                 black_box(&reference);
                 let mut sequential = vec![Md5::new(); count];
@@ -80,7 +80,7 @@ fn main() {
                     sequential
                         .iter_mut()
                         .zip(chunks)
-                        .for_each(|(md5, run)| md5.update(run));
+                        .for_each(|(md5, chunk)| md5.update(chunk));
                 }));
                 for (kernel, samples) in kernels.iter().zip(&mut samples[2..]) {
                     let mut parallel = sequential.clone();

@@ -49,15 +49,15 @@ const fn multiply(a: u64, mut b: u64) -> u64 {
 static POWERS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
     // `x^(8 · 16^place)`, starting with x^8.
-    let mut one = 1 << (63 - 8);
+    let mut base = 1 << (63 - 8);
     let mut place = 0;
     while place < powers.len() {
         let mut digit = 1;
         while digit < 16 {
-            powers[place][digit] = multiply(powers[place][digit - 1], one);
+            powers[place][digit] = multiply(powers[place][digit - 1], base);
             digit += 1;
         }
-        one = multiply(powers[place][15], one);
+        base = multiply(powers[place][15], base);
         place += 1;
     }
     powers
@@ -94,9 +94,9 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
 /// be shorter.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
-        let number = first_block.saturating_add(position);
-        if sums.get(number) != Some(&crc64(block)) {
-            return Err(BadBlock { block: number });
+        let block_index = first_block.saturating_add(position);
+        if sums.get(block_index) != Some(&crc64(block)) {
+            return Err(BadBlock { block: block_index });
         }
     }
     Ok(())
@@ -110,14 +110,15 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
         return None;
     }
     const BLOCK_SHIFT: u64 = shift_for(CRC_BLOCK_BYTES as u64);
-    let (blocks, rest) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
-    let crc = blocks
+    let (full_block_sums, partial_block_sum) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
+    let crc = full_block_sums
         .iter()
         .fold(0, |crc, sum| multiply(crc, BLOCK_SHIFT) ^ sum);
-    let rest_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
+    let partial_block_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
     Some(
-        rest.first()
-            .map_or(crc, |sum| crc64_combine(crc, *sum, rest_bytes)),
+        partial_block_sum
+            .first()
+            .map_or(crc, |sum| crc64_combine(crc, *sum, partial_block_bytes)),
     )
 }
 
@@ -143,7 +144,7 @@ pub struct TooManyBlocks {
 #[derive(Clone)]
 pub struct BlockSums {
     sums: [u64; CRC_BLOCKS_MAX],
-    blocks: usize,
+    len: usize,
 }
 
 impl BlockSums {
@@ -152,7 +153,7 @@ impl BlockSums {
     pub const fn new() -> Self {
         Self {
             sums: [0; CRC_BLOCKS_MAX],
-            blocks: 0,
+            len: 0,
         }
     }
 
@@ -165,17 +166,17 @@ impl BlockSums {
     /// Appends the next block's checksum. Returns false, without changing anything, if the list is
     /// full.
     pub fn push(&mut self, sum: u64) -> bool {
-        let Some(slot) = self.sums.get_mut(self.blocks) else {
+        let Some(slot) = self.sums.get_mut(self.len) else {
             return false;
         };
         *slot = sum;
-        self.blocks += 1;
+        self.len += 1;
         true
     }
 
     /// Removes all checksums.
     pub fn clear(&mut self) {
-        self.blocks = 0;
+        self.len = 0;
     }
 }
 
@@ -189,7 +190,7 @@ impl Deref for BlockSums {
     type Target = [u64];
 
     fn deref(&self) -> &[u64] {
-        &self.sums[..self.blocks]
+        &self.sums[..self.len]
     }
 }
 
@@ -202,7 +203,7 @@ impl TryFrom<&[u64]> for BlockSums {
             blocks: values.len(),
         })?;
         destination.copy_from_slice(values);
-        sums.blocks = values.len();
+        sums.len = values.len();
         Ok(sums)
     }
 }
@@ -254,28 +255,28 @@ mod tests {
 
     proptest! {
         #[test]
-        fn equals_the_definition(bytes in prop::collection::vec(any::<u8>(), 0..3000)) {
+        fn crc_matches_bitwise_definition(bytes in prop::collection::vec(any::<u8>(), 0..3000)) {
             prop_assert_eq!(crc64(&bytes), crc64_by_definition(&bytes));
         }
 
         #[test]
-        fn combines(bytes in prop::collection::vec(any::<u8>(), 0..5000), cut in any::<prop::sample::Index>()) {
-            let (a, b) = bytes.split_at(cut.index(bytes.len() + 1));
+        fn combined_crc_matches_crc_of_concatenation(bytes in prop::collection::vec(any::<u8>(), 0..5000), split_point in any::<prop::sample::Index>()) {
+            let (a, b) = bytes.split_at(split_point.index(bytes.len() + 1));
             prop_assert_eq!(crc64_combine(crc64(a), crc64(b), b.len() as u64), crc64(&bytes));
         }
 
         #[test]
-        fn combines_over_any_length(a in any::<u64>(), b in any::<u64>(), bytes in 0..1_u64 << 45) {
-            prop_assert_eq!(crc64_combine(a, b, bytes), crc_fast::checksum_combine(Crc64Nvme, a, b, bytes));
+        fn combine_matches_crc_fast_for_any_length(a in any::<u64>(), b in any::<u64>(), b_len in 0..1_u64 << 45) {
+            prop_assert_eq!(crc64_combine(a, b, b_len), crc_fast::checksum_combine(Crc64Nvme, a, b, b_len));
         }
 
         #[test]
-        fn blocks_combine_to_the_whole(bytes in 0..70_000_usize, seed in any::<u64>()) {
-            let payload: Vec<u8> = (0..bytes as u64).map(|i| (i.wrapping_mul(seed | 1) >> 23) as u8).collect();
+        fn block_crcs_combine_to_payload_crc(payload_len in 0..70_000_usize, seed in any::<u64>()) {
+            let payload: Vec<u8> = (0..payload_len as u64).map(|i| (i.wrapping_mul(seed | 1) >> 23) as u8).collect();
             let sums = block_sums(&payload);
-            prop_assert_eq!(sums.len(), bytes.div_ceil(CRC_BLOCK_BYTES));
-            prop_assert_eq!(crc64_of_blocks(&sums, bytes), Some(crc64(&payload)));
-            prop_assert_eq!(crc64_of_blocks(&sums, bytes + CRC_BLOCK_BYTES), None);
+            prop_assert_eq!(sums.len(), payload_len.div_ceil(CRC_BLOCK_BYTES));
+            prop_assert_eq!(crc64_of_blocks(&sums, payload_len), Some(crc64(&payload)));
+            prop_assert_eq!(crc64_of_blocks(&sums, payload_len + CRC_BLOCK_BYTES), None);
         }
     }
 

@@ -16,12 +16,12 @@ const CANARY: u8 = 0xa5;
 const HEADER_BYTES: usize = 12;
 
 struct Case {
-    present: u16,
+    present_mask: u16,
     /// Shard indices in request order; may be invalid.
-    requested: Vec<usize>,
+    requested_indices: Vec<usize>,
     shard_bytes: usize,
     /// A shard that is longer than the others: its index and its extra bytes.
-    odd: Option<(usize, usize)>,
+    oversized_shard: Option<(usize, usize)>,
     input_skew: usize,
     output_skew: usize,
 }
@@ -32,23 +32,23 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
         return false;
     };
     let case = Case::read(header);
-    let stripe = stripe(&case, fill);
+    let stripe = build_stripe(&case, fill);
     let codecs = all();
-    let Some((reference, others)) = codecs.split_last() else {
+    let Some((reference, other_codecs)) = codecs.split_last() else {
         return false;
     };
-    let expected = run(&**reference, &case, &stripe);
-    if let Ok(rebuilt) = &expected {
-        for (index, shard) in case.requested.iter().zip(rebuilt) {
+    let expected = run_case(&**reference, &case, &stripe);
+    if let Ok(rebuilt_shards) = &expected {
+        for (index, shard) in case.requested_indices.iter().zip(rebuilt_shards) {
             assert_eq!(
                 shard, &stripe[*index],
                 "the reference rebuilt shard {index} incorrectly"
             );
         }
     }
-    for codec in others {
+    for codec in other_codecs {
         assert_eq!(
-            run(&**codec, &case, &stripe),
+            run_case(&**codec, &case, &stripe),
             expected,
             "{} differs from the reference",
             codec.name()
@@ -60,30 +60,41 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
 impl Case {
     fn read(header: &[u8; HEADER_BYTES]) -> Self {
         let [
-            p0,
-            p1,
+            present_low,
+            present_high,
             request_count,
-            w0,
-            w1,
-            w2,
-            w3,
+            request_0,
+            request_1,
+            request_2,
+            request_3,
             units,
-            rest,
-            odd,
+            unaligned_selector,
+            oversize_selector,
             input_skew,
             output_skew,
         ] = header.map(usize::from);
-        let is_ragged = rest >= 250;
+        let has_unaligned_length = unaligned_selector >= 250;
         Self {
-            present: (p0 | p1 << 8) as u16,
-            requested: [w0, w1, w2, w3, w0 ^ w1]
-                .into_iter()
-                .take(request_count % 6)
-                .map(|index| index % 16)
-                .collect(),
+            present_mask: (present_low | present_high << 8) as u16,
+            requested_indices: [
+                request_0,
+                request_1,
+                request_2,
+                request_3,
+                request_0 ^ request_1,
+            ]
+            .into_iter()
+            .take(request_count % 6)
+            .map(|index| index % 16)
+            .collect(),
             shard_bytes: units % UNITS_MAX * UNIT_BYTES
-                + if is_ragged { rest % UNIT_BYTES } else { 0 },
-            odd: (odd >= 240).then_some((odd % 14, UNIT_BYTES)),
+                + if has_unaligned_length {
+                    unaligned_selector % UNIT_BYTES
+                } else {
+                    0
+                },
+            oversized_shard: (oversize_selector >= 240)
+                .then_some((oversize_selector % 14, UNIT_BYTES)),
             input_skew: input_skew % UNIT_BYTES,
             output_skew: output_skew % UNIT_BYTES,
         }
@@ -92,21 +103,21 @@ impl Case {
     fn shard_len(&self, index: usize) -> usize {
         self.shard_bytes
             + self
-                .odd
-                .filter(|(odd, _)| *odd == index)
+                .oversized_shard
+                .filter(|(oversized_index, _)| *oversized_index == index)
                 .map_or(0, |(_, extra_bytes)| extra_bytes)
     }
 
     fn is_present(&self, index: usize) -> bool {
-        self.present >> index & 1 == 1
+        self.present_mask >> index & 1 == 1
     }
 }
 
 /// Builds a stripe, and checks that all codecs agree on its parity. For invalid lengths the parity
 /// is not computed.
-fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
-    let bytes = case.shard_bytes;
-    let byte = |index: usize, offset: usize| {
+fn build_stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
+    let shard_bytes = case.shard_bytes;
+    let byte_at = |index: usize, offset: usize| {
         let seed_byte = fill
             .get((index * 31 + offset) % fill.len().max(1))
             .copied()
@@ -115,22 +126,28 @@ fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
             .wrapping_mul(((offset / 7) as u8) << 1 | 1)
             .wrapping_add(index as u8)
     };
-    let mut shards: [Vec<u8>; 14] =
-        std::array::from_fn(|index| (0..bytes).map(|offset| byte(index, offset)).collect());
+    let mut shards: [Vec<u8>; 14] = std::array::from_fn(|index| {
+        (0..shard_bytes)
+            .map(|offset| byte_at(index, offset))
+            .collect()
+    });
     let (data, parity) = shards.split_at_mut(10);
-    let encoded: Vec<_> = all()
+    let results: Vec<_> = all()
         .into_iter()
         .map(|codec| (codec.name(), encode(&*codec, data)))
         .collect();
-    if let Some((_, first)) = encoded.first() {
-        encoded
-            .iter()
-            .for_each(|(name, other)| assert_eq!(other, first, "{name} encodes differently"));
-        assert_eq!(first.is_ok(), bytes > 0 && bytes.is_multiple_of(UNIT_BYTES));
-        if let Ok(first) = first {
+    if let Some((_, first_result)) = results.first() {
+        results.iter().for_each(|(name, other)| {
+            assert_eq!(other, first_result, "{name} encodes differently");
+        });
+        assert_eq!(
+            first_result.is_ok(),
+            shard_bytes > 0 && shard_bytes.is_multiple_of(UNIT_BYTES)
+        );
+        if let Ok(first_parity) = first_result {
             parity
                 .iter_mut()
-                .zip(first)
+                .zip(first_parity)
                 .for_each(|(parity, computed)| parity.clone_from(computed));
         }
     }
@@ -139,8 +156,8 @@ fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
 
 /// Returns the parity of 10 data shards, and verifies the checksums computed with it.
 fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecError> {
-    let bytes = data.first().map_or(0, Vec::len);
-    let mut parity = vec![vec![CANARY; bytes]; 4];
+    let shard_bytes = data.first().map_or(0, Vec::len);
+    let mut parity = vec![vec![CANARY; shard_bytes]; 4];
     let mut sums: [BlockSums; 14] = Default::default();
     let inputs: [&[u8]; 10] =
         std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
@@ -160,14 +177,18 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
 
 /// Returns the rebuilt shards in request order. Inputs and outputs are placed in larger buffers,
 /// offset by the case's skews.
-fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec<u8>>, CodecError> {
-    let skewed = |index: usize| {
+fn run_case(
+    codec: &dyn Codec,
+    case: &Case,
+    stripe: &[Vec<u8>; 14],
+) -> Result<Vec<Vec<u8>>, CodecError> {
+    let skewed_buffer = |index: usize| {
         let mut buffer = vec![CANARY; case.input_skew];
         buffer.extend(stripe.get(index).into_iter().flatten());
         buffer.resize(case.input_skew + case.shard_len(index), 0);
         buffer
     };
-    let inputs: Vec<Vec<u8>> = (0..14).map(skewed).collect();
+    let inputs: Vec<Vec<u8>> = (0..14).map(skewed_buffer).collect();
     let present: [Option<&[u8]>; 14] = std::array::from_fn(|index| {
         inputs
             .get(index)
@@ -176,21 +197,21 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
     });
     let new_buffer =
         |index: &usize| vec![CANARY; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
-    let mut buffers: Vec<Vec<u8>> = case.requested.iter().map(new_buffer).collect();
+    let mut buffers: Vec<Vec<u8>> = case.requested_indices.iter().map(new_buffer).collect();
     let mut rebuild: Vec<(usize, &mut [u8])> = Vec::new();
-    for (index, buffer) in case.requested.iter().zip(&mut buffers) {
+    for (index, buffer) in case.requested_indices.iter().zip(&mut buffers) {
         let (_, output) = buffer.split_at_mut(case.output_skew);
         let (output, _) = output.split_at_mut(case.shard_len(*index));
         rebuild.push((*index, output));
     }
     let result = codec.reconstruct(&present, &mut rebuild);
-    let mut rebuilt = Vec::new();
-    for (index, buffer) in case.requested.iter().zip(&buffers) {
-        let (before, rest) = buffer.split_at(case.output_skew);
-        let (shard, after) = rest.split_at(case.shard_len(*index));
+    let mut rebuilt_shards = Vec::new();
+    for (index, buffer) in case.requested_indices.iter().zip(&buffers) {
+        let (leading_canary, rest) = buffer.split_at(case.output_skew);
+        let (shard, trailing_canary) = rest.split_at(case.shard_len(*index));
         let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == CANARY);
         assert!(
-            is_untouched(before) && is_untouched(after),
+            is_untouched(leading_canary) && is_untouched(trailing_canary),
             "{} wrote outside its output buffer",
             codec.name()
         );
@@ -199,9 +220,9 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
             "{} wrote output despite returning an error",
             codec.name()
         );
-        rebuilt.push(shard.to_vec());
+        rebuilt_shards.push(shard.to_vec());
     }
-    result.map(|()| rebuilt)
+    result.map(|()| rebuilt_shards)
 }
 
 #[cfg(test)]
@@ -215,11 +236,11 @@ mod tests {
 
     /// Builds an input that loses and requests the shards in `lost`, each `units` units long.
     fn case(lost: &[u8], units: u8, skew: u8) -> Vec<u8> {
-        let present = lost
+        let present_mask = lost
             .iter()
             .fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
         let requested_index = |position: usize| lost.get(position).copied().unwrap_or_default();
-        let [low, high] = present.to_le_bytes();
+        let [low, high] = present_mask.to_le_bytes();
         let header = [
             low,
             high,

@@ -42,8 +42,12 @@ impl StripeGeometry {
     pub const fn shard_data(&self, shard: usize) -> Range<usize> {
         let start = shard.saturating_mul(self.shard_bytes);
         let end = start.saturating_add(self.shard_bytes);
-        let last = self.data_bytes;
-        (if start < last { start } else { last })..(if end < last { end } else { last })
+        let data_end = self.data_bytes;
+        (if start < data_end { start } else { data_end })..(if end < data_end {
+            end
+        } else {
+            data_end
+        })
     }
 
     /// Returns the non-empty ranges of the data shards that hold `range` of the stripe's data, in
@@ -52,16 +56,19 @@ impl StripeGeometry {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);
         let start = range.start.min(end);
-        let first = start / self.shard_bytes;
+        let first_shard = start / self.shard_bytes;
         let shards = if start == end {
             0..0
         } else {
-            first..end.div_ceil(self.shard_bytes)
+            first_shard..end.div_ceil(self.shard_bytes)
         };
         shards.map(move |shard| {
             let data = geometry.shard_data(shard);
-            let within = start.max(data.start) - data.start..end.min(data.end) - data.start;
-            ShardRange { shard, within }
+            let range_in_shard = start.max(data.start) - data.start..end.min(data.end) - data.start;
+            ShardRange {
+                shard,
+                within: range_in_shard,
+            }
         })
     }
 }
@@ -81,14 +88,14 @@ pub struct ShardRange {
 pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
     let end = range.end.min(shard_bytes);
     let start = range.start.min(end);
-    let first = start - start % CRC_BLOCK_BYTES;
-    let last = if start == end {
-        first
+    let aligned_start = start - start % CRC_BLOCK_BYTES;
+    let aligned_end = if start == end {
+        aligned_start
     } else {
         end.div_ceil(CRC_BLOCK_BYTES)
             .saturating_mul(CRC_BLOCK_BYTES)
     };
-    first..last.min(shard_bytes)
+    aligned_start..aligned_end.min(shard_bytes)
 }
 
 #[cfg(test)]
@@ -99,13 +106,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stripe_boundaries() {
+    fn geometry_handles_boundary_sizes() {
         assert_eq!(StripeGeometry::new(0), None);
         assert_eq!(StripeGeometry::new(STRIPE_DATA_BYTES_MAX + 1), None);
-        let full = StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap();
-        assert_eq!(full.shard_bytes, SHARD_BYTES_MAX);
-        assert_eq!(full.touched(0..usize::MAX).count(), DATA_SHARDS);
-        assert_eq!(full.touched(5..5).count(), 0);
+        let full_stripe = StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap();
+        assert_eq!(full_stripe.shard_bytes, SHARD_BYTES_MAX);
+        assert_eq!(full_stripe.touched(0..usize::MAX).count(), DATA_SHARDS);
+        assert_eq!(full_stripe.touched(5..5).count(), 0);
         let one_byte = StripeGeometry::new(1).unwrap();
         let ranges: Vec<_> = one_byte.touched(0..usize::MAX).collect();
         assert_eq!(
@@ -121,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_range_is_the_bytes_of_its_parts(
+        fn touched_ranges_cover_the_requested_range_exactly(
             data_bytes in prop_oneof![1..2000_usize, 1..200_000_usize],
             ends in any::<[prop::sample::Index; 2]>(),
         ) {
@@ -130,20 +137,20 @@ mod tests {
             prop_assert!(geometry.shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES));
             let [x, y] = ends.map(|end| end.index(data_bytes + 1));
             let range = x.min(y)..x.max(y);
-            let mut next = range.start;
+            let mut next_offset = range.start;
             for part in geometry.touched(range.clone()) {
                 prop_assert!(!part.within.is_empty() && part.within.end <= geometry.shard_bytes);
-                prop_assert_eq!(part.shard * geometry.shard_bytes + part.within.start, next);
-                next += part.within.len();
+                prop_assert_eq!(part.shard * geometry.shard_bytes + part.within.start, next_offset);
+                next_offset += part.within.len();
             }
-            prop_assert_eq!(next, range.end);
-            let shards: usize = (0..DATA_SHARDS).map(|shard| geometry.shard_data(shard).len()).sum();
-            prop_assert_eq!(shards, data_bytes);
+            prop_assert_eq!(next_offset, range.end);
+            let total_bytes: usize = (0..DATA_SHARDS).map(|shard| geometry.shard_data(shard).len()).sum();
+            prop_assert_eq!(total_bytes, data_bytes);
         }
 
         #[test]
-        fn whole_blocks_cover_the_range(lines in 1..1000_usize, ends in any::<[prop::sample::Index; 2]>()) {
-            let shard_bytes = lines * 64;
+        fn whole_blocks_cover_the_range(cache_lines in 1..1000_usize, ends in any::<[prop::sample::Index; 2]>()) {
+            let shard_bytes = cache_lines * 64;
             let [x, y] = ends.map(|end| end.index(shard_bytes + 1));
             let range = x.min(y)..x.max(y);
             let blocks = whole_blocks(range.clone(), shard_bytes);

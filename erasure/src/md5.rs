@@ -18,7 +18,7 @@ pub struct Md5 {
     chain: Chain,
     /// Buffers the `total_bytes % 64` bytes after the last whole block.
     tail: [u8; BLOCK_BYTES],
-    bytes: u64,
+    total_bytes: u64,
 }
 
 impl Md5 {
@@ -29,7 +29,7 @@ impl Md5 {
         Self {
             chain,
             tail: [0; BLOCK_BYTES],
-            bytes: 0,
+            total_bytes: 0,
         }
     }
 
@@ -38,7 +38,7 @@ impl Md5 {
         let rest = self.fill_tail(bytes);
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
         kernel::compress(&mut self.chain, blocks);
-        self.bytes = self.bytes.wrapping_add(blocks.len() as u64);
+        self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
         self.buffer_tail(rest);
     }
 
@@ -51,7 +51,7 @@ impl Md5 {
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
         let crc = crc64_combine(previous_crc, crc64(buffered), buffered.len() as u64);
         let crc = kernel::compress_with_crc(&mut self.chain, blocks, crc);
-        self.bytes = self.bytes.wrapping_add(blocks.len() as u64);
+        self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
         self.buffer_tail(rest);
         crc64_combine(crc, crc64(rest), rest.len() as u64)
     }
@@ -59,17 +59,17 @@ impl Md5 {
     /// Returns the digest.
     #[must_use]
     pub fn finish(mut self) -> [u8; 16] {
-        let bits = self.bytes.wrapping_mul(8);
+        let length_bits = self.total_bytes.wrapping_mul(8);
         let mut padding = [0; 2 * BLOCK_BYTES];
         padding[0] = 0x80;
         // Padding: one 0x80 byte, zeros, and the length in the last 8 bytes of a block.
-        let end = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.tail_bytes();
-        let padding_bytes = if end > BLOCK_BYTES {
-            end - BLOCK_BYTES
+        let unreduced_padding_bytes = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.tail_bytes();
+        let padding_bytes = if unreduced_padding_bytes > BLOCK_BYTES {
+            unreduced_padding_bytes - BLOCK_BYTES
         } else {
-            end
+            unreduced_padding_bytes
         };
-        padding[padding_bytes..padding_bytes + 8].copy_from_slice(&bits.to_le_bytes());
+        padding[padding_bytes..padding_bytes + 8].copy_from_slice(&length_bits.to_le_bytes());
         self.update(&padding[..padding_bytes + 8]);
         let mut digest = [0; 16];
         for (chunk, word) in digest.chunks_exact_mut(4).zip(self.chain) {
@@ -79,19 +79,19 @@ impl Md5 {
     }
 
     const fn tail_bytes(&self) -> usize {
-        (self.bytes % BLOCK_BYTES as u64) as usize
+        (self.total_bytes % BLOCK_BYTES as u64) as usize
     }
 
     /// Fills the partial block, if there is one, and returns the remaining bytes. Afterwards either
     /// no bytes remain, or there is no partial block.
     fn fill_tail<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
-        let buffered = self.tail_bytes();
-        if buffered == 0 {
+        let buffered_len = self.tail_bytes();
+        if buffered_len == 0 {
             return bytes;
         }
-        let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered));
-        self.tail[buffered..buffered + head.len()].copy_from_slice(head);
-        self.bytes = self.bytes.wrapping_add(head.len() as u64);
+        let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered_len));
+        self.tail[buffered_len..buffered_len + head.len()].copy_from_slice(head);
+        self.total_bytes = self.total_bytes.wrapping_add(head.len() as u64);
         if self.tail_bytes() == 0 && !head.is_empty() {
             kernel::compress(&mut self.chain, &self.tail);
         }
@@ -102,7 +102,7 @@ impl Md5 {
     fn buffer_tail(&mut self, rest: &[u8]) {
         if !rest.is_empty() {
             self.tail[..rest.len()].copy_from_slice(rest);
-            self.bytes = self.bytes.wrapping_add(rest.len() as u64);
+            self.total_bytes = self.total_bytes.wrapping_add(rest.len() as u64);
         }
     }
 }
@@ -115,7 +115,7 @@ impl Default for Md5 {
 
 impl fmt::Debug for Md5 {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Md5 of {} bytes", self.bytes)
+        write!(formatter, "Md5 of {} bytes", self.total_bytes)
     }
 }
 
@@ -129,8 +129,8 @@ impl Md5Lanes {
     /// Returns the fastest kernel on this machine that passes the self-test.
     #[must_use]
     pub fn best() -> Self {
-        let verified = Self::all().into_iter().find(Self::passes_self_test);
-        verified.unwrap_or_else(|| Self {
+        let verified_kernel = Self::all().into_iter().find(Self::passes_self_test);
+        verified_kernel.unwrap_or_else(|| Self {
             kernel: Box::new(kernel::Portable4),
         })
     }
@@ -198,7 +198,7 @@ impl Md5Lanes {
         for (md5, bytes) in streams.iter_mut() {
             *bytes = md5.fill_tail(bytes);
         }
-        while self.step(streams) {}
+        while self.advance_streams(streams) {}
         for (md5, bytes) in streams {
             md5.buffer_tail(bytes);
         }
@@ -206,7 +206,7 @@ impl Md5Lanes {
 
     /// Selects up to one stream per lane, and advances each by the block count of the shortest
     /// input. Returns false if no stream has a whole block.
-    fn step(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
+    fn advance_streams(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
         let mut selected: Vec<_> = streams
@@ -241,7 +241,7 @@ impl Md5Lanes {
                 self.kernel.advance(&mut chains[..count], &inputs[..count]);
                 for (chain, (md5, _)) in chains.into_iter().zip(selected) {
                     md5.chain = chain;
-                    md5.bytes = md5.bytes.wrapping_add(common_bytes as u64);
+                    md5.total_bytes = md5.total_bytes.wrapping_add(common_bytes as u64);
                 }
                 true
             }
@@ -260,7 +260,7 @@ mod tests {
         Reference::digest(bytes).into()
     }
 
-    fn bytes(length: usize, seed: u64) -> Vec<u8> {
+    fn test_bytes(length: usize, seed: u64) -> Vec<u8> {
         (0..length as u64)
             .map(|i| (i.wrapping_add(seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 41) as u8)
             .collect()
@@ -289,9 +289,9 @@ mod tests {
     }
 
     #[test]
-    fn lengths_around_block_boundaries() {
+    fn digest_is_correct_around_block_boundaries() {
         for length in 0..300 {
-            let bytes = bytes(length, 1);
+            let bytes = test_bytes(length, 1);
             let mut md5 = Md5::new();
             md5.update(&bytes);
             assert_eq!(md5.finish(), reference(&bytes), "{length} bytes");
@@ -309,7 +309,7 @@ mod tests {
         for lanes in Md5Lanes::all() {
             for count in 0..=2 * LANES_MAX + 1 {
                 let inputs: Vec<Vec<u8>> = (0..count)
-                    .map(|stream| bytes(64 * 7, stream as u64))
+                    .map(|stream| test_bytes(64 * 7, stream as u64))
                     .collect();
                 let mut streams = vec![Md5::new(); count];
                 let mut jobs: Vec<_> = streams
@@ -331,49 +331,49 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_crc_beside_it_changes_neither(length in 0..2000_usize, cuts: [prop::sample::Index; 2]) {
-            let bytes = bytes(length, 3);
+        fn combined_update_gives_correct_md5_and_crc(length in 0..2000_usize, cuts: [prop::sample::Index; 2]) {
+            let bytes = test_bytes(length, 3);
             let [a, b] = cuts.map(|cut| cut.index(length + 1));
-            let (mut md5, mut sum) = (Md5::new(), 0);
-            for piece in [&bytes[..a.min(b)], &bytes[a.min(b)..a.max(b)], &bytes[a.max(b)..]] {
-                sum = md5.update_summed(piece, sum);
+            let (mut md5, mut crc) = (Md5::new(), 0);
+            for chunk in [&bytes[..a.min(b)], &bytes[a.min(b)..a.max(b)], &bytes[a.max(b)..]] {
+                crc = md5.update_summed(chunk, crc);
             }
-            prop_assert_eq!((md5.finish(), sum), (reference(&bytes), crc64(&bytes)));
+            prop_assert_eq!((md5.finish(), crc), (reference(&bytes), crc64(&bytes)));
         }
 
         #[test]
-        fn cut_in_any_way(length in 0..2000_usize, cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6)) {
-            let bytes = bytes(length, 7);
-            let mut at: Vec<usize> = cuts.iter().map(|cut| cut.index(length + 1)).chain([0, length]).collect();
-            at.sort_unstable();
+        fn digest_is_independent_of_chunk_boundaries(length in 0..2000_usize, cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6)) {
+            let bytes = test_bytes(length, 7);
+            let mut offsets: Vec<usize> = cuts.iter().map(|cut| cut.index(length + 1)).chain([0, length]).collect();
+            offsets.sort_unstable();
             let mut md5 = Md5::new();
-            for pair in at.windows(2) {
+            for pair in offsets.windows(2) {
                 md5.update(&bytes[pair[0]..pair[1]]);
             }
             prop_assert_eq!(md5.finish(), reference(&bytes));
         }
 
         #[test]
-        fn any_mix_of_streams_is_what_each_is_alone(
+        fn parallel_streams_match_sequential_digests(
             lengths in prop::collection::vec(prop::collection::vec(prop_oneof![0..200_usize, Just(64), Just(640), 0..3000_usize], 0..5), 0..40),
             seed in any::<u64>(),
         ) {
             for lanes in Md5Lanes::all() {
                 let mut streams = vec![Md5::new(); lengths.len()];
-                let wholes: Vec<Vec<u8>> =
-                    lengths.iter().enumerate().map(|(stream, pieces)| bytes(pieces.iter().sum(), seed ^ stream as u64)).collect();
-                let mut done = vec![0; lengths.len()];
+                let inputs: Vec<Vec<u8>> =
+                    lengths.iter().enumerate().map(|(stream, pieces)| test_bytes(pieces.iter().sum(), seed ^ stream as u64)).collect();
+                let mut offsets = vec![0; lengths.len()];
                 for round in 0..5 {
-                    let mut both = Vec::new();
-                    for ((md5, whole), (pieces, done)) in streams.iter_mut().zip(&wholes).zip(lengths.iter().zip(&mut done)) {
+                    let mut jobs = Vec::new();
+                    for ((md5, whole), (pieces, offset)) in streams.iter_mut().zip(&inputs).zip(lengths.iter().zip(&mut offsets)) {
                         if let Some(length) = pieces.get(round) {
-                            both.push((md5, &whole[*done..*done + length]));
-                            *done += length;
+                            jobs.push((md5, &whole[*offset..*offset + length]));
+                            *offset += length;
                         }
                     }
-                    lanes.update(&mut both);
+                    lanes.update(&mut jobs);
                 }
-                for (md5, whole) in streams.into_iter().zip(&wholes) {
+                for (md5, whole) in streams.into_iter().zip(&inputs) {
                     prop_assert_eq!(md5.finish(), reference(whole), "{}", lanes.name());
                 }
             }

@@ -10,7 +10,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
 use crate::field::{PARITY_MATRIX, invert, multiply};
 
-type Square = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
+type SquareMatrix = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 
 /// The linear map of a reconstruction, in two forms, with one row per requested shard.
 ///
@@ -20,7 +20,7 @@ type Square = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 #[derive(Debug)]
 pub struct Plan {
     /// Coefficients of the syndrome form.
-    pub combine: Square,
+    pub combine: SquareMatrix,
     /// Coefficients of the plain matrix product over the ten source shards.
     pub rows: [[u8; DATA_SHARDS]; PARITY_SHARDS],
     /// Indices of the ten source shards.
@@ -32,24 +32,24 @@ impl Plan {
     /// missing shards.
     #[must_use]
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
-        let (have_data, have_parity) = present.split_at(DATA_SHARDS);
-        let lost = collect_indexes((0..DATA_SHARDS).filter(|shard| !have_data[*shard]));
-        let lost = &lost.0[..lost.1];
-        let parity = collect_indexes(
+        let (data_present, parity_present) = present.split_at(DATA_SHARDS);
+        let lost_data = collect_indexes((0..DATA_SHARDS).filter(|shard| !data_present[*shard]));
+        let lost_data = &lost_data.0[..lost_data.1];
+        let parity_rows = collect_indexes(
             (0..PARITY_SHARDS)
-                .filter(|row| have_parity[*row])
-                .take(lost.len()),
+                .filter(|row| parity_present[*row])
+                .take(lost_data.len()),
         );
-        let parity = &parity.0[..parity.1];
-        debug_assert_eq!(parity.len(), lost.len(), "10 shards are present");
+        let parity_rows = &parity_rows.0[..parity_rows.1];
+        debug_assert_eq!(parity_rows.len(), lost_data.len(), "10 shards are present");
 
-        let inverse = invert_matrix(lost, parity);
+        let inverse = invert_matrix(lost_data, parity_rows);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-        for (coefficients, target) in combine.iter_mut().zip(requested) {
-            *coefficients = syndrome_coefficients(*target, lost, parity, &inverse);
+        for (coefficients, shard_index) in combine.iter_mut().zip(requested) {
+            *coefficients = syndrome_coefficients(*shard_index, lost_data, parity_rows, &inverse);
         }
         let mut sources = std::array::from_fn(|shard| shard);
-        for (shard, row) in lost.iter().zip(parity) {
+        for (shard, row) in lost_data.iter().zip(parity_rows) {
             sources[*shard] = DATA_SHARDS + row;
         }
         Self {
@@ -73,25 +73,25 @@ impl Plan {
         requested: &[usize],
     ) -> ([&'a [u8]; DATA_SHARDS], [&'a [u8]; PARITY_SHARDS]) {
         let filler = present[self.sources[0]].unwrap_or_default();
-        let mut stored: [&[u8]; PARITY_SHARDS] =
+        let mut stored_parity: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(filler));
         // Iterate, because one requested parity shard may take its filler from another requested
         // parity shard.
         for _ in 0..PARITY_SHARDS {
-            for (position, target) in requested.iter().enumerate() {
-                if let Some(row) = target.checked_sub(DATA_SHARDS) {
-                    stored[row] = stored[position];
+            for (position, shard_index) in requested.iter().enumerate() {
+                if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
+                    stored_parity[row] = stored_parity[position];
                 }
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] =
             std::array::from_fn(|shard| present[shard].unwrap_or(filler));
-        for (position, target) in requested.iter().enumerate() {
-            if let Some(slot) = data.get_mut(*target) {
-                *slot = stored[position];
+        for (position, shard_index) in requested.iter().enumerate() {
+            if let Some(slot) = data.get_mut(*shard_index) {
+                *slot = stored_parity[position];
             }
         }
-        (data, stored)
+        (data, stored_parity)
     }
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Partners {
     /// lost shards.
     pub sources: [usize; DATA_SHARDS],
     /// For each partner, the position of its lost shard in `requested`.
-    pub places: [usize; PARITY_SHARDS],
+    pub output_indexes: [usize; PARITY_SHARDS],
     /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of those numbers
     /// and the first partner's number; otherwise it is all three.
     pub on_a_line: bool,
@@ -131,26 +131,29 @@ pub(crate) struct Partners {
 impl Plan {
     /// Returns the partner form, if the four requested shards are in different pairs.
     pub(crate) fn partners(&self, requested: &[usize]) -> Option<Partners> {
-        let is_intact =
-            |number: &usize| !requested.iter().any(|shard| PAIRS - shard / 2 == *number);
-        let (intact, 3) = collect_indexes((1..=PAIRS).filter(is_intact)) else {
+        let is_intact = |pair_number: &usize| {
+            !requested
+                .iter()
+                .any(|shard| PAIRS - shard / 2 == *pair_number)
+        };
+        let (intact_pairs, 3) = collect_indexes((1..=PAIRS).filter(is_intact)) else {
             return None;
         };
-        let [a, b, c, _] = intact;
-        let collinear = a ^ b == c;
-        let lost = if collinear {
-            let first = PAIRS - requested.first()? / 2;
-            [first, first ^ a, first ^ b, first ^ c]
+        let [a, b, c, _] = intact_pairs;
+        let is_collinear = a ^ b == c;
+        let lost_pairs = if is_collinear {
+            let first_pair = PAIRS - requested.first()? / 2;
+            [first_pair, first_pair ^ a, first_pair ^ b, first_pair ^ c]
         } else {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
         let mut output_indexes = [0; PARITY_SHARDS];
-        for (output_index, number) in output_indexes.iter_mut().zip(lost) {
+        for (output_index, pair_number) in output_indexes.iter_mut().zip(lost_pairs) {
             *output_index = requested
                 .iter()
-                .position(|shard| PAIRS - shard / 2 == number)?;
+                .position(|shard| PAIRS - shard / 2 == pair_number)?;
         }
-        let [first_a, first_b, first_c] = [a, b, c].map(|number| 2 * (PAIRS - number));
+        let [first_a, first_b, first_c] = [a, b, c].map(|pair_number| 2 * (PAIRS - pair_number));
         let [w, x, y, z] = output_indexes.map(|output_index| requested[output_index] ^ 1);
         let sources = [
             first_a + 1,
@@ -183,12 +186,12 @@ impl Plan {
         let third = decompose(
             weights(a),
             weights(b),
-            weights(if collinear { lost[0] } else { c }),
+            weights(if is_collinear { lost_pairs[0] } else { c }),
         );
         Some(Partners {
             sources,
-            places: output_indexes,
-            on_a_line: collinear,
+            output_indexes,
+            on_a_line: is_collinear,
             third,
             rows,
         })
@@ -198,12 +201,12 @@ impl Plan {
 const PAIRS: usize = TOTAL_SHARDS / 2;
 
 /// Returns the two weights of the pair with this number.
-fn weights(number: usize) -> [u8; 2] {
+fn weights(pair_number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
     let bits = BIT_WEIGHTS
         .iter()
         .enumerate()
-        .filter(|(bit, _)| number >> bit & 1 == 1);
+        .filter(|(bit, _)| pair_number >> bit & 1 == 1);
     bits.fold([0, 0], |sum, (_, weights)| {
         [sum[0] ^ weights[0], sum[1] ^ weights[1]]
     })
@@ -232,22 +235,22 @@ fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
 /// row of the inverse times the syndromes. A lost parity shard is the parity of the surviving data
 /// plus the parity of the lost data.
 fn syndrome_coefficients(
-    target: usize,
+    shard_index: usize,
     lost: &[usize],
     parity: &[usize],
-    inverse: &Square,
+    inverse: &SquareMatrix,
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
     for (position, shard) in lost.iter().enumerate() {
-        let coefficient = match target.checked_sub(DATA_SHARDS) {
-            None => u8::from(*shard == target),
+        let coefficient = match shard_index.checked_sub(DATA_SHARDS) {
+            None => u8::from(*shard == shard_index),
             Some(row) => PARITY_MATRIX[row][*shard],
         };
         for (column, row) in parity.iter().enumerate() {
             coefficients[*row] ^= multiply(coefficient, inverse[position][column]);
         }
     }
-    if let Some(row) = target.checked_sub(DATA_SHARDS) {
+    if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
         coefficients[row] ^= 1;
     }
     coefficients
@@ -269,10 +272,10 @@ fn to_source_coefficients(
 /// Inverts the submatrix of the parity matrix with rows `parity` and columns `lost`, by
 /// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
 /// parity matrix is nonsingular.
-fn invert_matrix(lost: &[usize], parity: &[usize]) -> Square {
+fn invert_matrix(lost: &[usize], parity: &[usize]) -> SquareMatrix {
     let size = lost.len();
-    let mut left: Square = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-    let mut right: Square = [[0; PARITY_SHARDS]; PARITY_SHARDS];
+    let mut left: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
+    let mut right: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     for (row, parity_row) in parity.iter().enumerate() {
         for (column, shard) in lost.iter().enumerate() {
             left[row][column] = PARITY_MATRIX[*parity_row][*shard];

@@ -13,11 +13,11 @@ use tenfour_erasure::{
 type Stripe = [Vec<u8>; 14];
 
 /// Builds a stripe of random data, with parity from `reed-solomon-erasure`.
-fn stripe(shard_bytes: usize, seed: u64) -> Stripe {
-    let mut random = StdRng::seed_from_u64(seed);
+fn random_stripe(shard_bytes: usize, seed: u64) -> Stripe {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut shards: Stripe = std::array::from_fn(|_| vec![0; shard_bytes]);
     for shard in &mut shards[..10] {
-        random.fill_bytes(shard);
+        rng.fill_bytes(shard);
     }
     ReedSolomon::new(10, 4)
         .unwrap()
@@ -26,17 +26,17 @@ fn stripe(shard_bytes: usize, seed: u64) -> Stripe {
     shards
 }
 
-fn data(stripe: &Stripe) -> [&[u8]; 10] {
+fn data_shards(stripe: &Stripe) -> [&[u8]; 10] {
     std::array::from_fn(|shard| &stripe[shard][..])
 }
 
-fn lost(mask: u32) -> Vec<usize> {
+fn lost_indices(mask: u32) -> Vec<usize> {
     (0..14).filter(|shard| mask >> shard & 1 == 1).collect()
 }
 
 /// Drops the shards in `mask`, rebuilds `requested` into buffers misaligned by `skew` bytes, and
 /// verifies them.
-fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], skew: usize) {
+fn check_rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], skew: usize) {
     let shard_bytes = stripe[0].len();
     let present =
         std::array::from_fn(|shard| (mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
@@ -72,16 +72,16 @@ fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], s
 }
 
 #[test]
-fn all_1471_loss_patterns_of_every_codec() {
+fn every_codec_rebuilds_all_1471_loss_patterns() {
     let masks: Vec<u32> = (0..1 << 14)
         .filter(|mask: &u32| mask.count_ones() <= 4)
         .collect();
     assert_eq!(masks.len(), 1471);
     for shard_bytes in [64, 64 * 3, 64 * 17, 8192 + 64, 64 * 301] {
-        let stripe = stripe(shard_bytes, shard_bytes as u64);
+        let stripe = random_stripe(shard_bytes, shard_bytes as u64);
         for codec in all() {
             for mask in &masks {
-                rebuild(&*codec, &stripe, *mask, &lost(*mask), 0);
+                check_rebuild(&*codec, &stripe, *mask, &lost_indices(*mask), 0);
             }
         }
     }
@@ -90,7 +90,7 @@ fn all_1471_loss_patterns_of_every_codec() {
 /// The reference crate can reconstruct the original data from our parity.
 #[test]
 fn reference_crate_reconstructs_from_our_parity() {
-    let original = stripe(64 * 5, 3);
+    let original = random_stripe(64 * 5, 3);
     for codec in all() {
         let mut our_stripe = original.clone();
         our_stripe[10..].iter_mut().for_each(|shard| shard.fill(0));
@@ -120,14 +120,14 @@ fn reference_crate_reconstructs_from_our_parity() {
 
 #[test]
 fn rebuilds_a_subset_of_lost_shards() {
-    let stripe = stripe(64 * 9, 11);
+    let stripe = random_stripe(64 * 9, 11);
     for codec in all() {
         for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
-            let lost = lost(mask);
-            rebuild(&*codec, &stripe, mask, &[lost[mask as usize % 4]], 0);
-            rebuild(&*codec, &stripe, mask, &[lost[3], lost[0]], 0);
-            rebuild(&*codec, &stripe, mask, &[lost[2], lost[3], lost[1]], 0);
-            rebuild(&*codec, &stripe, mask, &[], 0);
+            let lost = lost_indices(mask);
+            check_rebuild(&*codec, &stripe, mask, &[lost[mask as usize % 4]], 0);
+            check_rebuild(&*codec, &stripe, mask, &[lost[3], lost[0]], 0);
+            check_rebuild(&*codec, &stripe, mask, &[lost[2], lost[3], lost[1]], 0);
+            check_rebuild(&*codec, &stripe, mask, &[], 0);
         }
     }
 }
@@ -148,22 +148,22 @@ fn sources<'a>(
 }
 
 #[test]
-fn verified_reconstruction_of_all_loss_patterns() {
+fn verified_reconstruction_handles_all_loss_patterns() {
     for shard_bytes in [64 * 3, 16384 + 64 * 5] {
-        let stripe = stripe(shard_bytes, 17);
+        let stripe = random_stripe(shard_bytes, 17);
         let checksums = stripe.each_ref().map(|shard| block_sums(shard));
         for codec in all() {
             for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
                 let mut buffers =
                     [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
-                let stale = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
-                let mut rebuild: Vec<Rebuilt<'_>> = lost(mask)
+                let stale_sums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
+                let mut rebuild: Vec<Rebuilt<'_>> = lost_indices(mask)
                     .into_iter()
                     .zip(&mut buffers)
                     .map(|(index, bytes)| Rebuilt {
                         index,
                         bytes,
-                        sums: stale(),
+                        sums: stale_sums(),
                     })
                     .collect();
                 codec
@@ -192,60 +192,70 @@ fn verified_reconstruction_of_all_loss_patterns() {
 #[test]
 fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
-    let original = stripe(shard_bytes, 23);
+    let original = random_stripe(shard_bytes, 23);
     let checksums = original.each_ref().map(|shard| block_sums(shard));
     for codec in all() {
-        for (bad, offset) in
-            (0..14).flat_map(|bad| [0, 16383, 16384, shard_bytes - 1].map(|offset| (bad, offset)))
-        {
-            let mut damaged = original.clone();
-            damaged[bad][offset] ^= 0x10;
-            let lost = (bad + 5) % 14;
+        for (bad_index, offset) in (0..14).flat_map(|bad_index| {
+            [0, 16383, 16384, shard_bytes - 1].map(|offset| (bad_index, offset))
+        }) {
+            let mut damaged_stripe = original.clone();
+            damaged_stripe[bad_index][offset] ^= 0x10;
+            let lost_index = (bad_index + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
-            let mut mask = 1 << lost;
-            let mut reported = Vec::new();
+            let mut mask = 1 << lost_index;
+            let mut bad_blocks = Vec::new();
             loop {
                 let mut rebuild = [Rebuilt {
-                    index: lost,
+                    index: lost_index,
                     bytes: &mut buffer,
                     sums: BlockSums::new(),
                 }];
-                match codec.reconstruct_verified(&sources(&damaged, &checksums, mask), &mut rebuild)
+                match codec
+                    .reconstruct_verified(&sources(&damaged_stripe, &checksums, mask), &mut rebuild)
                 {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
-                        reported.push((index, block));
+                        bad_blocks.push((index, block));
                         mask |= 1 << index;
                     }
-                    Err(other) => panic!("{}: {other}", codec.name()),
+                    Err(error) => panic!("{}: {error}", codec.name()),
                 }
-                assert!(reported.len() < 2, "{} reported {reported:?}", codec.name());
+                assert!(
+                    bad_blocks.len() < 2,
+                    "{} reported {bad_blocks:?}",
+                    codec.name()
+                );
             }
-            assert_eq!(buffer, original[lost], "{} shard {bad}", codec.name());
+            assert_eq!(
+                buffer,
+                original[lost_index],
+                "{} shard {bad_index}",
+                codec.name()
+            );
             assert!(
-                reported.is_empty() || reported == [(bad, offset / 16384)],
-                "{} reported {reported:?}",
+                bad_blocks.is_empty() || bad_blocks == [(bad_index, offset / 16384)],
+                "{} reported {bad_blocks:?}",
                 codec.name()
             );
             // With only ten shards present, the corrupt one must be read.
-            let others: Vec<usize> = (0..14)
-                .filter(|shard| *shard != bad && *shard != lost)
+            let other_lost_indices: Vec<usize> = (0..14)
+                .filter(|shard| *shard != bad_index && *shard != lost_index)
                 .take(3)
                 .collect();
-            let mask = others
+            let mask = other_lost_indices
                 .iter()
-                .fold(1 << lost, |mask, shard| mask | 1 << shard);
+                .fold(1 << lost_index, |mask, shard| mask | 1 << shard);
             let mut rebuild = [Rebuilt {
-                index: lost,
+                index: lost_index,
                 bytes: &mut buffer,
                 sums: BlockSums::new(),
             }];
-            let result =
-                codec.reconstruct_verified(&sources(&damaged, &checksums, mask), &mut rebuild);
+            let result = codec
+                .reconstruct_verified(&sources(&damaged_stripe, &checksums, mask), &mut rebuild);
             assert_eq!(
                 result,
                 Err(CodecError::BadShard {
-                    index: bad,
+                    index: bad_index,
                     block: offset / 16384
                 }),
                 "{}",
@@ -277,29 +287,32 @@ fn verified_reconstruction_reports_the_bad_shard() {
 #[test]
 fn update_adjusts_parity_for_changed_shard() {
     for (shard_bytes, skew) in [(64, 0), (64 * 9, 1), (64 * 131, 37)] {
-        let (before, other) = (stripe(shard_bytes, 29), stripe(shard_bytes, 31));
+        let (old_stripe, other_stripe) = (
+            random_stripe(shard_bytes, 29),
+            random_stripe(shard_bytes, 31),
+        );
         for codec in all() {
             for index in 0..10 {
-                let mut after = before.clone();
-                after[index].clone_from(&other[index]);
+                let mut new_stripe = old_stripe.clone();
+                new_stripe[index].clone_from(&other_stripe[index]);
                 ReedSolomon::new(10, 4)
                     .unwrap()
-                    .encode(&mut after[..])
+                    .encode(&mut new_stripe[..])
                     .unwrap();
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|row| {
-                    [&vec![0x3c; skew], &before[10 + row][..], &[0x3c; 3]].concat()
+                    [&vec![0x3c; skew], &old_stripe[10 + row][..], &[0x3c; 3]].concat()
                 });
                 let mut outputs = parity
                     .each_mut()
                     .map(|shard| &mut shard[skew..skew + shard_bytes]);
                 codec
-                    .update(index, &before[index], &after[index], &mut outputs)
+                    .update(index, &old_stripe[index], &new_stripe[index], &mut outputs)
                     .unwrap();
                 for (row, shard) in parity.iter().enumerate() {
                     let name = codec.name();
                     assert_eq!(
                         shard[skew..skew + shard_bytes],
-                        after[10 + row],
+                        new_stripe[10 + row],
                         "{name} {index} {row}"
                     );
                     let mut padding = shard[..skew].iter().chain(&shard[skew + shard_bytes..]);
@@ -388,7 +401,7 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_che
 }
 
 #[test]
-fn lengths_around_block_and_cache_sizes() {
+fn encoding_is_correct_around_block_and_cache_sizes() {
     for shard_bytes in [
         64,
         16384 - 64,
@@ -399,7 +412,7 @@ fn lengths_around_block_and_cache_sizes() {
         299_648,
         1 << 20,
     ] {
-        let stripe = stripe(shard_bytes, 5);
+        let stripe = random_stripe(shard_bytes, 5);
         for codec in all() {
             // Non-temporal stores are used only if the memory is 64-byte aligned.
             check_encode(&*codec, &stripe, [0; 14], false);
@@ -413,33 +426,33 @@ fn lengths_around_block_and_cache_sizes() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn any_length_and_any_alignment(
-        lines in 1..600_usize,
+    fn codecs_handle_any_length_and_alignment(
+        cache_lines in 1..600_usize,
         skews in any::<[u8; 14]>(),
         losses in prop::collection::btree_set(0..14_usize, 0..=4),
         skew in 0..70_usize,
         seed in any::<u64>(),
     ) {
-        let stripe = stripe(lines * 64, seed);
+        let stripe = random_stripe(cache_lines * 64, seed);
         let mask = losses.iter().fold(0, |mask, shard| mask | 1 << shard);
         for codec in all() {
             check_encode(&*codec, &stripe, skews.map(|skew| usize::from(skew % 70)), seed % 2 == 0);
-            rebuild(&*codec, &stripe, mask, &lost(mask), skew);
+            check_rebuild(&*codec, &stripe, mask, &lost_indices(mask), skew);
         }
     }
 
     #[test]
-    fn nonsense_is_an_error_and_writes_nothing(
+    fn invalid_arguments_fail_without_writing_output(
         lengths in prop::collection::vec(prop_oneof![Just(0_usize), Just(64), Just(128), 0..200_usize], 14),
-        present in any::<u16>(),
-        asked in prop::collection::vec((0..20_usize, prop_oneof![Just(64_usize), 0..200_usize]), 0..7),
+        present_mask in any::<u16>(),
+        requests in prop::collection::vec((0..20_usize, prop_oneof![Just(64_usize), 0..200_usize]), 0..7),
     ) {
         for codec in all() {
             let shards: Vec<Vec<u8>> = lengths.iter().map(|length| vec![1; *length]).collect();
-            let inputs = std::array::from_fn(|shard| (present >> shard & 1 == 1).then_some(&shards[shard][..]));
-            let mut buffers: Vec<Vec<u8>> = asked.iter().map(|(_, length)| vec![0xa5; *length]).collect();
+            let inputs = std::array::from_fn(|shard| (present_mask >> shard & 1 == 1).then_some(&shards[shard][..]));
+            let mut buffers: Vec<Vec<u8>> = requests.iter().map(|(_, length)| vec![0xa5; *length]).collect();
             let mut outputs: Vec<(usize, &mut [u8])> =
-                asked.iter().map(|(index, _)| *index).zip(buffers.iter_mut().map(|buffer| &mut buffer[..])).collect();
+                requests.iter().map(|(index, _)| *index).zip(buffers.iter_mut().map(|buffer| &mut buffer[..])).collect();
             if codec.reconstruct(&inputs, &mut outputs).is_err() {
                 prop_assert!(buffers.iter().flatten().all(|byte| *byte == 0xa5));
             }
@@ -447,16 +460,16 @@ proptest! {
             let mut parity: Vec<Vec<u8>> = lengths[10..].iter().map(|length| vec![0xa5; *length]).collect();
             let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(|shard| &mut shard[..]).collect();
             let result = codec.encode(&data, outputs.as_mut_slice().try_into().unwrap(), None);
-            let well_formed = lengths.iter().all(|length| *length == lengths[0] && *length > 0 && length % 64 == 0);
-            prop_assert_eq!(result.is_ok(), well_formed);
-            prop_assert!(well_formed || parity.iter().flatten().all(|byte| *byte == 0xa5));
+            let is_well_formed = lengths.iter().all(|length| *length == lengths[0] && *length > 0 && length % 64 == 0);
+            prop_assert_eq!(result.is_ok(), is_well_formed);
+            prop_assert!(is_well_formed || parity.iter().flatten().all(|byte| *byte == 0xa5));
         }
     }
 }
 
 #[test]
 fn invalid_calls_return_specific_errors() {
-    let original = stripe(128, 1);
+    let original = random_stripe(128, 1);
     let mut output = [0; 128];
     for codec in all() {
         let mut parity = [[0; 128]; 4];
@@ -475,25 +488,25 @@ fn invalid_calls_return_specific_errors() {
             encode([&[0; 65]; 10]),
             Err(CodecError::ShardBytes { shard_bytes: 65 })
         );
-        let unequal = |index, found_bytes, expected_bytes| CodecError::UnequalShards {
+        let unequal_error = |index, found_bytes, expected_bytes| CodecError::UnequalShards {
             index,
             expected_bytes,
             found_bytes,
         };
-        assert_eq!(encode([&[0; 64]; 10]), Err(unequal(10, 128, 64)));
-        let mut data = data(&original);
+        assert_eq!(encode([&[0; 64]; 10]), Err(unequal_error(10, 128, 64)));
+        let mut data = data_shards(&original);
         data[7] = &data[7][..64];
-        assert_eq!(encode(data), Err(unequal(7, 64, 128)));
+        assert_eq!(encode(data), Err(unequal_error(7, 64, 128)));
 
         let present: [Option<&[u8]>; 14] =
             std::array::from_fn(|shard| (shard > 3).then_some(&original[shard][..]));
-        let mut other = [0; 128];
+        let mut second_output = [0; 128];
         let mut rebuild =
             |present, requested| codec.reconstruct(&present, &mut [(requested, &mut output[..])]);
-        let mut too_few = present;
-        too_few[5] = None;
+        let mut nine_present = present;
+        nine_present[5] = None;
         assert_eq!(
-            rebuild(too_few, 1),
+            rebuild(nine_present, 1),
             Err(CodecError::TooFewShards { present: 9 })
         );
         assert!(CodecError::TooFewShards { present: 9 }.is_retryable());
@@ -510,7 +523,7 @@ fn invalid_calls_return_specific_errors() {
             Err(CodecError::NotMissing { index: 4 })
         );
         assert!(!CodecError::NotMissing { index: 4 }.is_retryable());
-        let mut duplicate_outputs = [(2, &mut output[..]), (2, &mut other[..])];
+        let mut duplicate_outputs = [(2, &mut output[..]), (2, &mut second_output[..])];
         assert_eq!(
             codec.reconstruct(&present, &mut duplicate_outputs),
             Err(CodecError::AskedTwice { index: 2 })
@@ -533,19 +546,25 @@ fn invalid_calls_return_specific_errors() {
             update(usize::MAX, &[0; 128], &[0; 128]),
             Err(CodecError::NotData { index: usize::MAX })
         );
-        assert_eq!(update(3, &[0; 128], &[0; 64]), Err(unequal(3, 64, 128)));
-        assert_eq!(update(3, &[0; 64], &[0; 64]), Err(unequal(10, 128, 64)));
+        assert_eq!(
+            update(3, &[0; 128], &[0; 64]),
+            Err(unequal_error(3, 64, 128))
+        );
+        assert_eq!(
+            update(3, &[0; 64], &[0; 64]),
+            Err(unequal_error(10, 128, 64))
+        );
         assert_eq!(
             update(3, &[0; 63], &[0; 63]),
             Err(CodecError::ShardBytes { shard_bytes: 63 })
         );
         assert_eq!(parity, [[0x3c; 128]; 4]);
 
-        let long = vec![0; (1 << 20) + 64];
-        let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| long.clone());
+        let oversized_shard = vec![0; (1 << 20) + 64];
+        let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| oversized_shard.clone());
         let mut checksums = std::array::from_fn(|_| BlockSums::new());
         let mut parity = parity.each_mut().map(|shard| &mut shard[..]);
-        let result = codec.encode(&[&long; 10], &mut parity, Some(&mut checksums));
+        let result = codec.encode(&[&oversized_shard; 10], &mut parity, Some(&mut checksums));
         assert_eq!(
             result,
             Err(CodecError::TooManyBlocks {

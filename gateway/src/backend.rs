@@ -6,7 +6,7 @@ use crate::commit::{CommitError, QueryError};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::KeyManager;
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
@@ -37,20 +37,20 @@ impl Backend for Gateway {
         let (metadata, gateway) = (self.metadata(), self.shared.name.as_str());
         Some(AdminHandles {
             metadata,
-            gateway,
+            gateway_name: gateway,
             counters: self.counters(),
         })
     }
 
     fn event_targets(&self) -> Arc<EventTargets> {
-        self.shared.events.clone()
+        self.shared.event_targets.clone()
     }
 
     fn keys(&self) -> Arc<KeyManager> {
         self.shared.keys.clone()
     }
 
-    fn level(&self) -> Level {
+    fn feature_level(&self) -> Level {
         self.metadata().level()
     }
 
@@ -68,7 +68,7 @@ impl Backend for Gateway {
         key: &ObjectKey,
     ) -> Result<(), WriteError> {
         let (headers, precondition) = Default::default();
-        self.admit(
+        self.check_quotas(
             authorizer,
             &Destination::Object {
                 key: key.clone(),
@@ -101,7 +101,8 @@ impl Backend for Gateway {
         destination: Destination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
-        self.admit(authorizer, &destination, source.size()).await?;
+        self.check_quotas(authorizer, &destination, source.size())
+            .await?;
         Gateway::put(self, authorizer, destination, source).await
     }
 
@@ -156,8 +157,8 @@ impl Backend for Gateway {
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
-    ) -> Result<ClusterDone, OpError> {
-        Ok(self.metadata().cluster(command).await??)
+    ) -> Result<ClusterSuccess, OpError> {
+        Ok(self.metadata().cluster_command(command).await??)
     }
 
     fn index_groups(&self) -> Vec<MetaGroupId> {

@@ -24,7 +24,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_erasure::{block_sums, crc64, crc64_combine, crc64_of_blocks, verify_blocks};
-use tenfour_ops::counters::{Counters, count};
+use tenfour_ops::counters::{Counters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
@@ -115,25 +115,25 @@ impl Cache {
     }
 
     /// Returns the bytes of `requested_range`, a subrange of `extent`, if either range is cached.
-    pub(crate) fn get(&self, extent: StripeRange, requested: StripeRange) -> Option<Bytes> {
+    pub(crate) fn get(&self, extent: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
-        let candidates = [extent, requested]
+        let candidates = [extent, requested_range]
             .into_iter()
-            .take(if extent == requested { 1 } else { 2 });
+            .take(if extent == requested_range { 1 } else { 2 });
         for range in candidates {
             let Some(entry) = table.get(&range) else {
                 continue;
             };
-            let relative_range =
-                (requested.start - range.start) as usize..(requested.end - range.start) as usize;
+            let relative_range = (requested_range.start - range.start) as usize
+                ..(requested_range.end - range.start) as usize;
             if entry.is_intact(&relative_range) {
-                count(&self.counters.cache_hits);
+                increment(&self.counters.cache_hits);
                 self.counters
                     .cache_hit_bytes
                     .fetch_add(relative_range.len() as u64, Ordering::Relaxed);
                 return Some(entry.bytes.slice(relative_range));
             }
-            count(&self.counters.cache_damaged);
+            increment(&self.counters.cache_damaged);
             tracing::warn!(
                 stripe = %range.stripe,
                 "cache entry is corrupted in memory; reading from the nodes instead"
@@ -146,16 +146,16 @@ impl Cache {
     /// Caches data that has just been read and verified, if the range was read before.
     pub(crate) fn offer(&self, range: StripeRange, parts: &[Bytes]) {
         let Some(table) = &self.table else { return };
-        count(&self.counters.cache_misses);
-        let bytes = (range.end - range.start) as usize;
+        increment(&self.counters.cache_misses);
+        let len = (range.end - range.start) as usize;
         // If a range is read concurrently, only the first few readers copy it.
-        if bytes > CACHED_BYTES_MAX
+        if len > CACHED_BYTES_MAX
             || !self.doorkeeper.check_and_insert(&range)
             || table.contains_key(&range)
         {
             return;
         }
-        let Some(entry) = self.copy(bytes, parts) else {
+        let Some(entry) = self.copy_to_entry(len, parts) else {
             return;
         };
         table.insert(range, entry);
@@ -166,8 +166,8 @@ impl Cache {
 
     /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space
     /// or the copy does not match.
-    fn copy(&self, bytes: usize, parts: &[Bytes]) -> Option<Entry> {
-        let weight = (bytes + ENTRY_OVERHEAD_BYTES) as u64;
+    fn copy_to_entry(&self, len: usize, parts: &[Bytes]) -> Option<Entry> {
+        let weight = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
             weight,
@@ -176,16 +176,16 @@ impl Cache {
         if used_before + weight > self.capacity_bytes {
             return None;
         }
-        let mut copy = Vec::with_capacity(bytes);
-        parts.iter().for_each(|part| copy.extend_from_slice(part));
-        let checksums = block_sums(&copy);
+        let mut buffer = Vec::with_capacity(len);
+        parts.iter().for_each(|part| buffer.extend_from_slice(part));
+        let checksums = block_sums(&buffer);
         let source_crc = parts.iter().fold(0, |crc, part| {
             crc64_combine(crc, crc64(part), part.len() as u64)
         });
         let is_verified =
-            copy.len() == bytes && crc64_of_blocks(&checksums, bytes) == Some(source_crc);
+            buffer.len() == len && crc64_of_blocks(&checksums, len) == Some(source_crc);
         let bytes = Bytes::from_owner(TrackedBuffer {
-            bytes: copy,
+            bytes: buffer,
             _charge: charge,
         });
         is_verified.then(|| Entry {
@@ -239,10 +239,10 @@ struct Doorkeeper {
 }
 
 impl Doorkeeper {
-    fn new(slots: usize) -> Self {
+    fn new(slot_count: usize) -> Self {
         Self {
             hasher: RangeHasher::default(),
-            slots: (0..slots).map(|_| AtomicU32::new(0)).collect(),
+            slots: (0..slot_count).map(|_| AtomicU32::new(0)).collect(),
         }
     }
 
@@ -253,7 +253,7 @@ impl Doorkeeper {
         let index = hash as usize % self.slots.len().max(1);
         self.slots
             .get(index)
-            .is_some_and(|range| range.swap(tag, Ordering::Relaxed) == tag)
+            .is_some_and(|slot| slot.swap(tag, Ordering::Relaxed) == tag)
     }
 }
 
@@ -268,11 +268,11 @@ mod tests {
         Cache::new(capacity_bytes, Arc::default())
     }
 
-    fn stripe_range(counter: u64, range: Range<usize>) -> StripeRange {
+    fn stripe_range(stripe_counter: u64, range: Range<usize>) -> StripeRange {
         let stripe = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
-            counter,
+            counter: stripe_counter,
         };
         StripeRange {
             stripe,
@@ -282,7 +282,7 @@ mod tests {
         }
     }
 
-    fn bytes(seed: u64, length: usize) -> Bytes {
+    fn test_data(seed: u64, length: usize) -> Bytes {
         (0..length)
             .map(|index| (index as u64).wrapping_mul(seed.wrapping_mul(2) + 1) as u8)
             .collect()
@@ -290,11 +290,14 @@ mod tests {
 
     /// Reads as a GET does, from the cache or else from simulated nodes. Returns whether it was a
     /// hit.
-    fn read(cache: &Cache, counter: u64, length: usize) -> bool {
-        let (range, bytes) = (stripe_range(counter, 0..length), bytes(counter, length));
+    fn read_through(cache: &Cache, stripe_counter: u64, length: usize) -> bool {
+        let (range, bytes) = (
+            stripe_range(stripe_counter, 0..length),
+            test_data(stripe_counter, length),
+        );
         match cache.get(range, range) {
-            Some(cached) => {
-                assert_eq!(cached, bytes);
+            Some(cached_bytes) => {
+                assert_eq!(cached_bytes, bytes);
                 true
             }
             None => {
@@ -308,14 +311,14 @@ mod tests {
     }
 
     #[test]
-    fn third_read_and_its_subranges_hit() {
+    fn range_and_subranges_hit_from_third_read_on() {
         let cache = cache(8 << 20);
         let length = 100 * KIB + 77;
         assert_eq!(
-            [(); 4].map(|()| read(&cache, 5, length)),
+            [(); 4].map(|()| read_through(&cache, 5, length)),
             [false, false, true, true]
         );
-        let whole = stripe_range(5, 0..length);
+        let full_range = stripe_range(5, 0..length);
         for range in [
             0..1,
             16_383..16_385,
@@ -324,20 +327,20 @@ mod tests {
             16_384..32_768,
         ] {
             assert_eq!(
-                cache.get(whole, stripe_range(5, range.clone())),
-                Some(bytes(5, length).slice(range))
+                cache.get(full_range, stripe_range(5, range.clone())),
+                Some(test_data(5, length).slice(range))
             );
         }
         assert_eq!(
             cache.get(stripe_range(6, 0..length), stripe_range(6, 0..1)),
             None
         );
-        let other = StripeRange {
+        let other_digest_range = StripeRange {
             digest: Digest([8; _]),
-            ..whole
+            ..full_range
         };
         assert_eq!(
-            cache.get(other, other),
+            cache.get(other_digest_range, other_digest_range),
             None,
             "the same stripe id with another digest must miss"
         );
@@ -348,33 +351,33 @@ mod tests {
     #[test]
     fn range_of_large_extent_is_cached_separately() {
         let cache = cache(8 << 20);
-        let (extent, requested) = (stripe_range(1, 0..10 << 20), stripe_range(1, 5000..9000));
+        let (extent, requested_range) = (stripe_range(1, 0..10 << 20), stripe_range(1, 5000..9000));
         for _ in 0..2 {
-            assert_eq!(cache.get(extent, requested), None);
-            cache.offer(requested, &[bytes(3, 4000)]);
+            assert_eq!(cache.get(extent, requested_range), None);
+            cache.offer(requested_range, &[test_data(3, 4000)]);
         }
-        assert_eq!(cache.get(extent, requested), Some(bytes(3, 4000)));
-        let too_long = stripe_range(2, 0..CACHED_BYTES_MAX + 1);
+        assert_eq!(cache.get(extent, requested_range), Some(test_data(3, 4000)));
+        let oversized_range = stripe_range(2, 0..CACHED_BYTES_MAX + 1);
         for _ in 0..3 {
-            cache.offer(too_long, &[bytes(1, CACHED_BYTES_MAX + 1)]);
-            assert_eq!(cache.get(too_long, too_long), None);
+            cache.offer(oversized_range, &[test_data(1, CACHED_BYTES_MAX + 1)]);
+            assert_eq!(cache.get(oversized_range, oversized_range), None);
         }
     }
 
     #[test]
     fn corrupted_entries_are_not_served() {
         let cache = cache(8 << 20);
-        let (range, bytes) = (stripe_range(1, 0..40_000), bytes(1, 40_000));
+        let (range, bytes) = (stripe_range(1, 0..40_000), test_data(1, 40_000));
         cache.offer(range, std::slice::from_ref(&bytes));
         cache.offer(range, std::slice::from_ref(&bytes));
         let table = cache.table.as_ref().unwrap();
         let entry = table.get(&range).unwrap();
-        let mut damaged = entry.bytes.to_vec();
-        damaged[20_000] ^= 4;
+        let mut corrupted_bytes = entry.bytes.to_vec();
+        corrupted_bytes[20_000] ^= 4;
         table.insert(
             range,
             Entry {
-                bytes: damaged.into(),
+                bytes: corrupted_bytes.into(),
                 ..entry
             },
         );
@@ -401,7 +404,7 @@ mod tests {
         let cache = cache(8 << 20);
         let range = stripe_range(1, 0..1000);
         for _ in 0..3 {
-            cache.offer(range, &[bytes(1, 999)]);
+            cache.offer(range, &[test_data(1, 999)]);
             assert_eq!(cache.get(range, range), None);
         }
         assert_eq!(cache.used_bytes.load(Ordering::Relaxed), 0);
@@ -410,18 +413,20 @@ mod tests {
     #[test]
     fn scan_does_not_evict_hot_entries() {
         let cache = cache(4 << 20);
-        let hot = 0..200;
+        let hot_objects = 0..200;
         for _ in 0..4 {
-            hot.clone().for_each(|object| {
-                read(&cache, object, 4 * KIB);
+            hot_objects.clone().for_each(|object| {
+                read_through(&cache, object, 4 * KIB);
             });
         }
         // Scan ten times the capacity, reading every object twice in quick succession.
         for object in 1000..11_000 {
-            read(&cache, object, 4 * KIB);
-            read(&cache, object, 4 * KIB);
+            read_through(&cache, object, 4 * KIB);
+            read_through(&cache, object, 4 * KIB);
         }
-        let hits = hot.filter(|object| read(&cache, *object, 4 * KIB)).count();
+        let hits = hot_objects
+            .filter(|object| read_through(&cache, *object, 4 * KIB))
+            .count();
         assert!(hits > 180, "only {hits} of 200 are still cached");
     }
 
@@ -430,26 +435,26 @@ mod tests {
         let cache = cache(4 << 20);
         let mut in_flight = Vec::new();
         for object in 0..64 {
-            read(&cache, object, 256 * KIB);
-            read(&cache, object, 256 * KIB);
-            let whole = stripe_range(object, 0..256 * KIB);
-            in_flight.extend(cache.get(whole, whole));
+            read_through(&cache, object, 256 * KIB);
+            read_through(&cache, object, 256 * KIB);
+            let full_range = stripe_range(object, 0..256 * KIB);
+            in_flight.extend(cache.get(full_range, full_range));
             assert!(cache.used_bytes.load(Ordering::Relaxed) <= 4 << 20);
         }
-        let in_use = in_flight.len();
-        assert!((8..=16).contains(&in_use), "{in_use}");
+        let entries_in_use = in_flight.len();
+        assert!((8..=16).contains(&entries_in_use), "{entries_in_use}");
         in_flight.clear();
         assert!(
-            !read(&cache, 100, 256 * KIB)
-                && !read(&cache, 100, 256 * KIB)
-                && read(&cache, 100, 256 * KIB)
+            !read_through(&cache, 100, 256 * KIB)
+                && !read_through(&cache, 100, 256 * KIB)
+                && read_through(&cache, 100, 256 * KIB)
         );
     }
 
     #[test]
     fn zero_capacity_disables_cache() {
         let cache = cache(0);
-        assert!(!(0..4).any(|_| read(&cache, 1, 100)));
+        assert!(!(0..4).any(|_| read_through(&cache, 1, 100)));
         assert_eq!(cache.counters.cache_misses.load(Ordering::Relaxed), 0);
     }
 }

@@ -11,7 +11,7 @@ use crate::failpoints;
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{IndexDone, IndexResponseAt};
+use tenfour_metadata_client::api::index::{IndexDone, VersionedIndexResponse};
 use tenfour_metadata_client::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -86,8 +86,8 @@ impl QueryError {
 
 /// The configuration version that authorized a request, and the request's bucket.
 #[derive(Clone)]
-pub(crate) struct Authorized {
-    pub(crate) config: ConfigVersion,
+pub(crate) struct Authorization {
+    pub(crate) config_version: ConfigVersion,
     pub(crate) bucket: AuthorizedBucket,
 }
 
@@ -103,10 +103,17 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        let authorized = self.authorize(authorizer).await?;
-        self.commit_stripes(authorizer, authorized, key, None, Vec::new(), make_command)
-            .await
-            .map(|(_, output)| output)
+        let authorization = self.authorize(authorizer).await?;
+        self.commit_stripes(
+            authorizer,
+            authorization,
+            key,
+            None,
+            Vec::new(),
+            make_command,
+        )
+        .await
+        .map(|(_, output)| output)
     }
 
     /// Like `commit`, for a command that references stripes already written for the bucket's group.
@@ -114,51 +121,51 @@ impl Gateway {
     pub(crate) async fn commit_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
-        mut authorized: Authorized,
+        mut authorization: Authorization,
         key: &ObjectKey,
         expected_bucket: Option<BucketId>,
         mut stripes: Vec<StripeTicket>,
-        command: F,
+        make_command: F,
     ) -> Result<(CommandId, IndexDone), CommitError>
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         for _ in 0..ATTEMPTS_MAX {
-            if expected_bucket.is_some_and(|bucket| bucket != authorized.bucket.id) {
+            if expected_bucket.is_some_and(|bucket| bucket != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
-            let ticket = self.lease().command();
+            let ticket = self.lease().allocate_command();
             let id = ticket.id();
-            let command = command(&authorized.bucket, id);
-            let group = self.metadata().group_of(authorized.bucket.id, key);
+            let command = make_command(&authorization.bucket, id);
+            let group = self.metadata().group_of(authorization.bucket.id, key);
             let envelope = Envelope {
                 id,
-                config: authorized.config,
+                config: authorization.config_version,
                 command,
             };
-            let object = (authorized.bucket.id, key.clone());
-            let pending = PendingCommand {
+            let object_id = (authorization.bucket.id, key.clone());
+            let pending_command = PendingCommand {
                 gateway: self.clone(),
                 group,
-                object,
+                object_id,
                 ticket,
                 stripes,
             };
-            match pending.execute(envelope).await {
+            match pending_command.execute(envelope).await {
                 (Ok(output), _) => return Ok((id, output)),
                 (
                     Err(CommitError::Rejected(IndexRejection::StaleConfig { current })),
                     returned_stripes,
                 ) => {
                     stripes = returned_stripes;
-                    authorized = self.reauthorize(authorizer, current).await?;
+                    authorization = self.reauthorize(authorizer, current).await?;
                 }
                 (
                     Err(CommitError::Rejected(IndexRejection::QuotaExceeded(shortfall))),
                     returned_stripes,
                 ) => {
                     stripes = returned_stripes;
-                    self.rebalance_quota(&authorized.bucket, group, shortfall)
+                    self.rebalance_quota(&authorization.bucket, group, shortfall)
                         .await?;
                 }
                 (Err(error), _) => return Err(error),
@@ -189,27 +196,30 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         make_query: F,
-    ) -> Result<(Authorized, IndexResponseAt, ReadTicket), QueryError>
+    ) -> Result<(Authorization, VersionedIndexResponse, ReadTicket), QueryError>
     where
         F: Fn(&AuthorizedBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
         let to_query_error = |error: MetadataError| QueryError::Metadata(error.to_string());
-        let mut authorized = self.authorize(authorizer).await?;
+        let mut authorization = self.authorize(authorizer).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let (group, request) = make_query(&authorized.bucket);
+            let (group, request) = make_query(&authorization.bucket);
             let result = self
                 .single_flight
                 .query(&self.lease(), group, request)
                 .await;
             let (response, ticket) = result.map_err(to_query_error)?;
-            if response.config <= authorized.config || is_planted(Bug::StalePermissions) {
-                return Ok((authorized, response, ticket));
+            if response.config <= authorization.config_version || is_planted(Bug::StalePermissions)
+            {
+                return Ok((authorization, response, ticket));
             }
-            let bucket = authorized.bucket.id;
-            authorized = self.reauthorize(authorizer, response.config).await?;
+            let bucket_id = authorization.bucket.id;
+            authorization = self.reauthorize(authorizer, response.config).await?;
             // If the bucket was not recreated, the response is still valid.
-            if authorized.bucket.id == bucket && response.config <= authorized.config {
-                return Ok((authorized, response, ticket));
+            if authorization.bucket.id == bucket_id
+                && response.config <= authorization.config_version
+            {
+                return Ok((authorization, response, ticket));
             }
         }
         Err(QueryError::Metadata(
@@ -222,9 +232,9 @@ impl Gateway {
     pub(crate) async fn authorize(
         &self,
         authorizer: &dyn Authorize,
-    ) -> Result<Authorized, QueryError> {
+    ) -> Result<Authorization, QueryError> {
         match check_authorization(authorizer, &self.metadata().config()) {
-            Ok(authorized) => Ok(authorized),
+            Ok(authorization) => Ok(authorization),
             Err(_) => self.reauthorize(authorizer, ConfigVersion(0)).await,
         }
     }
@@ -234,11 +244,11 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         min_version: ConfigVersion,
-    ) -> Result<Authorized, QueryError> {
+    ) -> Result<Authorization, QueryError> {
         let mut config = self.metadata().config();
         if min_version == ConfigVersion(0) || config.version < min_version {
-            let refreshed = self.metadata().refresh_config().await;
-            config = refreshed.map_err(|error| QueryError::Metadata(error.to_string()))?;
+            let refresh_result = self.metadata().refresh_config().await;
+            config = refresh_result.map_err(|error| QueryError::Metadata(error.to_string()))?;
         }
         Ok(check_authorization(authorizer, &config)?)
     }
@@ -247,9 +257,9 @@ impl Gateway {
 fn check_authorization(
     authorizer: &dyn Authorize,
     config: &Arc<Config>,
-) -> Result<Authorized, AccessError> {
-    Ok(Authorized {
-        config: config.version,
+) -> Result<Authorization, AccessError> {
+    Ok(Authorization {
+        config_version: config.version,
         bucket: AuthorizedBucket::new(authorizer.check(config)?, config)
             .for_request(authorizer, config),
     })
@@ -259,7 +269,7 @@ fn check_authorization(
 struct PendingCommand {
     gateway: Gateway,
     group: MetaGroupId,
-    object: (BucketId, ObjectKey),
+    object_id: (BucketId, ObjectKey),
     ticket: CommandTicket,
     stripes: Vec<StripeTicket>,
 }
@@ -352,7 +362,7 @@ impl PendingCommand {
     /// metadata service applies each id only once, so the no-op either returns the original
     /// command's reply, or prevents the original from being applied later.
     async fn resolve_outcome(self) {
-        let (id, (bucket, key)) = (self.ticket.id(), self.object.clone());
+        let (id, (bucket, key)) = (self.ticket.id(), self.object_id.clone());
         let command = IndexCommand::AbortUpload {
             bucket,
             key,
@@ -388,8 +398,8 @@ async fn run_with_failpoint<F: Future>(commit: F) -> F::Output {
     let mut commit = std::pin::pin!(commit);
     tokio::select! {
         biased;
-        reply = &mut commit => { failpoints::reached(failpoints::COMMITTING); reply }
-        () = tokio::time::sleep(COMMITTING_PAUSE) => { failpoints::reached(failpoints::COMMITTING); commit.await }
+        reply = &mut commit => { failpoints::trigger(failpoints::COMMITTING); reply }
+        () = tokio::time::sleep(COMMITTING_PAUSE) => { failpoints::trigger(failpoints::COMMITTING); commit.await }
     }
 }
 

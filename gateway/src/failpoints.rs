@@ -40,7 +40,7 @@ struct Failpoint {
 
 static FAILPOINT: OnceLock<Option<Failpoint>> = OnceLock::new();
 
-fn configured() -> Option<&'static Failpoint> {
+fn configured_failpoint() -> Option<&'static Failpoint> {
     FAILPOINT
         .get_or_init(|| {
             std::env::var("TENFOUR_STOP_AT")
@@ -60,12 +60,12 @@ fn parse(text: &str) -> Failpoint {
 
 /// Returns whether this failpoint is configured.
 pub fn is_armed(name: &str) -> bool {
-    configured().is_some_and(|failpoint| failpoint.name == name)
+    configured_failpoint().is_some_and(|failpoint| failpoint.name == name)
 }
 
 /// Aborts the process if this failpoint is configured and its count is reached.
-pub fn reached(name: &str) {
-    let Some(failpoint) = configured().filter(|failpoint| failpoint.name == name) else {
+pub fn trigger(name: &str) {
+    let Some(failpoint) = configured_failpoint().filter(|failpoint| failpoint.name == name) else {
         return;
     };
     if failpoint.hits_left.fetch_sub(1, Ordering::Relaxed) == 1 {
@@ -80,14 +80,14 @@ mod tests {
 
     #[test]
     fn failpoint_parses_with_or_without_count() {
-        let configured = parse("put.sending:3");
+        let failpoint = parse("put.sending:3");
         assert_eq!(
-            (configured.name.as_str(), configured.hits_left.into_inner()),
+            (failpoint.name.as_str(), failpoint.hits_left.into_inner()),
             ("put.sending", 3)
         );
-        let configured = parse("put.durable");
+        let failpoint = parse("put.durable");
         assert_eq!(
-            (configured.name.as_str(), configured.hits_left.into_inner()),
+            (failpoint.name.as_str(), failpoint.hits_left.into_inner()),
             ("put.durable", 1)
         );
     }
@@ -95,6 +95,6 @@ mod tests {
     #[test]
     fn failpoints_are_disabled_by_default() {
         assert!(NAMES.iter().all(|name| !is_armed(name)));
-        NAMES.iter().for_each(|name| reached(name));
+        NAMES.iter().for_each(|name| trigger(name));
     }
 }

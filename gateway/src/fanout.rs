@@ -14,7 +14,7 @@ mod substitutes;
 
 use crate::failpoints;
 use crate::memory::{RecordBuffer, RecordBufferGuard};
-use crate::nodes::{Credit, Inbox, NodeError, StoreResponse, Stored};
+use crate::nodes::{Credit, Inbox, NodeError, StoreAck, StoreResponse};
 use crate::shared::Shared;
 use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
 use placement::{Placement, Reservation};
@@ -24,7 +24,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_ops::trace::{self, ShardLocation};
 use tenfour_ops::transport::Transports;
 use tenfour_placement::{ClusterMap, Tolerance};
@@ -32,12 +32,12 @@ use tenfour_rdma::Frozen;
 use tenfour_types::Scaled;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{Epoch, NodeId, Override, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, Epoch, NodeId, Override, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// How long to wait for a shard's first-choice disk when a substitute copy is already durable, but
 /// would leave the stripe on fewer nodes.
-const HOME_GRACE: Duration = Duration::from_millis(500);
+const HOME_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -69,17 +69,14 @@ impl DurableStripe {
         stripe: &AddressedStripe,
         epoch: Epoch,
         placement: &Placement,
-        holders: [(TargetId, Stored); TOTAL_SHARDS],
+        holders: [(DiskId, StoreAck); TOTAL_SHARDS],
         transports: Transports,
     ) -> Self {
-        let displaced = ShardIndex::all()
+        let displaced_shards = ShardIndex::all()
             .zip(&holders)
-            .filter(|(index, (target, _))| placement.home[index.get()] != *target);
-        let overrides = displaced
-            .map(|(index, (target, _))| Override {
-                index,
-                target: *target,
-            })
+            .filter(|(index, (disk, _))| placement.home_disks[index.get()] != *disk);
+        let overrides = displaced_shards
+            .map(|(index, (disk, _))| Override { index, disk: *disk })
             .collect();
         let row = StripeRow {
             id: stripe.id(),
@@ -106,30 +103,30 @@ impl DurableStripe {
 
 /// Writes a stripe to the nodes. `on_start` is called with the stripe as soon as its bytes are
 /// final.
-pub(crate) async fn fan_out(
+pub(crate) async fn write_stripe_shards(
     shared: &Shared,
-    encoded: EncodedStripe,
+    encoded_stripe: EncodedStripe,
     on_start: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
-    let deadline = Instant::now() + shared.write_deadline;
+    let deadline = Instant::now() + shared.write_timeout;
     let Reservation {
         map,
         placement,
         min_tolerance,
         credits,
-    } = placement::reserve(shared, encoded.id(), deadline).await?;
-    failpoints::reached(failpoints::CREDITED);
+    } = placement::reserve(shared, encoded_stripe.id(), deadline).await?;
+    failpoints::trigger(failpoints::CREDITED);
     let substitute_count = placement
-        .initial
+        .initial_disks
         .iter()
-        .zip(&placement.home)
-        .filter(|(initial, home)| initial != home)
+        .zip(&placement.home_disks)
+        .filter(|(initial_disk, home_disk)| initial_disk != home_disk)
         .count();
     shared
         .counters
-        .substitutes
+        .substitute_writes
         .fetch_add(substitute_count as u64, Ordering::Relaxed);
-    let stripe = encoded.address(&placement.initial, map.epoch)?;
+    let stripe = encoded_stripe.write_headers(&placement.initial_disks, map.epoch)?;
     on_start(&stripe);
     let mut fanout = Fanout {
         shared,
@@ -139,16 +136,16 @@ pub(crate) async fn fan_out(
         stripe: &stripe,
         inbox: Inbox::new(),
         attempts: Vec::with_capacity(TOTAL_SHARDS),
-        durable: std::array::from_fn(|_| None),
-        standby: std::array::from_fn(|_| None),
-        needs_target: VecDeque::new(),
-        failed_targets: Vec::new(),
+        durable_copies: std::array::from_fn(|_| None),
+        standby_copies: std::array::from_fn(|_| None),
+        shards_needing_disk: VecDeque::new(),
+        failed_disks: Vec::new(),
         awaiting_new_map: Vec::new(),
-        retry_at_home: Vec::new(),
+        shards_to_retry_at_home: Vec::new(),
         transports: Transports::default(),
     };
     fanout.post_initial(credits);
-    failpoints::reached(failpoints::SENT);
+    failpoints::trigger(failpoints::SENT);
     let write_result = fanout
         .wait_until_durable(deadline)
         .await
@@ -157,7 +154,7 @@ pub(crate) async fn fan_out(
     let Fanout {
         map,
         placement,
-        durable,
+        durable_copies: durable,
         transports,
         ..
     } = fanout;
@@ -166,7 +163,7 @@ pub(crate) async fn fan_out(
     let holders = std::array::from_fn(|_| durable_shards.next().flatten());
     match all_present(holders) {
         Some(holders) => {
-            count(&shared.counters.stripes);
+            increment(&shared.counters.stripes);
             Ok(DurableStripe::new(
                 &stripe, map.epoch, &placement, holders, transports,
             ))
@@ -186,14 +183,14 @@ fn all_present<T>(values: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]
 /// One attempt to write a shard to a disk.
 struct Attempt<'a> {
     index: ShardIndex,
-    target: TargetId,
+    disk: DiskId,
     /// Epoch of the map used for this attempt.
     epoch: Epoch,
     started_at: Instant,
     /// Set once a response has arrived, or if posting failed.
-    finished: bool,
+    is_finished: bool,
     /// The buffer of a copied shard, held until the attempt finishes.
-    spare: Option<RecordBufferGuard<'a>>,
+    copy_buffer: Option<RecordBufferGuard<'a>>,
 }
 
 struct Fanout<'a> {
@@ -207,26 +204,26 @@ struct Fanout<'a> {
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<Attempt<'a>>,
-    durable: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
+    durable_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
     /// Durable copies on a node that already holds another shard of this stripe. Held in reserve
     /// while the first-choice disk may still respond.
-    standby: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
+    standby_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
     /// Shards that need another disk.
-    needs_target: VecDeque<ShardIndex>,
+    shards_needing_disk: VecDeque<ShardIndex>,
     /// Disks that failed to store a shard of this stripe.
-    failed_targets: Vec<TargetId>,
+    failed_disks: Vec<DiskId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     awaiting_new_map: Vec<ShardIndex>,
     /// Shards whose next attempt goes to their assigned disk before any substitute, such as shards
     /// that a newer map has reassigned.
-    retry_at_home: Vec<ShardIndex>,
+    shards_to_retry_at_home: Vec<ShardIndex>,
     /// The transports used so far.
     transports: Transports,
 }
 
 /// A substitute's staging slot and the buffer for the shard's copy, or `None` if they could not be
 /// acquired in time.
-type AcquireResult<'a> = (ShardIndex, TargetId, Option<(Credit, RecordBuffer<'a>)>);
+type AcquireResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
 type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
 /// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
@@ -236,14 +233,16 @@ impl<'a> Fanout<'a> {
     /// remaining shards wait for a slot on that node before trying a substitute, because two shards
     /// on one disk lower the stripe's failure tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
-        for ((index, target), credit) in ShardIndex::all().zip(self.placement.initial).zip(credits)
+        for ((index, disk), credit) in ShardIndex::all()
+            .zip(self.placement.initial_disks)
+            .zip(credits)
         {
-            failpoints::reached(failpoints::SENDING);
+            failpoints::trigger(failpoints::SENDING);
             match (credit, self.stripe.record(index)) {
-                (Some(credit), Some(record)) => self.post(index, target, credit, record, None),
+                (Some(credit), Some(record)) => self.post(index, disk, credit, record, None),
                 _ => {
-                    self.retry_at_home.push(index);
-                    self.needs_target.push_back(index);
+                    self.shards_to_retry_at_home.push(index);
+                    self.shards_needing_disk.push_back(index);
                 }
             }
         }
@@ -252,30 +251,33 @@ impl<'a> Fanout<'a> {
     fn post(
         &mut self,
         index: ShardIndex,
-        target: TargetId,
+        disk: DiskId,
         credit: Credit,
         record: Frozen,
-        spare: Option<RecordBufferGuard<'a>>,
+        copy_buffer: Option<RecordBufferGuard<'a>>,
     ) {
-        let (provider, bytes) = (credit.provider(), record.len());
-        let finished = credit
-            .post(target, record, &self.inbox, self.attempts.len())
+        let (provider, record_bytes) = (credit.provider(), record.len());
+        let post_failed = credit
+            .post(disk, record, &self.inbox, self.attempts.len())
             .is_err();
-        if !finished {
+        if !post_failed {
             self.transports.insert(provider);
-            self.shared.counters.traffic.record_store(provider, bytes);
+            self.shared
+                .counters
+                .traffic
+                .record_store(provider, record_bytes);
         }
-        let spare = spare.filter(|_| !finished);
+        let copy_buffer = copy_buffer.filter(|_| !post_failed);
         let (epoch, started_at) = (self.map.epoch, Instant::now());
         self.attempts.push(Attempt {
             index,
-            target,
+            disk,
             epoch,
             started_at,
-            finished,
-            spare,
+            is_finished: post_failed,
+            copy_buffer,
         });
-        if finished {
+        if post_failed {
             self.request_substitute(index);
         }
     }
@@ -284,33 +286,33 @@ impl<'a> Fanout<'a> {
     /// failed ones.
     async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
-        let mut acquiring: Option<AcquireFuture<'a>> = None;
+        let mut acquire_future: Option<AcquireFuture<'a>> = None;
         let mut map_refresh: Option<MapRefresh<'a>> = None;
         let mut next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
-        while self.durable.iter().any(Option::is_none) {
-            if acquiring.is_none() {
-                acquiring = self.acquire_next(deadline)?;
+        while self.durable_copies.iter().any(Option::is_none) {
+            if acquire_future.is_none() {
+                acquire_future = self.acquire_next(deadline)?;
             }
             if map_refresh.is_none() && !self.awaiting_new_map.is_empty() {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
             // Wake once for all initial responses. After any extra attempt, wake for each response.
-            let outstanding = self
+            let outstanding_count = self
                 .attempts
                 .iter()
-                .filter(|attempt| !attempt.finished)
+                .filter(|attempt| !attempt.is_finished)
                 .count();
             let min_responses = if self.attempts.len() > TOTAL_SHARDS {
                 1
             } else {
-                outstanding
+                outstanding_count
             };
             tokio::select! {
                 biased;
                 responses = inbox.take(min_responses) => responses.into_iter().for_each(|response| self.handle_response(response)),
-                acquired = await_if_some(&mut acquiring) => {
-                    acquiring = None;
-                    self.handle_acquired(acquired);
+                acquire_result = await_if_some(&mut acquire_future) => {
+                    acquire_future = None;
+                    self.handle_acquired(acquire_result);
                 }
                 newer_map = await_if_some(&mut map_refresh) => {
                     map_refresh = None;
@@ -334,18 +336,18 @@ impl<'a> Fanout<'a> {
         let Some(attempt) = self.attempts.get_mut(response.tag) else {
             return;
         };
-        attempt.finished = true;
-        attempt.spare = None;
-        let (index, target, epoch, started_at) = (
+        attempt.is_finished = true;
+        attempt.copy_buffer = None;
+        let (index, disk, epoch, started_at) = (
             attempt.index,
-            attempt.target,
+            attempt.disk,
             attempt.epoch,
             attempt.started_at,
         );
-        trace::shard("store shard", started_at.into_std(), || {
+        trace::record_shard_span("store shard", started_at.into_std(), || {
             let shard = ShardLocation {
-                node: self.map.node_of(target),
-                target,
+                node: self.map.node_of(disk),
+                disk,
                 index,
             };
             (
@@ -354,25 +356,25 @@ impl<'a> Fanout<'a> {
             )
         });
         match response.result {
-            Ok(stored) => self.record_stored(index, target, stored),
+            Ok(ack) => self.record_stored(index, disk, ack),
             Err(NodeError::Rejected(ShardError::StaleEpoch)) => self.handle_stale_map(index, epoch),
             Err(failure) => {
                 tracing::debug!(
                     stripe = %self.stripe.id(),
                     %index,
-                    %target,
+                    target = %disk,
                     %failure,
                     "failed to store a shard"
                 );
-                self.failed_targets.push(target);
+                self.failed_disks.push(disk);
                 if let NodeError::Rejected(error) = failure {
-                    if error == ShardError::TargetFull {
-                        count(&self.shared.disk_full_rejections);
+                    if error == ShardError::DiskFull {
+                        increment(&self.shared.disk_full_rejections);
                     }
-                    self.shared.nodes.record_rejection(target, error);
+                    self.shared.nodes.record_rejection(disk, error);
                 }
                 self.promote_standbys();
-                if self.standby[index.get()].is_none() {
+                if self.standby_copies[index.get()].is_none() {
                     self.request_substitute(index);
                 }
             }
@@ -384,15 +386,15 @@ impl<'a> Fanout<'a> {
     fn trace_outstanding_attempts(&self) {
         for Attempt {
             index,
-            target,
+            disk,
             started_at,
             ..
-        } in self.attempts.iter().filter(|attempt| !attempt.finished)
+        } in self.attempts.iter().filter(|attempt| !attempt.is_finished)
         {
-            trace::shard("store shard", started_at.into_std(), || {
+            trace::record_shard_span("store shard", started_at.into_std(), || {
                 let shard = ShardLocation {
-                    node: self.map.node_of(*target),
-                    target: *target,
+                    node: self.map.node_of(*disk),
+                    disk: *disk,
                     index: *index,
                 };
                 (shard, Some(trace::HEDGED_MESSAGE.to_owned()))
@@ -404,15 +406,15 @@ impl<'a> Fanout<'a> {
     /// nodes and the first-choice disk is merely late, the copy is kept as a standby for
     /// [`HOME_GRACE_PERIOD`], because a stripe with two shards on one node survives fewer node
     /// losses.
-    fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
-        let is_standby = self.reduces_spread(index, target) && self.is_home_pending(index);
+    fn record_stored(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
+        let is_standby = self.reduces_spread(index, disk) && self.is_home_pending(index);
         let slots = if is_standby {
-            &mut self.standby
+            &mut self.standby_copies
         } else {
-            &mut self.durable
+            &mut self.durable_copies
         };
         if let Some(slot @ None) = slots.get_mut(index.get()) {
-            *slot = Some((target, stored));
+            *slot = Some((disk, ack));
         }
     }
 
@@ -421,8 +423,11 @@ impl<'a> Fanout<'a> {
         for index in ShardIndex::all() {
             if self.is_not_durable(index)
                 && !self.is_home_pending(index)
-                && let Some(standby) = self.standby.get_mut(index.get()).and_then(Option::take)
-                && let Some(slot) = self.durable.get_mut(index.get())
+                && let Some(standby) = self
+                    .standby_copies
+                    .get_mut(index.get())
+                    .and_then(Option::take)
+                && let Some(slot) = self.durable_copies.get_mut(index.get())
             {
                 *slot = Some(standby);
             }
@@ -431,23 +436,23 @@ impl<'a> Fanout<'a> {
 
     /// Whether `target` shares its node with another shard of the stripe, and is not the shard's
     /// first choice.
-    fn reduces_spread(&self, index: ShardIndex, target: TargetId) -> bool {
-        let node = self.map.node_of(target);
-        let others = ShardIndex::all()
-            .zip(self.placement.initial)
-            .filter(|(other, _)| *other != index);
-        self.placement.initial[index.get()] != target
-            && others
-                .map(|(_, initial_target)| self.map.node_of(initial_target))
-                .any(|other| other == node)
+    fn reduces_spread(&self, index: ShardIndex, disk: DiskId) -> bool {
+        let node = self.map.node_of(disk);
+        let other_shards = ShardIndex::all()
+            .zip(self.placement.initial_disks)
+            .filter(|(other_index, _)| *other_index != index);
+        self.placement.initial_disks[index.get()] != disk
+            && other_shards
+                .map(|(_, initial_disk)| self.map.node_of(initial_disk))
+                .any(|other_node| other_node == node)
     }
 
     fn is_home_pending(&self, index: ShardIndex) -> bool {
         let home_attempt = self.attempts.iter().rev().find(|attempt| {
-            attempt.index == index && attempt.target == self.placement.initial[index.get()]
+            attempt.index == index && attempt.disk == self.placement.initial_disks[index.get()]
         });
         home_attempt.is_some_and(|attempt| {
-            !attempt.finished && attempt.started_at.elapsed() < HOME_GRACE.scaled()
+            !attempt.is_finished && attempt.started_at.elapsed() < HOME_GRACE_PERIOD.scaled()
         })
     }
 
@@ -461,24 +466,26 @@ impl<'a> Fanout<'a> {
                 .rev()
                 .find(|attempt| attempt.index == index);
             if self.is_not_durable(index)
-                && self.standby[index.get()].is_none()
+                && self.standby_copies[index.get()].is_none()
                 && latest_attempt.is_some_and(|attempt| {
-                    !attempt.finished && attempt.started_at.elapsed() >= hedge_delay
+                    !attempt.is_finished && attempt.started_at.elapsed() >= hedge_delay
                 })
             {
-                count(&self.shared.counters.write_hedges);
+                increment(&self.shared.counters.write_hedges);
                 self.request_substitute(index);
             }
         }
     }
 
     fn is_not_durable(&self, index: ShardIndex) -> bool {
-        self.durable.get(index.get()).is_some_and(Option::is_none)
+        self.durable_copies
+            .get(index.get())
+            .is_some_and(Option::is_none)
     }
 
     fn request_substitute(&mut self, index: ShardIndex) {
-        if self.is_not_durable(index) && !self.needs_target.contains(&index) {
-            self.needs_target.push_back(index);
+        if self.is_not_durable(index) && !self.shards_needing_disk.contains(&index) {
+            self.shards_needing_disk.push_back(index);
         }
     }
 
@@ -488,84 +495,84 @@ impl<'a> Fanout<'a> {
         &mut self,
         deadline: Instant,
     ) -> Result<Option<AcquireFuture<'a>>, FanoutError> {
-        while let Some(index) = self.needs_target.pop_front() {
+        while let Some(index) = self.shards_needing_disk.pop_front() {
             if !self.is_not_durable(index) {
                 continue;
             }
             let is_pending = self
                 .attempts
                 .iter()
-                .any(|attempt| attempt.index == index && !attempt.finished);
-            let home = self.take_home_target(index);
-            let chosen = if self.attempt_count(index) < ATTEMPTS_MAX {
-                home.or_else(|| self.choose_substitute(index))
+                .any(|attempt| attempt.index == index && !attempt.is_finished);
+            let home_disk = self.take_home_disk(index);
+            let chosen_disk = if self.attempt_count(index) < ATTEMPTS_MAX {
+                home_disk.or_else(|| self.choose_substitute(index))
             } else {
                 None
             };
-            match chosen.and_then(|target| Some((target, self.map.node_of(target)?))) {
-                Some((target, node)) => {
+            match chosen_disk.and_then(|disk| Some((disk, self.map.node_of(disk)?))) {
+                Some((disk, node)) => {
                     let timeout = self
                         .shared
                         .nodes
                         .store_hedge_delay()
                         .min(deadline - Instant::now());
-                    let bytes = self.stripe.record_bytes();
+                    let record_bytes = self.stripe.record_bytes();
                     return Ok(Some(Box::pin(acquire_slot_and_buffer(
                         self.shared,
                         index,
-                        target,
+                        disk,
                         node,
-                        bytes,
+                        record_bytes,
                         timeout,
                     ))));
                 }
                 None if is_pending => {}
-                None => return Err(self.no_targets_error()),
+                None => return Err(self.no_disks_error()),
             }
         }
         Ok(None)
     }
 
-    fn handle_acquired(&mut self, (index, target, acquired): AcquireResult<'a>) {
+    fn handle_acquired(&mut self, (index, disk, slot_and_buffer): AcquireResult<'a>) {
         // No slot or buffer was available in time; another disk may be faster.
-        let Some((credit, mut spare)) = acquired else {
+        let Some((credit, mut copy_buffer)) = slot_and_buffer else {
             return self.request_substitute(index);
         };
         if !self.is_not_durable(index) {
             return;
         }
-        let copied = self
-            .stripe
-            .copy_for(index, target, self.map.epoch, spare.bytes());
-        if let Some((guard, record)) = copied.and_then(|bytes| spare.freeze(bytes)) {
-            if self.placement.home[index.get()] != target {
-                count(&self.shared.counters.substitutes);
+        let copied_bytes =
+            self.stripe
+                .copy_record_for(index, disk, self.map.epoch, copy_buffer.bytes());
+        if let Some((guard, record)) = copied_bytes.and_then(|bytes| copy_buffer.freeze(bytes)) {
+            if self.placement.home_disks[index.get()] != disk {
+                increment(&self.shared.counters.substitute_writes);
             }
-            self.post(index, target, credit, record, Some(guard));
+            self.post(index, disk, credit, record, Some(guard));
         }
     }
 
     /// Handles a node's report that the shard's slot has moved since `epoch`.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
-        count(&self.shared.counters.stale_views);
+        increment(&self.shared.counters.stale_map_rejections);
         if self.map.epoch == epoch {
             return self.awaiting_new_map.push(index);
         }
-        self.retry_at_home.push(index);
+        self.shards_to_retry_at_home.push(index);
         self.request_substitute(index);
     }
 
     /// Continues with a newer map. If there is none, the rejected shards go to substitutes.
     fn apply_map(&mut self, newer_map: Option<Arc<ClusterMap>>) {
-        let stale = std::mem::take(&mut self.awaiting_new_map);
+        let rejected_shards = std::mem::take(&mut self.awaiting_new_map);
         if let Some(map) = newer_map
-            && let Some(row) = map.row(self.placement.group)
+            && let Some(row) = map.placement_group(self.placement.group)
         {
-            self.placement.home = row.slots.each_ref().map(|slot| slot.target);
+            self.placement.home_disks = row.slots.each_ref().map(|slot| slot.disk);
             self.map = map;
-            self.retry_at_home.extend(&stale);
+            self.shards_to_retry_at_home.extend(&rejected_shards);
         }
-        stale
+        rejected_shards
             .into_iter()
             .for_each(|index| self.request_substitute(index));
     }
@@ -574,15 +581,15 @@ impl<'a> Fanout<'a> {
 async fn acquire_slot_and_buffer(
     shared: &Shared,
     index: ShardIndex,
-    target: TargetId,
+    disk: DiskId,
     node: NodeId,
-    bytes: usize,
+    record_bytes: usize,
     max_wait: Duration,
 ) -> AcquireResult<'_> {
-    let acquired = timeout(max_wait, async {
+    let acquire_future = timeout(max_wait, async {
         // Acquire the buffer first: holding a slot while waiting for memory would block other
         // writes.
-        let spare = shared.memory.acquire_record_buffer(bytes).await;
+        let copy_buffer = shared.memory.acquire_record_buffer(record_bytes).await;
         let credit = shared
             .nodes
             .credits()
@@ -590,9 +597,9 @@ async fn acquire_slot_and_buffer(
             .await
             .ok()?
             .pop()?;
-        Some((credit, spare))
+        Some((credit, copy_buffer))
     });
-    (index, target, acquired.await.ok().flatten())
+    (index, disk, acquire_future.await.ok().flatten())
 }
 
 async fn await_if_some<T>(future: &mut Option<Pin<Box<dyn Future<Output = T> + Send + '_>>>) -> T {

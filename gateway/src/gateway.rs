@@ -26,7 +26,7 @@ use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::Counters;
 use tenfour_ops::encryption::EncryptionSettings;
-use tenfour_ops::lifecycle::DAY;
+use tenfour_ops::lifecycle::DEFAULT_DAY_LENGTH;
 use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
@@ -44,7 +44,7 @@ pub const POOL_BYTES_MIN: usize = 32 << 20;
 /// Default size of the cache for hot objects.
 pub const CACHE_BYTES_DEFAULT: usize = 256 << 20;
 /// How long a starting gateway waits for its first connections to nodes.
-const FIRST_CONNECTIONS_WAIT: Duration = Duration::from_secs(3);
+const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Gateway configuration. Timeouts and delays are nominal values, which are multiplied by the
 /// process's [`tenfour_types::TimeScale`].
@@ -60,7 +60,7 @@ pub struct GatewayConfig {
     /// Addresses of the metadata replicas.
     pub metadata_peers: Vec<HostPort>,
     /// Timeout of a metadata request. Default 10 s.
-    pub metadata_deadline: Duration,
+    pub metadata_timeout: Duration,
     /// Transport for shard traffic. The default, `auto`, uses the first of a node's registered
     /// endpoints that accepts a connection.
     pub fabric: Fabric,
@@ -82,14 +82,14 @@ pub struct GatewayConfig {
     /// Maximum delay before hedging, however slow the nodes are. Default 1 s.
     pub hedge_max: Duration,
     /// Timeout for making all 14 shards of a stripe durable. Default 30 s.
-    pub write_deadline: Duration,
+    pub write_timeout: Duration,
     /// Timeout for reading a stripe. Default 20 s.
-    pub read_deadline: Duration,
+    pub read_timeout: Duration,
     /// Interval at which a long read renews its read ticket while the object version is current, so
     /// that the read does not delay garbage collection of other deleted data. Default 1 min.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
-    pub replaced_read_max: Duration,
+    pub replaced_read_timeout: Duration,
     /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all
     /// gateways.
     pub lifecycle_day: Duration,
@@ -120,7 +120,7 @@ impl GatewayConfig {
             cluster,
             cluster_key,
             metadata_peers: metadata_peers.into_iter().map(Into::into).collect(),
-            metadata_deadline: Duration::from_secs(10),
+            metadata_timeout: Duration::from_secs(10),
             fabric: Fabric::Auto,
             fabric_upgrade_interval: Duration::from_secs(15),
             pool_bytes: POOL_BYTES_DEFAULT,
@@ -130,11 +130,11 @@ impl GatewayConfig {
             node_down_after: Duration::from_millis(NODE_DOWN_AFTER_MS),
             hedge_min: Duration::from_millis(75),
             hedge_max: Duration::from_secs(1),
-            write_deadline: Duration::from_secs(30),
-            read_deadline: Duration::from_secs(20),
+            write_timeout: Duration::from_secs(30),
+            read_timeout: Duration::from_secs(20),
             read_renewal_interval: Duration::from_mins(1),
-            replaced_read_max: Duration::from_hours(6),
-            lifecycle_day: DAY,
+            replaced_read_timeout: Duration::from_hours(6),
+            lifecycle_day: DEFAULT_DAY_LENGTH,
             encryption: EncryptionSettings::default(),
             memory_timeout: Duration::from_secs(15),
             events: EventsConfig::default(),
@@ -208,7 +208,7 @@ impl Gateway {
         }
         let events = Arc::new(EventTargets::new(&config.events)?);
         let metadata_config = MetadataConfig {
-            deadline: config.metadata_deadline,
+            timeout: config.metadata_timeout,
             ..MetadataConfig::new(
                 config.cluster,
                 config.cluster_key.clone(),
@@ -223,10 +223,10 @@ impl Gateway {
         )?);
         let domain = open_domain(&config)?;
         let counters = Arc::<Counters>::default();
-        let etags =
+        let etag_factory =
             EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
         // Acquire the lease after all other fallible steps, since an early return would leak it.
-        let lease = metadata.lease(&config.name).await?;
+        let lease = metadata.acquire_lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = Nodes::start(
             NodesConfig {
@@ -246,7 +246,7 @@ impl Gateway {
             metadata.clone(),
         );
         nodes
-            .wait_for_connections(FIRST_CONNECTIONS_WAIT.scaled())
+            .wait_for_connections(INITIAL_CONNECT_TIMEOUT.scaled())
             .await;
         let shared = Arc::new(Shared {
             name: config.name,
@@ -254,24 +254,24 @@ impl Gateway {
             cluster_key: config.cluster_key,
             metadata,
             lease: ArcSwap::from_pointee(lease),
-            renewal: LeaseRenewal::default(),
+            lease_renewal: LeaseRenewal::default(),
             map_refresh_lock: tokio::sync::Mutex::new(()),
             nodes,
             memory,
             cache: Cache::new(config.cache_bytes, counters.clone()),
             codec: config.codec,
-            etags,
+            etag_factory,
             counters,
-            events,
+            event_targets: events,
             keys,
             disk_full_rejections: AtomicU64::new(0),
-            write_deadline: config.write_deadline.scaled(),
-            read_deadline: config.read_deadline.scaled(),
+            write_timeout: config.write_timeout.scaled(),
+            read_timeout: config.read_timeout.scaled(),
             read_renewal_interval: config.read_renewal_interval.scaled(),
-            replaced_read_max: config.replaced_read_max.scaled(),
+            replaced_read_timeout: config.replaced_read_timeout.scaled(),
             lifecycle_day: config.lifecycle_day,
             encryption: config.encryption,
-            usage: UsageCache::default(),
+            usage_cache: UsageCache::default(),
         });
         shared.keys.spawn_maintenance();
         let packer = Packer::new(shared.clone(), config.memory_timeout.scaled());
@@ -323,7 +323,7 @@ impl Gateway {
     }
 
     /// Returns the number of nodes that are currently responsive.
-    pub fn connected_nodes(&self) -> usize {
+    pub fn responsive_node_count(&self) -> usize {
         self.shared.nodes.ready_count()
     }
 
@@ -392,7 +392,7 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
     let Fabric::Only(requested) = fabric else {
         return Ok(());
     };
-    let offered: BTreeSet<String> = map
+    let offered_transports: BTreeSet<String> = map
         .nodes
         .values()
         .flat_map(|node| &node.endpoints)
@@ -406,10 +406,13 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
             )
         })
         .collect();
-    if offered.is_empty() || offered.contains(&requested.to_string()) {
+    if offered_transports.is_empty() || offered_transports.contains(&requested.to_string()) {
         return Ok(());
     }
-    let registered = offered.into_iter().collect::<Vec<_>>().join(", ");
+    let registered = offered_transports
+        .into_iter()
+        .collect::<Vec<_>>()
+        .join(", ");
     Err(StartError::NotOffered {
         requested,
         registered,

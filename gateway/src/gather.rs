@@ -22,7 +22,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::verify_blocks;
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_ops::trace;
 use tenfour_ops::transport::Transports;
 use tenfour_placement::ClusterMap;
@@ -31,7 +31,7 @@ use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardError, ShardRef, ShardTable};
-use tenfour_types::{Epoch, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, Epoch, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until};
 
 /// Why a stripe cannot currently be read.
@@ -62,7 +62,7 @@ pub(crate) struct Gather {
     /// it was stored.
     excluded_parity: Vec<ShardIndex>,
     needed_ranges: Vec<ShardRange>,
-    fetched: Vec<FetchedBlocks>,
+    fetched_blocks: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry: RetryState,
@@ -90,19 +90,19 @@ enum FetchStatus {
 
 struct Fetch {
     index: ShardIndex,
-    target: TargetId,
+    disk: DiskId,
     range: Range<usize>,
     /// Epoch of the map used for this request.
     epoch: Epoch,
     sent_at: Instant,
-    completed: bool,
+    is_completed: bool,
 }
 
 impl Fetch {
     /// Returns whether this fetch is outstanding. The range alone is not enough, because an
     /// earlier, completed fetch may have requested the same blocks from another holder.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
-        !self.completed && shard.in_flight.as_ref() == Some(&self.range)
+        !self.is_completed && shard.in_flight_range.as_ref() == Some(&self.range)
     }
 }
 
@@ -127,8 +127,8 @@ impl Gather {
             shards: std::array::from_fn(|_| ShardState::default()),
             failed_holders: Vec::new(),
             excluded_parity: Vec::new(),
-            needed_ranges: plan::needs(geometry, range),
-            fetched: Vec::new(),
+            needed_ranges: plan::needed_ranges(geometry, range),
+            fetched_blocks: Vec::new(),
             fetches: Vec::new(),
             inbox: Inbox::new(),
             retry: RetryState::default(),
@@ -147,7 +147,7 @@ impl Gather {
     }
 
     /// Returns the transports of the shards that would be fetched first for a range of a stripe.
-    pub(crate) fn transports_of(
+    pub(crate) fn expected_transports(
         shared: &Shared,
         row: &StripeRow,
         range: Range<usize>,
@@ -156,12 +156,14 @@ impl Gather {
         let Some(geometry) = StripeGeometry::new(row.data_bytes as usize) else {
             return Transports::default();
         };
-        let links = plan::needs(geometry, range).into_iter().filter_map(|need| {
-            let mut nodes = map
-                .holders(row, need.index)
-                .filter_map(|target| map.node_of(target));
-            nodes.find_map(|node| shared.nodes.link(node))
-        });
+        let links = plan::needed_ranges(geometry, range)
+            .into_iter()
+            .filter_map(|shard_range| {
+                let mut nodes = map
+                    .holders(row, shard_range.index)
+                    .filter_map(|disk| map.node_of(disk));
+                nodes.find_map(|node| shared.nodes.link(node))
+            });
         links.map(|link| link.provider()).collect()
     }
 
@@ -169,8 +171,8 @@ impl Gather {
     pub(crate) async fn finish(&mut self) -> Result<Vec<Bytes>, GatherError> {
         loop {
             self.wait_for_enough_shards().await?;
-            if let Some(rebuilt) = self.rebuild()? {
-                return self.assemble(&rebuilt);
+            if let Some(rebuilt_blocks) = self.rebuild()? {
+                return self.assemble(&rebuilt_blocks);
             }
         }
     }
@@ -232,7 +234,7 @@ impl Gather {
     fn deadline(&mut self) -> Instant {
         *self
             .deadline
-            .get_or_insert_with(|| Instant::now() + self.shared.read_deadline)
+            .get_or_insert_with(|| Instant::now() + self.shared.read_timeout)
     }
 
     /// Returns the fetches to send now, or `None` if fewer than ten shards are available.
@@ -272,37 +274,41 @@ impl Gather {
     /// Releases all buffers, and then waits for all the required memory at once, so that no gather
     /// waits while holding memory.
     async fn restart_fetches(&mut self) -> Result<(), GatherError> {
-        self.fetched.clear();
+        self.fetched_blocks.clear();
         self.fetches.clear();
         self.inbox = Inbox::new();
         self.shards.iter_mut().for_each(ShardState::clear_blocks);
         let fetches = self.plan_fetches_with_retry().await?;
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
-        let memory = self.shared.memory.take(&lengths).await?;
-        self.send_fetches(fetches, memory);
+        let buffers = self.shared.memory.take(&lengths).await?;
+        self.send_fetches(fetches, buffers);
         Ok(())
     }
 
     fn send_fetches(
         &mut self,
         fetches: Vec<(ShardIndex, Range<usize>)>,
-        memory: Vec<Buffer>,
+        buffers: Vec<Buffer>,
     ) -> FetchStatus {
         let mut outcome = FetchStatus::AllSent;
-        for ((index, range), buffer) in fetches.into_iter().zip(memory) {
-            if !self.needed_ranges.iter().any(|need| need.index == index) {
-                count(&self.shared.counters.read_hedges);
+        for ((index, range), buffer) in fetches.into_iter().zip(buffers) {
+            if !self
+                .needed_ranges
+                .iter()
+                .any(|shard_range| shard_range.index == index)
+            {
+                increment(&self.shared.counters.read_hedges);
             }
-            let Some((target, _)) = self.next_holder(index) else {
-                self.shards[index.get()].failed = true;
+            let Some((disk, _)) = self.next_holder(index) else {
+                self.shards[index.get()].is_failed = true;
                 outcome = FetchStatus::SomeFailed;
                 continue;
             };
-            match self.send_fetch(index, target, range.clone(), buffer) {
-                Ok(()) => self.shards[index.get()].in_flight = Some(range),
+            match self.send_fetch(index, disk, range.clone(), buffer) {
+                Ok(()) => self.shards[index.get()].in_flight_range = Some(range),
                 Err(failure) => {
                     tracing::debug!(%index, %failure, "failed to request a shard");
-                    self.handle_fetch_failure(index, target, failure);
+                    self.handle_fetch_failure(index, disk, failure);
                     outcome = FetchStatus::SomeFailed;
                 }
             }
@@ -313,13 +319,13 @@ impl Gather {
     fn send_fetch(
         &mut self,
         index: ShardIndex,
-        target: TargetId,
+        disk: DiskId,
         range: Range<usize>,
         buffer: Buffer,
     ) -> Result<(), NodeError> {
         let link: Arc<Link> = self
             .map
-            .node_of(target)
+            .node_of(disk)
             .and_then(|node| self.shared.nodes.link(node))
             .ok_or(NodeError::Disconnected)?;
         let tag = self.fetches.len();
@@ -328,18 +334,18 @@ impl Gather {
             .traffic
             .record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
-        let (sent_at, completed) = (Instant::now(), false);
+        let (sent_at, is_completed) = (Instant::now(), false);
         self.fetches.push(Fetch {
             index,
-            target,
+            disk,
             range: range.clone(),
             epoch,
             sent_at,
-            completed,
+            is_completed,
         });
         let epoch_and_level = (epoch, self.shared.metadata.level());
-        let sent = link.fetch(
-            self.shard_ref(index, target),
+        let send_result = link.fetch(
+            self.shard_ref(index, disk),
             epoch_and_level,
             range,
             buffer,
@@ -347,14 +353,14 @@ impl Gather {
             tag,
         );
         // A request that was not sent gets no response, so remove its entry.
-        sent.inspect_err(|_| self.fetches.truncate(tag))
+        send_result.inspect_err(|_| self.fetches.truncate(tag))
     }
 
-    fn shard_ref(&self, index: ShardIndex, target: TargetId) -> ShardRef {
+    fn shard_ref(&self, index: ShardIndex, disk: DiskId) -> ShardRef {
         ShardRef {
             stripe: self.row.id,
             index,
-            target,
+            disk,
             digest: self.row.digests[index.get()],
         }
     }
@@ -362,7 +368,7 @@ impl Gather {
     /// Returns whether a fetch is outstanding and its shard is neither late nor failed.
     fn is_awaited(&self, fetch: &Fetch) -> bool {
         let shard = &self.shards[fetch.index.get()];
-        fetch.is_in_flight(shard) && !shard.late && !shard.failed
+        fetch.is_in_flight(shard) && !shard.is_late && !shard.is_failed
     }
 
     /// Marks overdue shards as late, so that they are reconstructed from others.
@@ -371,23 +377,19 @@ impl Gather {
         for (tag, fetch) in self.fetches.iter().enumerate() {
             let shard = &mut self.shards[fetch.index.get()];
             if fetch.is_in_flight(shard) && fetch.sent_at.elapsed() >= hedge_delay {
-                if !shard.late {
-                    trace::shard("fetch shard", fetch.sent_at.into_std(), || {
-                        let (node, target, index) =
-                            (self.map.node_of(fetch.target), fetch.target, fetch.index);
+                if !shard.is_late {
+                    trace::record_shard_span("fetch shard", fetch.sent_at.into_std(), || {
+                        let (node, disk, index) =
+                            (self.map.node_of(fetch.disk), fetch.disk, fetch.index);
                         (
-                            trace::ShardLocation {
-                                node,
-                                target,
-                                index,
-                            },
+                            trace::ShardLocation { node, disk, index },
                             Some(trace::HEDGED_MESSAGE.to_owned()),
                         )
                     });
                 }
-                shard.late = true;
+                shard.is_late = true;
                 if is_planted(Bug::BufferReuse) {
-                    let node = self.map.node_of(fetch.target);
+                    let node = self.map.node_of(fetch.disk);
                     let link = node.and_then(|node| self.shared.nodes.link(node));
                     link.inspect(|link| link.release_fetch_early(&self.inbox, tag));
                 }
@@ -400,52 +402,55 @@ impl Gather {
             let Some(fetch) = self.fetches.get_mut(tag) else {
                 continue;
             };
-            fetch.completed = true;
+            fetch.is_completed = true;
             let Fetch {
                 index,
-                target,
+                disk,
                 ref range,
                 epoch,
                 sent_at,
                 ..
             } = *fetch;
             let range = range.clone();
-            trace::shard("fetch shard", sent_at.into_std(), || {
+            trace::record_shard_span("fetch shard", sent_at.into_std(), || {
                 let holder = trace::ShardLocation {
-                    node: self.map.node_of(target),
-                    target,
+                    node: self.map.node_of(disk),
+                    disk,
                     index,
                 };
                 (holder, result.as_ref().err().map(ToString::to_string))
             });
-            let verified = match result {
-                Ok((grant, table)) => {
-                    let verified = self.verify(index, &range, grant, &table).await;
-                    if let (Err(_), Some(node)) = (&verified, self.map.node_of(target)) {
+            let verify_result = match result {
+                Ok((grant, checksum_table)) => {
+                    let verify_result = self.verify(index, &range, grant, &checksum_table).await;
+                    if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk)) {
                         self.shared
                             .nodes
-                            .recheck(node, self.shard_ref(index, target));
+                            .request_recheck(node, self.shard_ref(index, disk));
                     }
-                    verified
+                    verify_result
                 }
                 Err(failure) => Err(failure),
             };
-            if matches!(verified, Err(NodeError::Rejected(ShardError::StaleEpoch))) {
+            if matches!(
+                verify_result,
+                Err(NodeError::Rejected(ShardError::StaleEpoch))
+            ) {
                 self.refresh_map(epoch).await;
             }
             let shard = &mut self.shards[index.get()];
-            shard.in_flight = None;
-            match verified {
+            shard.in_flight_range = None;
+            match verify_result {
                 Ok(bytes) => {
-                    shard.received.push(range.clone());
-                    shard.late = false;
-                    self.fetched.push(FetchedBlocks {
+                    shard.received_ranges.push(range.clone());
+                    shard.is_late = false;
+                    self.fetched_blocks.push(FetchedBlocks {
                         index,
                         range,
                         bytes,
                     });
                 }
-                Err(failure) => self.handle_fetch_failure(index, target, failure),
+                Err(failure) => self.handle_fetch_failure(index, disk, failure),
             }
         }
     }
@@ -456,15 +461,24 @@ impl Gather {
         index: ShardIndex,
         range: &Range<usize>,
         grant: Grant,
-        table: &ShardTable,
+        checksum_table: &ShardTable,
     ) -> Result<Frozen, NodeError> {
         let bytes = grant.seal().await.into_buffer().freeze();
         let expected_digest = self.row.digests.get(index.get());
-        let digest = shard_digest(self.row.id, index, table.payload_bytes, &table.block_sums);
-        let matches_row = table.payload_bytes as usize == self.row.shard_bytes()
+        let digest = shard_digest(
+            self.row.id,
+            index,
+            checksum_table.payload_bytes,
+            &checksum_table.block_sums,
+        );
+        let matches_row = checksum_table.payload_bytes as usize == self.row.shard_bytes()
             && Some(&digest) == expected_digest;
-        let is_intact =
-            verify_blocks(&bytes, range.start / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
+        let is_intact = verify_blocks(
+            &bytes,
+            range.start / CRC_BLOCK_BYTES,
+            &checksum_table.block_sums,
+        )
+        .is_ok();
         let is_valid = (matches_row && is_intact) || is_planted(Bug::DigestIgnored);
         if is_valid {
             Ok(bytes)
@@ -474,24 +488,28 @@ impl Gather {
     }
 
     /// Assembles the requested bytes from the fetched and reconstructed blocks.
-    fn assemble(&mut self, rebuilt: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
+    fn assemble(&mut self, rebuilt_blocks: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
         let mut parts = Vec::with_capacity(self.needed_ranges.len());
-        for need in &self.needed_ranges {
-            let chunk = self.fetched.iter().find(|chunk| {
-                chunk.index == need.index && plan::covers(&chunk.range, &need.blocks)
+        for shard_range in &self.needed_ranges {
+            let fetched_blocks = self.fetched_blocks.iter().find(|chunk| {
+                chunk.index == shard_range.index && plan::covers(&chunk.range, &shard_range.blocks)
             });
-            let find_rebuilt = || rebuilt.iter().find(|rebuilt| rebuilt.index == need.index);
-            let (start, block_bytes) = match chunk {
+            let find_rebuilt = || {
+                rebuilt_blocks
+                    .iter()
+                    .find(|blocks| blocks.index == shard_range.index)
+            };
+            let (start, block_bytes) = match fetched_blocks {
                 Some(chunk) => (chunk.range.start, Bytes::from_owner(chunk.bytes.clone())),
                 None => find_rebuilt()
-                    .map(|rebuilt| (rebuilt.range.start, rebuilt.bytes.clone()))
+                    .map(|blocks| (blocks.range.start, blocks.bytes.clone()))
                     .ok_or_else(|| self.unavailable_error())?,
             };
-            parts.push(
-                block_bytes.slice(need.payload_range.start - start..need.payload_range.end - start),
-            );
+            parts.push(block_bytes.slice(
+                shard_range.payload_range.start - start..shard_range.payload_range.end - start,
+            ));
         }
-        self.fetched.clear();
+        self.fetched_blocks.clear();
         Ok(parts)
     }
 }

@@ -24,10 +24,10 @@ use range::{initial_range, resolve_range};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
-use tenfour_metadata_client::api::index::IndexResponseAt;
+use tenfour_encryption::{DataKey, PACKAGE_PLAINTEXT_BYTES, stored_bytes};
+use tenfour_metadata_client::api::index::VersionedIndexResponse;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
     Authorize, AuthorizedBucket, BodyStream, OpenObject, ReadError, ReadRange,
@@ -49,9 +49,10 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        requested: ReadRange,
+        requested_range: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        self.get_version(authorizer, key, None, requested).await
+        self.get_version(authorizer, key, None, requested_range)
+            .await
     }
 
     /// Opens a version of an object for reading; `None` selects the current one.
@@ -60,7 +61,7 @@ impl Gateway {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         version: Option<VersionRef>,
-        requested: ReadRange,
+        requested_range: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
         // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
         //    the key's group. Authorize against a bucket and user configuration at least as new as
@@ -71,12 +72,12 @@ impl Gateway {
             let group = self.metadata().group_of(bucket.id, key);
             let (has_versions, bucket, key) = (bucket.has_versions(), bucket.id, key.clone());
             queried_versions.store(has_versions, Ordering::Relaxed);
-            let part = if let ReadRange::Part(number) = requested {
+            let part = if let ReadRange::Part(number) = requested_range {
                 Some(number)
             } else {
                 None
             };
-            let range = initial_range(requested);
+            let range = initial_range(requested_range);
             let query = match part {
                 _ if has_versions => IndexQuery::Version {
                     bucket,
@@ -94,7 +95,7 @@ impl Gateway {
             };
             (group, query)
         };
-        let (authorized, response, ticket) = loop {
+        let (authorization, response, ticket) = loop {
             let lookup = self
                 .counters()
                 .lookup
@@ -106,7 +107,7 @@ impl Gateway {
                 break lookup_result;
             }
         };
-        let has_versions = authorized.bucket.has_versions();
+        let has_versions = authorization.bucket.has_versions();
         // An unversioned bucket has only the null version.
         let view = object_view(response)?
             .filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
@@ -119,7 +120,7 @@ impl Gateway {
         let id = view.attributes.id;
         if view.attributes.is_marker {
             let (modified_ms, has_version_id) = (view.manifest.modified_ms, version.is_some());
-            return Err(ReadError::Marker {
+            return Err(ReadError::DeleteMarker {
                 id,
                 modified_ms,
                 has_version_id,
@@ -127,61 +128,61 @@ impl Gateway {
         }
 
         // 2. Resolve the range, now that the size is known.
-        let range @ (first, end) = resolve_range(requested, &view)?;
+        let range @ (start, end) = resolve_range(requested_range, &view)?;
 
         // 3. Fetch data on demand, stripe by stripe, prefetching the next stripe while the current
         //    one is sent.
         let ObjectView {
             mut manifest,
-            parts,
+            part_count: parts,
             segments,
             attributes,
         } = view;
         // A part read keeps the part reference, which is needed to find its checksum.
         if !matches!(
-            (requested, &manifest.body),
+            (requested_range, &manifest.body),
             (ReadRange::Part(_), Body::Parts { .. })
         ) {
             manifest.body = Body::Extents(Vec::new());
         }
-        let mut body = ObjectReader {
+        let mut reader = ObjectReader {
             gateway: self.clone(),
-            object: ObjectVersion::new(self, &authorized, key, (manifest.version, id)),
+            object: ObjectVersion::new(self, &authorization, key, (manifest.version, id)),
             segments: segments.into(),
-            delivered: first,
-            position: first,
+            delivered_offset: start,
+            position: start,
             end,
             key_state: if attributes.encryption.is_some() {
                 KeyState::Locked
             } else {
                 KeyState::Unencrypted
             },
-            is_cacheable: end - first <= CACHED_BYTES_MAX as u64,
+            is_cacheable: end - start <= CACHED_BYTES_MAX as u64,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
-            copied_until: first,
-            buffered: ReadBuffer::default(),
+            copied_until: start,
+            buffer: ReadBuffer::default(),
             ready_at: Instant::now(),
-            parked: None,
+            parked_buffer: None,
             version_pin: VersionPin::new(ticket),
         };
-        count(&self.counters().gets);
+        increment(&self.counters().gets);
         // Cached data is available at once. It cannot be stale, because the cache is keyed by the
         // stripe that the manifest names.
-        let transports = body.prepare_first_stripe();
+        let transports = reader.prepare_first_stripe();
         let version_id = has_versions.then_some(id);
         Ok(OpenObject {
             manifest: Arc::new(manifest),
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             range,
             transports,
-            body,
+            body: reader,
         })
     }
 }
 
-fn object_view(response: IndexResponseAt) -> Result<Option<ObjectView>, ReadError> {
+fn object_view(response: VersionedIndexResponse) -> Result<Option<ObjectView>, ReadError> {
     match response.response {
         IndexResponse::Object(view) => Ok(view),
         _ => Err(unexpected_response()),
@@ -200,7 +201,7 @@ pub struct ObjectReader {
     /// The known locations of the data from `position` on.
     segments: VecDeque<Segment>,
     /// Offset of the first byte not yet delivered.
-    delivered: u64,
+    delivered_offset: u64,
     /// Offset of the first byte whose fetch has not started.
     position: u64,
     end: u64,
@@ -211,11 +212,11 @@ pub struct ObjectReader {
     max_step_bytes: usize,
     /// Data up to this offset is copied rather than lent to the client.
     copied_until: u64,
-    buffered: ReadBuffer,
+    buffer: ReadBuffer,
     /// When the currently buffered data became ready for the client.
     ready_at: Instant,
     /// The read buffer, parked where it can be evicted while the client consumes delivered data.
-    parked: Option<ReadaheadHandle<ReadBuffer>>,
+    parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
 }
 
@@ -224,10 +225,10 @@ impl BodyStream for ObjectReader {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
         self.resume();
         loop {
-            if let Some(bytes) = self.buffered.ready.pop_front() {
+            if let Some(bytes) = self.buffer.ready_chunks.pop_front() {
                 return Some(Ok(self.deliver(bytes)));
             }
-            let result = match self.buffered.packages.pop_front() {
+            let result = match self.buffer.packages.pop_front() {
                 Some(packages) => self.decrypt(packages).map(Some),
                 None => match self.advance().await {
                     Ok(true) => continue,
@@ -236,7 +237,7 @@ impl BodyStream for ObjectReader {
                 },
             };
             if result.is_err() {
-                (self.position, self.buffered) = (self.end, ReadBuffer::default());
+                (self.position, self.buffer) = (self.end, ReadBuffer::default());
             }
             return result.transpose();
         }
@@ -254,10 +255,13 @@ impl ObjectReader {
     /// that grow while the client keeps up; otherwise a steadily slow client would lose most of a
     /// stripe on every eviction.
     fn resume(&mut self) {
-        if let Some(pooled) = self.parked.take() {
-            match pooled.take() {
-                Some(buffered) => self.buffered = buffered,
-                None => (self.position, self.max_step_bytes) = (self.delivered, COPY_CHUNK_BYTES),
+        if let Some(handle) = self.parked_buffer.take() {
+            match handle.take() {
+                Some(buffer) => self.buffer = buffer,
+                None => {
+                    (self.position, self.max_step_bytes) =
+                        (self.delivered_offset, COPY_CHUNK_BYTES);
+                }
             }
         }
         if self.max_step_bytes < STRIPE_DATA_BYTES_MAX {
@@ -270,25 +274,28 @@ impl ObjectReader {
     /// Delivers `bytes`, or a copied prefix of them. The client may hold the result for a long
     /// time.
     fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
-        let ready = &mut self.buffered.ready;
-        let is_last = self.position == self.end && self.buffered.prefetch.is_none();
-        if is_last && self.end - self.delivered <= COPY_CHUNK_BYTES as u64 && !ready.is_empty() {
+        let ready_chunks = &mut self.buffer.ready_chunks;
+        let is_last_step = self.position == self.end && self.buffer.prefetch.is_none();
+        if is_last_step
+            && self.end - self.delivered_offset <= COPY_CHUNK_BYTES as u64
+            && !ready_chunks.is_empty()
+        {
             // For a small remainder, one copy is cheaper than sending many fragments.
-            ready.push_front(bytes);
-            bytes = ready.make_contiguous().concat().into();
-            ready.clear();
+            ready_chunks.push_front(bytes);
+            bytes = ready_chunks.make_contiguous().concat().into();
+            ready_chunks.clear();
         }
         let memory = &self.gateway.shared.memory;
-        let lent = if self.delivered < self.copied_until {
+        let lent_bytes = if self.delivered_offset < self.copied_until {
             None
         } else {
             memory.lend(&bytes)
         };
-        let delivered_bytes = lent.unwrap_or_else(|| {
-            self.copied_until = self.delivered + bytes.len() as u64;
+        let delivered_bytes = lent_bytes.unwrap_or_else(|| {
+            self.copied_until = self.delivered_offset + bytes.len() as u64;
             let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
             if !bytes.is_empty() {
-                ready.push_front(bytes);
+                ready_chunks.push_front(bytes);
             }
             copy
         });
@@ -300,7 +307,10 @@ impl ObjectReader {
     /// the client; if too much is lent already, decrypts only one package.
     fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
-        let batch_size = if shared.memory.can_lend(DECRYPT_BATCH_PACKAGES * PLAIN_BYTES) {
+        let batch_size = if shared
+            .memory
+            .can_lend(DECRYPT_BATCH_PACKAGES * PACKAGE_PLAINTEXT_BYTES)
+        {
             DECRYPT_BATCH_PACKAGES
         } else {
             1
@@ -308,7 +318,7 @@ impl ObjectReader {
         let plaintext = packages
             .decrypt(&self.key_state, batch_size, &shared.memory.decrypt_buffers)
             .inspect_err(|error| {
-                count(&shared.counters.damaged_packages);
+                increment(&shared.counters.decryption_failures);
                 tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
             })?;
         shared
@@ -316,7 +326,7 @@ impl ObjectReader {
             .decrypted_bytes
             .fetch_add(plaintext.len() as u64, Ordering::Relaxed);
         if !packages.is_empty() {
-            self.buffered.packages.push_front(packages);
+            self.buffer.packages.push_front(packages);
         }
         self.consume(plaintext.len());
         Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
@@ -325,12 +335,16 @@ impl ObjectReader {
     /// Records `bytes` as delivered, and parks the remaining buffered data, which other requests
     /// may evict.
     fn consume(&mut self, bytes: usize) {
-        self.delivered += bytes as u64;
-        self.version_pin
-            .start_renewal(&self.gateway, &self.object, self.delivered < self.end);
-        if !self.buffered.is_empty() {
+        self.delivered_offset += bytes as u64;
+        self.version_pin.start_renewal(
+            &self.gateway,
+            &self.object,
+            self.delivered_offset < self.end,
+        );
+        if !self.buffer.is_empty() {
             let readahead = self.gateway.shared.memory.readahead();
-            self.parked = Some(readahead.put(std::mem::take(&mut self.buffered), self.ready_at));
+            self.parked_buffer =
+                Some(readahead.put(std::mem::take(&mut self.buffer), self.ready_at));
         }
     }
 
@@ -350,10 +364,10 @@ impl ObjectReader {
         match segment {
             None => Transports::default(),
             Some(segment) if self.take_cached(&segment) => Transports::cached(),
-            Some(segment) => Gather::transports_of(
+            Some(segment) => Gather::expected_transports(
                 &self.gateway.shared,
                 &segment.row,
-                self.next_step(&segment).stored,
+                self.next_step(&segment).stored_range,
             ),
         }
     }
@@ -361,14 +375,14 @@ impl ObjectReader {
     /// Buffers the segment's data at `position` from the cache. Returns false on a miss.
     fn take_cached(&mut self, segment: &Segment) -> bool {
         let step = self.next_step(segment);
-        let Some((extent, requested)) = self.cache_ranges(segment, &step) else {
+        let Some((extent, requested_range)) = self.cache_ranges(segment, &step) else {
             return false;
         };
-        let Some(bytes) = self.gateway.shared.cache.get(extent, requested) else {
+        let Some(bytes) = self.gateway.shared.cache.get(extent, requested_range) else {
             return false;
         };
-        self.position += step.bytes as u64;
-        self.buffered.add(&step, vec![bytes]);
+        self.position += step.plaintext_bytes as u64;
+        self.buffer.add(&step, vec![bytes]);
         true
     }
 
@@ -389,18 +403,18 @@ impl ObjectReader {
         } else {
             bytes
         };
-        let requested = &step.stored;
+        let requested_range = &step.stored_range;
         let digest = *segment.row.digests.last()?;
-        let cache_range = |first, end| cache::StripeRange {
+        let to_stripe_range = |start, end| cache::StripeRange {
             stripe,
             digest,
-            start: first,
+            start,
             end,
         };
         self.is_cacheable.then(|| {
             (
-                cache_range(offset, offset + bytes),
-                cache_range(requested.start as u32, requested.end as u32),
+                to_stripe_range(offset, offset + bytes),
+                to_stripe_range(requested_range.start as u32, requested_range.end as u32),
             )
         })
     }
@@ -409,24 +423,28 @@ impl ObjectReader {
     fn next_step(&self, segment: &Segment) -> ReadStep {
         let (extent, offset_in_segment) = (segment.extent, self.position - segment.object_offset);
         let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.position);
-        let requested = offset_in_segment as usize..end as usize;
-        let (requested, packages) = if let KeyState::Unencrypted = self.key_state {
+        let requested_range = offset_in_segment as usize..end as usize;
+        let (requested_range, packages) = if let KeyState::Unencrypted = self.key_state {
             (
-                requested.start..requested.end.min(requested.start + self.max_step_bytes),
+                requested_range.start
+                    ..requested_range
+                        .end
+                        .min(requested_range.start + self.max_step_bytes),
                 None,
             )
         } else {
-            let (requested, covering) = limit_to_packages(requested, self.max_step_bytes, &extent);
-            (requested, Some(covering))
+            let (requested_range, package_range) =
+                limit_to_packages(requested_range, self.max_step_bytes, &extent);
+            (requested_range, Some(package_range))
         };
-        let stored = packages
-            .as_ref()
-            .map_or(&requested, |covering| &covering.stored);
+        let stored_range = packages.as_ref().map_or(&requested_range, |package_range| {
+            &package_range.stored_range
+        });
         let start = extent.offset as usize;
         ReadStep {
             extent,
-            bytes: requested.len(),
-            stored: start + stored.start..start + stored.end,
+            plaintext_bytes: requested_range.len(),
+            stored_range: start + stored_range.start..start + stored_range.end,
             packages,
         }
     }
@@ -434,28 +452,28 @@ impl ObjectReader {
     /// Buffers the next stripe's data, and starts prefetching the one after it. Returns false at
     /// the end of the range. Cancel safe.
     async fn advance(&mut self) -> Result<bool, ReadError> {
-        if self.buffered.prefetch.is_none() && !self.start_fetch(true).await? {
+        if self.buffer.prefetch.is_none() && !self.start_fetch(true).await? {
             return Ok(false);
         }
         // There is no prefetch if the data came from the cache.
-        if let Some(prefetch) = self.buffered.prefetch.as_mut() {
-            let gathering = self
+        if let Some(prefetch) = self.buffer.prefetch.as_mut() {
+            let gather_future = self
                 .gateway
                 .shared
                 .counters
                 .gather
                 .measure(prefetch.gather.finish());
-            let gathered = trace::with_span("read stripe", gathering).await;
-            let prefetch = self.buffered.prefetch.take();
-            let gathered = gathered?;
+            let gather_result = trace::with_span("read stripe", gather_future).await;
+            let prefetch = self.buffer.prefetch.take();
+            let chunks = gather_result?;
             if let Some(Prefetch {
                 step, cache_range, ..
             }) = prefetch
             {
                 if let Some(cache_range) = cache_range {
-                    self.gateway.shared.cache.offer(cache_range, &gathered);
+                    self.gateway.shared.cache.offer(cache_range, &chunks);
                 }
-                self.buffered.add(&step, gathered);
+                self.buffer.add(&step, chunks);
             }
         }
         self.ready_at = Instant::now();
@@ -485,19 +503,19 @@ impl ObjectReader {
         let step = self.next_step(&segment);
         let cache_range = self
             .cache_ranges(&segment, &step)
-            .map(|(_, requested)| requested);
+            .map(|(_, requested_range)| requested_range);
         let Gateway {
             shared,
             single_flight,
             ..
         } = &self.gateway;
         match single_flight
-            .read(shared, &segment.row, step.stored.clone(), wait)
+            .read(shared, &segment.row, step.stored_range.clone(), wait)
             .await?
         {
             Some(gather) => {
-                self.position += step.bytes as u64;
-                self.buffered.prefetch = Some(Prefetch {
+                self.position += step.plaintext_bytes as u64;
+                self.buffer.prefetch = Some(Prefetch {
                     gather,
                     step,
                     cache_range,
@@ -513,12 +531,12 @@ impl ObjectReader {
     /// segments if needed.
     async fn current_segment(&mut self) -> Result<Segment, ReadError> {
         for _ in 0..2 {
-            while let Some(first) = self.segments.front() {
-                let end = first.object_offset + u64::from(first.extent.bytes);
+            while let Some(segment) = self.segments.front() {
+                let end = segment.object_offset + u64::from(segment.extent.bytes);
                 if end <= self.position {
                     self.segments.pop_front();
-                } else if first.object_offset <= self.position {
-                    return Ok(first.clone());
+                } else if segment.object_offset <= self.position {
+                    return Ok(segment.clone());
                 } else {
                     break;
                 }

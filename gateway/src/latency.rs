@@ -8,15 +8,15 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-const BUCKETS: usize = 96;
+const BUCKET_COUNT: usize = 96;
 /// Number of samples after which all buckets are halved.
 const SAMPLES_PER_DECAY: u32 = 1024;
 /// Number of samples after which the delay is recomputed.
 const SAMPLES_PER_RECOMPUTE: u32 = 32;
 
 pub(crate) struct LatencyTracker {
-    buckets: [AtomicU32; BUCKETS],
-    samples: AtomicU32,
+    buckets: [AtomicU32; BUCKET_COUNT],
+    sample_count: AtomicU32,
     delay_micros: AtomicU64,
     min_delay: Duration,
     max_delay: Duration,
@@ -26,7 +26,7 @@ impl LatencyTracker {
     pub(crate) fn new(min_delay: Duration, max_delay: Duration) -> Self {
         Self {
             buckets: std::array::from_fn(|_| AtomicU32::new(0)),
-            samples: AtomicU32::new(0),
+            sample_count: AtomicU32::new(0),
             delay_micros: AtomicU64::new(min_delay.as_micros() as u64),
             min_delay,
             max_delay: max_delay.max(min_delay),
@@ -38,12 +38,12 @@ impl LatencyTracker {
         if let Some(bucket) = self.buckets.get(bucket_index(elapsed)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
-        let samples = self.samples.fetch_add(1, Ordering::Relaxed) + 1;
-        if samples.is_multiple_of(SAMPLES_PER_RECOMPUTE) {
+        let sample_count = self.sample_count.fetch_add(1, Ordering::Relaxed) + 1;
+        if sample_count.is_multiple_of(SAMPLES_PER_RECOMPUTE) {
             self.recompute_delay();
         }
-        if samples >= SAMPLES_PER_DECAY {
-            self.samples.store(0, Ordering::Relaxed);
+        if sample_count >= SAMPLES_PER_DECAY {
+            self.sample_count.store(0, Ordering::Relaxed);
             for bucket in &self.buckets {
                 bucket.store(bucket.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
             }
@@ -64,8 +64,8 @@ impl LatencyTracker {
         let total: u64 = counts.iter().sum();
         let mut tail_samples = total / 100;
         let mut p99_bucket = 0;
-        for (number, count) in counts.iter().enumerate().rev() {
-            p99_bucket = number;
+        for (index, count) in counts.iter().enumerate().rev() {
+            p99_bucket = index;
             if *count > tail_samples {
                 break;
             }
@@ -82,7 +82,7 @@ fn bucket_index(elapsed: Duration) -> usize {
     let micros = (elapsed.as_micros() as u64).max(4);
     let octave = micros.ilog2();
     let quarter = (micros >> (octave - 2)) & 3;
-    ((octave - 2) as usize * 4 + quarter as usize).min(BUCKETS - 1)
+    ((octave - 2) as usize * 4 + quarter as usize).min(BUCKET_COUNT - 1)
 }
 
 /// Returns a bucket's exclusive upper bound.
@@ -106,7 +106,7 @@ mod tests {
                 "{micros}"
             );
         }
-        assert_eq!(bucket_index(Duration::from_secs(1 << 40)), BUCKETS - 1);
+        assert_eq!(bucket_index(Duration::from_secs(1 << 40)), BUCKET_COUNT - 1);
     }
 
     #[test]

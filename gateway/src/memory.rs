@@ -23,7 +23,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tenfour_encryption::PLAIN_BYTES;
+use tenfour_encryption::PACKAGE_PLAINTEXT_BYTES;
 use tenfour_rdma::{Buffer, Frozen, Pool};
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
@@ -58,7 +58,7 @@ pub(crate) struct Memory {
 
 #[derive(Default)]
 struct Spares {
-    free: Vec<Buffer>,
+    free_buffers: Vec<Buffer>,
     /// Released spares that an in-flight operation may still be reading.
     still_in_use: Vec<Frozen>,
 }
@@ -69,18 +69,18 @@ pub(crate) struct MemoryExhausted;
 
 impl Memory {
     pub(crate) fn new(pool: Pool, acquire_timeout: Duration) -> Self {
-        let count =
+        let spare_count =
             (pool.capacity_bytes() / SPARES_POOL_DIVISOR / RECORD_BYTES_MAX).clamp(1, SPARES_MAX);
-        let free = (0..count)
+        let free_buffers = (0..spare_count)
             .filter_map(|_| pool.try_lease(RECORD_BYTES_MAX))
             .collect();
         let spares = Mutex::new(Spares {
-            free,
+            free_buffers,
             still_in_use: Vec::new(),
         });
         let (readahead, lent_bytes) = Default::default();
-        let [encrypt_buffers, decrypt_buffers] =
-            [1, DECRYPT_BATCH_PACKAGES].map(|count| BufferPool::new(count * PLAIN_BYTES));
+        let [encrypt_buffers, decrypt_buffers] = [1, DECRYPT_BATCH_PACKAGES]
+            .map(|package_count| BufferPool::new(package_count * PACKAGE_PLAINTEXT_BYTES));
         let allocation_lock = tokio::sync::Mutex::new(());
         Self {
             pool,
@@ -104,7 +104,7 @@ impl Memory {
             self.reclaim(lengths.iter().sum());
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
-                buffers.push(self.lease(*length).await?);
+                buffers.push(self.allocate_buffer(*length).await?);
             }
             Ok(buffers)
         };
@@ -113,11 +113,11 @@ impl Memory {
             .map_err(|_| MemoryExhausted)?
     }
 
-    async fn lease(&self, bytes: usize) -> Result<Buffer, MemoryExhausted> {
-        let mut lease = pin!(self.pool.lease(bytes));
+    async fn allocate_buffer(&self, bytes: usize) -> Result<Buffer, MemoryExhausted> {
+        let mut lease_future = pin!(self.pool.lease(bytes));
         loop {
-            match timeout(RECLAIM_POLL_INTERVAL, lease.as_mut()).await {
-                Ok(lease) => return lease.map_err(|_| MemoryExhausted),
+            match timeout(RECLAIM_POLL_INTERVAL, lease_future.as_mut()).await {
+                Ok(lease_result) => return lease_result.map_err(|_| MemoryExhausted),
                 Err(_) => {
                     // Reclaim at least one entry, since the free memory may be sufficient but
                     // fragmented.
@@ -131,11 +131,11 @@ impl Memory {
     /// Evicts the buffers of slow readers until `bytes` are free, or will be once nodes have
     /// finished writing to them.
     fn reclaim(&self, bytes: usize) {
-        let mut free = self.pool.free_bytes();
-        while free < bytes
-            && let Some(bytes) = self.readahead.reclaim_oldest()
+        let mut free_bytes = self.pool.free_bytes();
+        while free_bytes < bytes
+            && let Some(reclaimed_bytes) = self.readahead.reclaim_oldest()
         {
-            free += bytes;
+            free_bytes += reclaimed_bytes;
         }
     }
 
@@ -154,12 +154,12 @@ impl Memory {
     /// if that would exceed the limit.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
         let previously_lent = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        let lent = LentBytes {
+        let lent_buffer = LentBytes {
             bytes: bytes.clone(),
             lent_bytes: self.lent_bytes.clone(),
         };
         (previously_lent + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
-            .then(|| Bytes::from_owner(lent))
+            .then(|| Bytes::from_owner(lent_buffer))
     }
 
     /// Takes one buffer of each length without waiting. Fails if memory is short or other requests
@@ -174,9 +174,9 @@ impl Memory {
     /// Returns whether more than half of the pool is free, after reclaiming from paused readers. If
     /// so, read-ahead starves no other request.
     pub(crate) fn reclaim_headroom(&self) -> bool {
-        let half = self.pool.capacity_bytes() / 2;
-        self.reclaim(half + 1);
-        self.pool.free_bytes() > half
+        let half_capacity = self.pool.capacity_bytes() / 2;
+        self.reclaim(half_capacity + 1);
+        self.pool.free_bytes() > half_capacity
     }
 
     /// How long a request may hold memory for a slow sender while other requests wait. Shorter than
@@ -259,7 +259,7 @@ impl<'a> RecordBuffer<'a> {
 impl Drop for RecordBuffer<'_> {
     fn drop(&mut self) {
         if let (Some(owner), Some(buffer)) = (self.owner, self.buffer.take()) {
-            owner.spares.lock().free.push(buffer);
+            owner.spares.lock().free_buffers.push(buffer);
         }
     }
 }
@@ -283,11 +283,11 @@ impl Spares {
     fn take(&mut self) -> Option<Buffer> {
         for spare in std::mem::take(&mut self.still_in_use) {
             match spare.try_unfreeze() {
-                Ok(buffer) => self.free.push(buffer),
+                Ok(buffer) => self.free_buffers.push(buffer),
                 Err(spare) => self.still_in_use.push(spare),
             }
         }
-        self.free.pop()
+        self.free_buffers.pop()
     }
 }
 
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
 
-    fn memory(bytes: usize) -> Memory {
+    fn test_memory(bytes: usize) -> Memory {
         let config = DomainConfig::new(Provider::Shm, "memory-test", ClusterKey::generate(), bytes);
         Memory::new(
             Domain::open(config).unwrap().pool().clone(),
@@ -306,15 +306,15 @@ mod tests {
 
     #[tokio::test]
     async fn allocation_is_atomic_and_fifo() {
-        let memory = Arc::new(memory(16 << 20));
-        let spares = memory.pool.capacity_bytes() - memory.pool.free_bytes();
-        let large = 12 << 20;
-        assert!(spares < 3 << 20);
-        let held_buffers = memory.take(&[large]).await.unwrap();
+        let memory = Arc::new(test_memory(16 << 20));
+        let spare_bytes = memory.pool.capacity_bytes() - memory.pool.free_bytes();
+        let large_bytes = 12 << 20;
+        assert!(spare_bytes < 3 << 20);
+        let held_buffers = memory.take(&[large_bytes]).await.unwrap();
         assert!(memory.try_take(&[1 << 20, 1 << 20, 1 << 20]).is_none());
         assert_eq!(
             memory.pool.free_bytes(),
-            (16 << 20) - spares - large,
+            (16 << 20) - spare_bytes - large_bytes,
             "a failed allocation should keep no memory"
         );
         let waiter = tokio::spawn({
@@ -337,17 +337,17 @@ mod tests {
 
     #[tokio::test]
     async fn memory_lent_to_clients_is_bounded() {
-        let memory = memory(16 << 20);
+        let memory = test_memory(16 << 20);
         let chunk = Bytes::from(vec![7; 1 << 20]);
-        let mut lent: Vec<_> = std::iter::from_fn(|| memory.lend(&chunk)).collect();
-        assert_eq!(lent.len(), 4);
-        assert_eq!(lent.pop().unwrap(), chunk);
+        let mut lent_chunks: Vec<_> = std::iter::from_fn(|| memory.lend(&chunk)).collect();
+        assert_eq!(lent_chunks.len(), 4);
+        assert_eq!(lent_chunks.pop().unwrap(), chunk);
         assert!(memory.lend(&chunk).is_some());
     }
 
     #[tokio::test]
     async fn spare_returns_when_last_slice_is_dropped() {
-        let memory = memory(16 << 20);
+        let memory = test_memory(16 << 20);
         let remaining_memory = memory
             .take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
             .await

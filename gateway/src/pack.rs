@@ -16,7 +16,7 @@ mod batch_timer;
 mod layout;
 
 use crate::failpoints;
-use crate::fanout::{DurableStripe, FanoutError, fan_out};
+use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
 use crate::shared::Shared;
 use crate::stripe::{StripeBuilder, buffer_sizes};
 use batch_timer::BatchTimer;
@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_encryption::{DataKey, stored_bytes};
 use tenfour_metadata_client::StripeTicket;
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_ops::trace::{self, Trace};
 use tenfour_ops::transfer::WriteError;
 use tenfour_ops::transport::Transports;
@@ -53,7 +53,7 @@ pub(crate) struct Packer {
     state: Mutex<State>,
     /// Wakes the flush task when the batch may be due earlier than planned.
     flush_notify: Notify,
-    reserve: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     buffer_timeout: Duration,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Packer {
 pub(crate) struct SmallObject {
     pub(crate) bytes: Vec<u8>,
     /// Encryption key, applied once the object's position in the stripe is known.
-    key: Option<DataKey>,
+    data_key: Option<DataKey>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Batch {
 
 #[derive(Default)]
 struct State {
-    pending: PendingByGroup,
+    pending_by_group: PendingByGroup,
     timer: BatchTimer,
     /// Whether a task is scheduled to write the pending objects.
     flush_scheduled: bool,
@@ -119,7 +119,7 @@ impl PackHandle {
 impl SmallObject {
     /// Size in the stripe, including encryption overhead.
     fn stored_bytes(&self) -> usize {
-        if self.key.is_some() {
+        if self.data_key.is_some() {
             stored_bytes(self.bytes.len())
         } else {
             self.bytes.len()
@@ -135,7 +135,7 @@ impl Packer {
             shared,
             state: Mutex::default(),
             flush_notify: Notify::new(),
-            reserve: budget,
+            budget,
             buffer_timeout,
         })
     }
@@ -145,35 +145,35 @@ impl Packer {
     /// objects would delay smaller objects.
     pub(crate) async fn reserve(
         &self,
-        bytes: u64,
-        key: Option<&DataKey>,
+        size: u64,
+        data_key: Option<&DataKey>,
     ) -> Result<Option<SmallObject>, WriteError> {
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        if !(1..=SMALL_BYTES_MAX).contains(&bytes) {
+        let size = usize::try_from(size).unwrap_or(usize::MAX);
+        if !(1..=SMALL_BYTES_MAX).contains(&size) {
             return Ok(None);
         }
-        let (reserve, charged_bytes) = (self.reserve.clone(), bytes + OBJECT_OVERHEAD_BYTES);
-        let reserve = if bytes <= SHORT_BYTES_MAX {
-            let reserve = timeout(
+        let (budget, charged_bytes) = (self.budget.clone(), size + OBJECT_OVERHEAD_BYTES);
+        let permit = if size <= SHORT_BYTES_MAX {
+            let acquire_result = timeout(
                 self.buffer_timeout,
-                reserve.acquire_many_owned(charged_bytes as u32),
+                budget.acquire_many_owned(charged_bytes as u32),
             )
             .await;
             Some(
-                reserve
+                acquire_result
                     .ok()
                     .and_then(Result::ok)
                     .ok_or(WriteError::Overloaded)?,
             )
-        } else if reserve.available_permits() >= BUFFER_BYTES / 2 + charged_bytes {
-            reserve.try_acquire_many_owned(charged_bytes as u32).ok()
+        } else if budget.available_permits() >= BUFFER_BYTES / 2 + charged_bytes {
+            budget.try_acquire_many_owned(charged_bytes as u32).ok()
         } else {
             None
         };
-        Ok(reserve.map(|reserve| SmallObject {
-            bytes: vec![0; bytes],
-            key: key.cloned(),
-            _permit: reserve,
+        Ok(permit.map(|permit| SmallObject {
+            bytes: vec![0; size],
+            data_key: data_key.cloned(),
+            _permit: permit,
         }))
     }
 
@@ -183,8 +183,8 @@ impl Packer {
         group: MetaGroupId,
         small_object: SmallObject,
     ) -> PackHandle {
-        let (waiting, handle) = pending_pair(small_object);
-        self.push(group, vec![waiting]);
+        let (pending_object, handle) = new_pending_object(small_object);
+        self.push(group, vec![pending_object]);
         handle
     }
 
@@ -194,20 +194,16 @@ impl Packer {
         group: MetaGroupId,
         objects: Vec<SmallObject>,
     ) -> Vec<PackHandle> {
-        let (pending_objects, handles) = objects.into_iter().map(pending_pair).unzip();
+        let (pending_objects, handles) = objects.into_iter().map(new_pending_object).unzip();
         self.push(group, pending_objects);
         handles
     }
 
     fn push(self: &Arc<Self>, group: MetaGroupId, new_objects: Vec<PendingObject>) {
         let mut state = self.state.lock();
-        let objects = state.pending.entry(group).or_default();
+        let objects = state.pending_by_group.entry(group).or_default();
         objects.extend(new_objects);
-        if is_full(
-            objects
-                .iter()
-                .map(|new_objects| new_objects.small_object.bytes.len()),
-        ) {
+        if is_full(objects.iter().map(|object| object.small_object.bytes.len())) {
             let ready_batch = state.take_batch(self);
             drop(state);
             tokio::spawn(write_batch(ready_batch));
@@ -215,7 +211,7 @@ impl Packer {
             state.flush_scheduled = true;
             drop(state);
             tokio::spawn(flush_when_due(self.clone()));
-        } else if state.wait_until().is_none() {
+        } else if state.batch_deadline().is_none() {
             self.flush_notify.notify_one();
         }
     }
@@ -225,11 +221,14 @@ impl Packer {
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
-        state.pending.values_mut().for_each(|group_objects| {
-            group_objects.retain(|waiting| !waiting.result_sender.is_closed());
-        });
-        let has_pending = objects(&state.pending) > 0;
-        if has_pending && let Some(deadline) = state.wait_until() {
+        state
+            .pending_by_group
+            .values_mut()
+            .for_each(|group_objects| {
+                group_objects.retain(|pending_object| !pending_object.result_sender.is_closed());
+            });
+        let has_pending = count_objects(&state.pending_by_group) > 0;
+        if has_pending && let Some(deadline) = state.batch_deadline() {
             return Err(deadline);
         }
         state.flush_scheduled = false;
@@ -237,15 +236,15 @@ impl Packer {
     }
 }
 
-fn pending_pair(small_object: SmallObject) -> (PendingObject, PackHandle) {
-    let (result_sender, response) = oneshot::channel();
+fn new_pending_object(small_object: SmallObject) -> (PendingObject, PackHandle) {
+    let (result_sender, receiver) = oneshot::channel();
     (
         PendingObject {
             small_object,
             result_sender,
             trace: trace::current(),
         },
-        PackHandle(response),
+        PackHandle(receiver),
     )
 }
 
@@ -254,27 +253,27 @@ fn pending_pair(small_object: SmallObject) -> (PendingObject, PackHandle) {
 type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
 impl State {
-    fn wait_until(&self) -> Option<Instant> {
+    fn batch_deadline(&self) -> Option<Instant> {
         self.timer
-            .wait_until(objects(&self.pending), Instant::now())
+            .batch_deadline(count_objects(&self.pending_by_group), Instant::now())
     }
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
-        let (pending, now) = (std::mem::take(&mut self.pending), Instant::now());
+        let (pending, now) = (std::mem::take(&mut self.pending_by_group), Instant::now());
         let number = self.timer.start_batch(now);
         (
             Arc::new(Batch {
                 packer: packer.clone(),
                 number,
                 started_at: now,
-                object_count: objects(&pending),
+                object_count: count_objects(&pending),
             }),
             pending,
         )
     }
 }
 
-fn objects(pending: &PendingByGroup) -> usize {
+fn count_objects(pending: &PendingByGroup) -> usize {
     pending.values().map(Vec::len).sum()
 }
 
@@ -309,12 +308,12 @@ async fn write_batch((batch, pending): ReadyBatch) {
     let mut pending = pending
         .into_iter()
         .filter(|(_, objects)| !objects.is_empty());
-    let first = pending.next();
+    let first_group = pending.next();
     for (group, objects) in pending {
         let batch = batch.clone();
         tokio::spawn(async move { batch.write(group, objects).await });
     }
-    if let Some((group, objects)) = first {
+    if let Some((group, objects)) = first_group {
         batch.write(group, objects).await;
     }
 }
@@ -322,7 +321,9 @@ async fn write_batch((batch, pending): ReadyBatch) {
 impl Batch {
     async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
         // If any object in the stripe is traced, its trace records the disk writes.
-        let trace = objects.iter().find_map(|waiting| waiting.trace.clone());
+        let trace = objects
+            .iter()
+            .find_map(|pending_object| pending_object.trace.clone());
         let write_future = self
             .packer
             .shared
@@ -337,7 +338,7 @@ impl Drop for Batch {
     fn drop(&mut self) {
         let packer = &self.packer;
         let mut state = packer.state.lock();
-        let pending_count = objects(&state.pending);
+        let pending_count = count_objects(&state.pending_by_group);
         state.timer.finish_batch(
             self.number,
             self.started_at,
@@ -354,28 +355,28 @@ impl Drop for Batch {
 /// Writes one stripe, and sends each object its result.
 async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
     let shared = &*batch.packer.shared;
-    let ticket = shared.lease.load().stripe(group);
-    let (small_object, result_sender): (Vec<_>, Vec<_>) = objects
+    let ticket = shared.lease.load().allocate_stripe(group);
+    let (small_objects, result_senders): (Vec<_>, Vec<_>) = objects
         .into_iter()
-        .map(|waiting| (waiting.small_object, waiting.result_sender))
+        .map(|pending_object| (pending_object.small_object, pending_object.result_sender))
         .unzip();
-    let lengths: Vec<usize> = small_object
+    let lengths: Vec<usize> = small_objects
         .iter()
         .map(|small_object| small_object.bytes.len())
         .collect();
-    match make_durable(shared, ticket.id(), small_object).await {
+    match make_durable(shared, ticket.id(), small_objects).await {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
             let row = stripe.into_row();
-            if result_sender.len() > 1 {
-                count(&shared.counters.shared_stripes);
+            if result_senders.len() > 1 {
+                increment(&shared.counters.shared_stripes);
                 shared
                     .counters
                     .packed_objects
-                    .fetch_add(result_sender.len() as u64, Ordering::Relaxed);
+                    .fetch_add(result_senders.len() as u64, Ordering::Relaxed);
             }
             for ((result_sender, range), bytes) in
-                result_sender.into_iter().zip(layout.ranges).zip(lengths)
+                result_senders.into_iter().zip(layout.ranges).zip(lengths)
             {
                 let extent = Extent {
                     stripe: row.id,
@@ -394,25 +395,25 @@ async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<Pendi
                 let _ = result_sender.send(Ok(object));
             }
         }
-        Err(error) => result_sender.into_iter().for_each(|result_sender| {
+        Err(error) => result_senders.into_iter().for_each(|result_sender| {
             let _ = result_sender.send(Err(error.clone()));
         }),
     }
 }
 
 /// Copies the objects to their positions in the stripe, encrypting them if required.
-fn fill(
+fn fill_stripe(
     shared: &Shared,
-    memory: Vec<Buffer>,
+    buffers: Vec<Buffer>,
     (id, layout): (StripeId, &Layout),
     objects: &[SmallObject],
 ) -> Option<StripeBuilder> {
-    let mut builder = StripeBuilder::new(memory, layout.geometry)?;
+    let mut builder = StripeBuilder::new(buffers, layout.geometry)?;
     let mut sorted_objects: Vec<_> = layout.ranges.iter().zip(objects).collect();
     sorted_objects.sort_unstable_by_key(|(range, _)| range.start);
     for (range, small_object) in sorted_objects {
         builder.pad_to(range.start);
-        match &small_object.key {
+        match &small_object.data_key {
             None => builder.append(&small_object.bytes),
             Some(key) => {
                 shared
@@ -436,28 +437,29 @@ async fn make_durable(
     objects: Vec<SmallObject>,
 ) -> Result<(Layout, DurableStripe), WriteError> {
     let lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
-    let too_large =
+    let too_large_error =
         || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
-    let layout = plan_layout(&lengths).ok_or_else(too_large)?;
-    let memory = shared
+    let layout = plan_layout(&lengths).ok_or_else(too_large_error)?;
+    let buffers = shared
         .memory
         .take(&buffer_sizes(layout.geometry))
         .await
         .map_err(|_| {
-            count(&shared.counters.overloads);
+            increment(&shared.counters.memory_timeouts);
             WriteError::Overloaded
         })?;
-    failpoints::reached(failpoints::LEASED);
-    let builder = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
+    failpoints::trigger(failpoints::LEASED);
+    let builder =
+        fill_stripe(shared, buffers, (id, &layout), &objects).ok_or_else(too_large_error)?;
     // The objects are now in the stripe, so release their memory budget.
     drop(objects);
     let encode_future = shared
         .counters
         .encode
         .measure(builder.encode_yielding(id, &*shared.codec));
-    let encoded = encode_future.await.map_err(FanoutError::from)?;
-    failpoints::reached(failpoints::ENCODED);
-    let stripe = fan_out(shared, encoded, |_| {}).await?;
-    failpoints::reached(failpoints::DURABLE);
+    let encoded_stripe = encode_future.await.map_err(FanoutError::from)?;
+    failpoints::trigger(failpoints::ENCODED);
+    let stripe = write_stripe_shards(shared, encoded_stripe, |_| {}).await?;
+    failpoints::trigger(failpoints::DURABLE);
     Ok((layout, stripe))
 }

@@ -16,10 +16,10 @@ mod encrypted;
 mod planner;
 mod small;
 
-use crate::commit::{Authorized, CommitError, QueryError};
+use crate::commit::{Authorization, CommitError, QueryError};
 use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
-use crate::fanout::{DurableStripe, FanoutError, fan_out};
+use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
 use crate::gateway::Gateway;
 use crate::pack::Batch;
 use crate::shared::Shared;
@@ -33,13 +33,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
-use tenfour_encryption::plain_bytes;
+use tenfour_encryption::plaintext_bytes;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::StripeTicket;
 use tenfour_metadata_client::api::index::IndexDone;
 use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
 use tenfour_ops::attributes::{self, split};
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_ops::now_ms;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
@@ -66,25 +66,31 @@ impl Gateway {
     ) -> Result<PutResult, WriteError> {
         validate_request(&destination, source.size())?;
         if let Destination::Object { headers, .. } = &destination {
-            let admission = attributes::check_feature_level(headers, self.metadata().level());
-            admission.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
+            let level_check = attributes::check_feature_level(headers, self.metadata().level());
+            level_check.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
         }
 
         // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
         //    if it was stale. A crash here leaves nothing.
-        let authorized = self.authorize(authorizer).await?;
+        let authorization = self.authorize(authorizer).await?;
         let group = self
             .metadata()
-            .group_of(authorized.bucket.id, destination.key());
+            .group_of(authorization.bucket.id, destination.key());
 
-        let (summary, durable) = self.write_stripes(group, source).await?;
+        let (summary, durable_data) = self.write_stripes(group, source).await?;
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
         //    PUT takes effect here. A crash before the commit is sent leaves what step 6 left;
         //    after that, the object is either complete or absent, and the client does not know
         //    which.
-        self.commit_put(authorizer, authorized, &destination, summary, durable)
-            .await
+        self.commit_put(
+            authorizer,
+            authorization,
+            &destination,
+            summary,
+            durable_data,
+        )
+        .await
     }
 
     /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing
@@ -95,25 +101,28 @@ impl Gateway {
         source: &mut dyn Source,
     ) -> Result<(BodySummary, DurableData), WriteError> {
         let shared = &*self.shared;
-        let key = source.data_key().cloned();
+        let data_key = source.data_key().cloned();
         if source.is_size_exact()
-            && let Some(small) = self.packer.reserve(source.size(), key.as_ref()).await?
+            && let Some(small_object) = self
+                .packer
+                .reserve(source.size(), data_key.as_ref())
+                .await?
         {
-            return self.write_small(group, source, small).await;
+            return self.write_small(group, source, small_object).await;
         }
         let lease = self.lease();
 
-        let mut etag = shared
-            .etags
-            .begin(source.size(), EtagOptions::for_source(source));
+        let mut etag_hasher = shared
+            .etag_factory
+            .new_hasher(source.size(), EtagOptions::for_source(source));
         let mut in_flight = FuturesUnordered::new();
-        let mut written = WrittenStripes::default();
-        let mut planner = StripePlanner::new(source.size(), key.is_some());
-        for number in 0.. {
+        let mut written_stripes = WrittenStripes::default();
+        let mut planner = StripePlanner::new(source.size(), data_key.is_some());
+        for stripe_number in 0.. {
             // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
             drive_writes_during(
                 &mut in_flight,
-                &mut written,
+                &mut written_stripes,
                 trace::with_span("receive", source.ready()),
             )
             .await??;
@@ -123,46 +132,60 @@ impl Gateway {
             };
             // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves only an
             //    unused id, which the lease's watermark passes once the lease is fenced.
-            let ticket = lease.stripe(group);
+            let ticket = lease.allocate_stripe(group);
             let id = ticket.id();
-            let memory =
-                acquire_stripe_memory(shared, geometry, &mut in_flight, &mut written).await?;
-            failpoints::reached(failpoints::LEASED);
+            let buffers =
+                acquire_stripe_memory(shared, geometry, &mut in_flight, &mut written_stripes)
+                    .await?;
+            failpoints::trigger(failpoints::LEASED);
 
             // 2. Fill the stripe from the source, directly or through the cipher, while earlier
             //    stripes are written. A crash leaves nothing of this stripe; the shards of earlier
             //    ones are garbage, since no manifest references them.
-            let builder = async {
-                match &key {
-                    None => planner.fill(&shared.memory, memory, geometry, source).await,
-                    Some(key) => {
-                        let memory = (memory, geometry);
+            let fill_future = async {
+                match &data_key {
+                    None => {
                         planner
-                            .fill_encrypted(shared, memory, source, key.sealer(id, 0), &mut etag)
+                            .fill(&shared.memory, buffers, geometry, source)
+                            .await
+                    }
+                    Some(data_key) => {
+                        let stripe_memory = (buffers, geometry);
+                        planner
+                            .fill_encrypted(
+                                shared,
+                                stripe_memory,
+                                source,
+                                data_key.sealer(id, 0),
+                                &mut etag_hasher,
+                            )
                             .await
                     }
                 }
             };
-            let builder = trace::with_span("receive", shared.counters.receive.measure(builder));
-            let filled = drive_writes_during(&mut in_flight, &mut written, builder).await??;
-            failpoints::reached(failpoints::RECEIVED);
+            let fill_future =
+                trace::with_span("receive", shared.counters.receive.measure(fill_future));
+            let builder =
+                drive_writes_during(&mut in_flight, &mut written_stripes, fill_future).await??;
+            failpoints::trigger(failpoints::RECEIVED);
 
             // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2
             //    left.
             let encode_future = shared
                 .counters
                 .encode
-                .measure(filled.encode_yielding(id, &*shared.codec));
-            let encoded = drive_writes_during(&mut in_flight, &mut written, encode_future)
-                .await?
-                .map_err(internal_error)?;
+                .measure(builder.encode_yielding(id, &*shared.codec));
+            let encoded_stripe =
+                drive_writes_during(&mut in_flight, &mut written_stripes, encode_future)
+                    .await?
+                    .map_err(internal_error)?;
             // For an encrypted object, step 2 already hashed the plaintext for the ETag.
-            let submitter = if key.is_none() {
-                etag.add_stripe(&encoded)
+            let submitter = if data_key.is_none() {
+                etag_hasher.add_stripe(&encoded_stripe)
             } else {
                 None
             };
-            failpoints::reached(failpoints::ENCODED);
+            failpoints::trigger(failpoints::ENCODED);
 
             // 4. Choose a placement group, a fully available one if possible, and take all 14
             //    staging slots or none; write the 14 records concurrently.
@@ -173,32 +196,38 @@ impl Gateway {
             //    copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as
             //    garbage.
             while in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
-                written.push(in_flight.next().await)?;
+                written_stripes.push(in_flight.next().await)?;
             }
-            in_flight.push(write(shared, number, ticket, encoded, submitter));
+            in_flight.push(write_stripe(
+                shared,
+                stripe_number,
+                ticket,
+                encoded_stripe,
+                submitter,
+            ));
         }
         // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
         // garbage.
         while !in_flight.is_empty() {
-            written.push(in_flight.next().await)?;
+            written_stripes.push(in_flight.next().await)?;
         }
         drop(in_flight);
 
         // Verify the client's length, checksums and signature before anything becomes visible. A
         // crash leaves what step 6 left.
-        let digests = etag.finish().await.map_err(internal_error)?;
+        let digests = etag_hasher.finish().await.map_err(internal_error)?;
         let summary = source.finish(digests).await?;
-        failpoints::reached(failpoints::VERIFIED);
-        Ok((summary, written.into_durable(key.is_some())))
+        failpoints::trigger(failpoints::VERIFIED);
+        Ok((summary, written_stripes.into_durable(data_key.is_some())))
     }
 
     async fn commit_put(
         &self,
         authorizer: &dyn Authorize,
-        authorized: Authorized,
+        authorization: Authorization,
         destination: &Destination,
         summary: BodySummary,
-        durable: DurableData,
+        durable_data: DurableData,
     ) -> Result<PutResult, WriteError> {
         let DurableData {
             tickets,
@@ -206,12 +235,12 @@ impl Gateway {
             extents,
             transports,
             batch: _batch,
-        } = durable;
+        } = durable_data;
         let modified_ms = now_ms();
-        let bucket = authorized.bucket.id;
+        let bucket_id = authorization.bucket.id;
         // Set from the bucket configuration against which the command was last authorized.
         let has_versions = AtomicBool::new(false);
-        let command = |bucket: &AuthorizedBucket, id: CommandId| {
+        let make_command = |bucket: &AuthorizedBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
             commit_command(
                 destination,
@@ -225,20 +254,20 @@ impl Gateway {
         let commit_result = self
             .commit_stripes(
                 authorizer,
-                authorized,
+                authorization,
                 destination.key(),
-                Some(bucket),
+                Some(bucket_id),
                 tickets,
-                command,
+                make_command,
             )
             .await;
-        let (version, result) = commit_result.map_err(write_error)?;
+        let (version, result) = commit_result.map_err(to_write_error)?;
         let version_id = match result {
             IndexDone::Version(id) if has_versions.into_inner() => Some(id),
             _ => None,
         };
-        failpoints::reached(failpoints::COMMITTED);
-        count(&self.shared.counters.puts);
+        failpoints::trigger(failpoints::COMMITTED);
+        increment(&self.shared.counters.puts);
         Ok(PutResult {
             version,
             version_id,
@@ -250,9 +279,9 @@ impl Gateway {
 }
 
 /// Validates the request before any data is read.
-fn validate_request(destination: &Destination, bytes: u64) -> Result<(), WriteError> {
+fn validate_request(destination: &Destination, size: u64) -> Result<(), WriteError> {
     match destination {
-        _ if bytes > PUT_BYTES_MAX => Err(WriteError::TooLarge),
+        _ if size > PUT_BYTES_MAX => Err(WriteError::TooLarge),
         Destination::Part { number, .. } if !(1..=PARTS_MAX).contains(number) => {
             Err(WriteError::NoSuchUpload)
         }
@@ -266,7 +295,7 @@ async fn acquire_stripe_memory<F>(
     shared: &Shared,
     geometry: StripeGeometry,
     in_flight: &mut FuturesUnordered<F>,
-    written: &mut WrittenStripes,
+    written_stripes: &mut WrittenStripes,
 ) -> Result<Vec<Buffer>, WriteError>
 where
     F: Future<Output = Result<WrittenStripe, FanoutError>>,
@@ -275,11 +304,11 @@ where
     loop {
         return match shared.memory.try_take(&lengths) {
             None if in_flight.is_empty() => shared.memory.take(&lengths).await.map_err(|_| {
-                count(&shared.counters.overloads);
+                increment(&shared.counters.memory_timeouts);
                 WriteError::Overloaded
             }),
             None => {
-                written.push(in_flight.next().await)?;
+                written_stripes.push(in_flight.next().await)?;
                 continue;
             }
             Some(buffers) => Ok(buffers),
@@ -290,7 +319,7 @@ where
 /// Runs `work` while driving the stripe writes. Fails as soon as one of them does.
 async fn drive_writes_during<F, W>(
     in_flight: &mut FuturesUnordered<F>,
-    written: &mut WrittenStripes,
+    written_stripes: &mut WrittenStripes,
     work: W,
 ) -> Result<W::Output, WriteError>
 where
@@ -300,7 +329,7 @@ where
     let mut work = pin!(work);
     poll_fn(|context| {
         while let Poll::Ready(Some(result)) = in_flight.poll_next_unpin(context) {
-            if let Err(error) = written.push(Some(result)) {
+            if let Err(error) = written_stripes.push(Some(result)) {
                 return Poll::Ready(Err(error));
             }
         }
@@ -311,36 +340,37 @@ where
 
 /// One stripe of the object with 14 durable shards.
 struct WrittenStripe {
-    number: usize,
+    stripe_number: usize,
     ticket: StripeTicket,
     stripe: DurableStripe,
 }
 
-async fn write(
+async fn write_stripe(
     shared: &Shared,
-    number: usize,
+    stripe_number: usize,
     ticket: StripeTicket,
-    encoded: EncodedStripe,
+    encoded_stripe: EncodedStripe,
     submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
     let mut hash_task = None;
     let on_started = |stripe: &AddressedStripe| {
-        hash_task = submitter.map(|submitter| submitter.submit(number, stripe));
+        hash_task = submitter.map(|submitter| submitter.submit(stripe_number, stripe));
     };
-    let write_future = shared
-        .counters
-        .fanout
-        .measure(fan_out(shared, encoded, on_started));
+    let write_future =
+        shared
+            .counters
+            .fanout
+            .measure(write_stripe_shards(shared, encoded_stripe, on_started));
     let stripe = trace::with_span("write stripe", write_future).await?;
-    failpoints::reached(failpoints::DURABLE);
+    failpoints::trigger(failpoints::DURABLE);
     // Wait here, so that a stripe's memory is free by the time it counts as written.
     if let Some(hash_task) = hash_task
-        && !hash_task.completion().await
+        && !hash_task.wait().await
     {
         return Err(FanoutError::Unavailable(HashError.to_string()));
     }
     Ok(WrittenStripe {
-        number,
+        stripe_number,
         ticket,
         stripe,
     })
@@ -368,25 +398,26 @@ impl WrittenStripes {
     /// Sorts the stripes into object order. Extents count plaintext bytes, even for an encrypted
     /// object.
     fn into_durable(mut self, is_encrypted: bool) -> DurableData {
-        self.stripes.sort_unstable_by_key(|stripe| stripe.number);
-        let mut durable = DurableData::default();
+        self.stripes
+            .sort_unstable_by_key(|stripe| stripe.stripe_number);
+        let mut durable_data = DurableData::default();
         for WrittenStripe { ticket, stripe, .. } in self.stripes {
-            durable.transports.extend(stripe.transports());
+            durable_data.transports.extend(stripe.transports());
             let row = stripe.into_row();
             let bytes = if is_encrypted {
-                plain_bytes(row.data_bytes as usize) as u32
+                plaintext_bytes(row.data_bytes as usize) as u32
             } else {
                 row.data_bytes
             };
-            durable.extents.push(Extent {
+            durable_data.extents.push(Extent {
                 stripe: row.id,
                 offset: 0,
                 bytes,
             });
-            durable.rows.push(row);
-            durable.tickets.push(ticket);
+            durable_data.rows.push(row);
+            durable_data.tickets.push(ticket);
         }
-        durable
+        durable_data
     }
 }
 
@@ -405,12 +436,12 @@ pub(crate) struct DurableData {
 
 impl DurableData {
     /// Appends the data that follows in the object.
-    pub(crate) fn append(&mut self, next: Self) {
-        self.tickets.extend(next.tickets);
-        self.rows.extend(next.rows);
-        self.extents.extend(next.extents);
-        self.transports.extend(next.transports);
-        self.batch = next.batch;
+    pub(crate) fn append(&mut self, next_data: Self) {
+        self.tickets.extend(next_data.tickets);
+        self.rows.extend(next_data.rows);
+        self.extents.extend(next_data.extents);
+        self.transports.extend(next_data.transports);
+        self.batch = next_data.batch;
     }
 }
 
@@ -458,7 +489,7 @@ fn commit_command(
                     precondition,
                     manifest,
                     stripes,
-                    new: new_version,
+                    new_version,
                 },
             }
         }
@@ -487,7 +518,7 @@ fn commit_command(
     }
 }
 
-fn write_error(error: CommitError) -> WriteError {
+fn to_write_error(error: CommitError) -> WriteError {
     match error {
         CommitError::Access(error) => error.into(),
         CommitError::OutcomeUnknown => WriteError::OutcomeUnknown,

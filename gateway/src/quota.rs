@@ -36,16 +36,16 @@ fn has_storage_quota(config: &Config, bucket: Option<&BucketName>) -> bool {
                 .settings
                 .get(&bucket.id)
                 .is_some_and(|settings| limits_storage(Quota::from_settings(settings)));
-            bucket_is_limited || limits_storage(quota_of_owner(config, &bucket.owner))
+            bucket_is_limited || limits_storage(owner_quota_from_config(config, &bucket.owner))
         })
 }
 
-fn quota_of_owner(config: &Config, owner: &str) -> Quota {
-    let text = config
+fn owner_quota_from_config(config: &Config, owner: &str) -> Quota {
+    let document = config
         .identities
         .documents
         .get(&Quota::user_document(owner));
-    text.map(|text| Quota::parse(text)).unwrap_or_default()
+    document.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
 fn limits_storage(quota: Quota) -> bool {
@@ -59,20 +59,22 @@ struct PendingWrite<'a> {
     bucket: &'a AuthorizedBucket,
     /// The usage to check. A part is checked as one object, but is counted as one only when its
     /// upload is completed.
-    required: Usage,
+    required_usage: Usage,
 }
 
 impl Gateway {
     /// Rejects an object or part that exceeds a quota. Before rejecting, refreshes the
     /// configuration in case the quota has changed.
-    pub(crate) async fn admit(
+    pub(crate) async fn check_quotas(
         &self,
         authorizer: &dyn Authorize,
         destination: &Destination,
-        bytes: u64,
+        size: u64,
     ) -> Result<(), WriteError> {
         let cached_version = self.metadata().config().version;
-        let result = self.admit_cached(authorizer, destination, bytes).await;
+        let result = self
+            .check_cached_quotas(authorizer, destination, size)
+            .await;
         let is_rejected = matches!(
             result,
             Err(WriteError::Access(AccessError::QuotaExceeded(_)))
@@ -84,16 +86,18 @@ impl Gateway {
                 .await
                 .is_ok_and(|config| config.version > cached_version)
         {
-            return self.admit_cached(authorizer, destination, bytes).await;
+            return self
+                .check_cached_quotas(authorizer, destination, size)
+                .await;
         }
         result
     }
 
-    async fn admit_cached(
+    async fn check_cached_quotas(
         &self,
         authorizer: &dyn Authorize,
         destination: &Destination,
-        bytes: u64,
+        size: u64,
     ) -> Result<(), WriteError> {
         // Fast path: most buckets have no quota, and authorization is not free.
         if !has_storage_quota(&self.metadata().config(), authorizer.bucket_name()) {
@@ -104,7 +108,7 @@ impl Gateway {
             authorizer,
             destination,
             bucket,
-            required: Usage::object(bytes),
+            required_usage: Usage::object(size),
         };
         self.check_scope(
             &write,
@@ -112,7 +116,7 @@ impl Gateway {
             Quota::from_settings(&bucket.settings),
         )
         .await?;
-        let owner_quota = quota_of_owner(&self.metadata().config(), &bucket.owner);
+        let owner_quota = owner_quota_from_config(&self.metadata().config(), &bucket.owner);
         self.check_scope(&write, QuotaScope::Owner(bucket.owner.clone()), owner_quota)
             .await
     }
@@ -127,25 +131,29 @@ impl Gateway {
             return Ok(());
         }
         let called_at = Instant::now();
-        let cached = self.shared.usage.entry(scope.clone());
-        let measured = {
-            let mut cached = cached.lock().await;
+        let sample_slot = self.shared.usage_cache.entry(scope.clone());
+        let measured_usage = {
+            let mut cached_sample = sample_slot.lock().await;
             let has_space = |sample: &UsageSample| {
-                fits(quota, sample.measured.plus(sample.admitted), write.required)
+                fits(
+                    quota,
+                    sample.measured_usage.saturating_add(sample.admitted_usage),
+                    write.required_usage,
+                )
             };
             // Reuse a sample that another request took while this one waited for the lock.
             let is_fresh = |sample: &UsageSample| {
                 sample.measured_at >= called_at
                     || (sample.measured_at.elapsed() < USAGE_TTL && has_space(sample))
             };
-            if !cached.as_ref().is_some_and(is_fresh) {
-                if let Some(sample) = &*cached {
+            if !cached_sample.as_ref().is_some_and(is_fresh) {
+                if let Some(sample) = &*cached_sample {
                     tokio::time::sleep_until(sample.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
                 let measured_at = Instant::now();
                 // If the query fails, or usage is still being counted, leave enforcement to the
                 // commit.
-                let measured = timeout(
+                let fetched_usage = timeout(
                     USAGE_QUERY_TIMEOUT.scaled(),
                     self.fetch_usage(&scope, quota),
                 )
@@ -153,29 +161,31 @@ impl Gateway {
                 .ok()
                 .and_then(Result::ok)
                 .flatten();
-                *cached = Some(UsageSample {
+                *cached_sample = Some(UsageSample {
                     measured_at,
-                    measured: measured.unwrap_or_default(),
-                    admitted: Usage::default(),
+                    measured_usage: fetched_usage.unwrap_or_default(),
+                    admitted_usage: Usage::default(),
                 });
             }
-            let Some(sample) = cached.as_mut() else {
+            let Some(sample) = cached_sample.as_mut() else {
                 return Ok(());
             };
             if has_space(sample) {
-                sample.admitted = sample.admitted.plus(write.added_usage());
+                sample.admitted_usage = sample.admitted_usage.saturating_add(write.added_usage());
                 return Ok(());
             }
-            sample.measured
+            sample.measured_usage
         };
-        if fits(quota, measured, write.required) {
+        if fits(quota, measured_usage, write.required_usage) {
             return Ok(());
         }
-        let extra = write.required.minus(self.replaced_usage(write).await?);
-        if fits(quota, measured, extra) {
+        let extra_usage = write
+            .required_usage
+            .saturating_sub(self.replaced_usage(write).await?);
+        if fits(quota, measured_usage, extra_usage) {
             return Ok(());
         }
-        Err(quota_exceeded_error(write.bucket, &scope, quota, measured, extra).into())
+        Err(quota_exceeded_error(write.bucket, &scope, quota, measured_usage, extra_usage).into())
     }
 
     /// Returns the current usage, or `None` while it is still being counted.
@@ -204,7 +214,10 @@ impl Gateway {
                 let owned_buckets = config.buckets_owned_by(owner).into_iter();
                 let owned_buckets: Vec<BucketId> = owned_buckets.map(|bucket| bucket.id).collect();
                 let used = metadata.usage(&owned_buckets).await?;
-                Ok(used.map(|used| used.into_iter().fold(Usage::default(), Usage::plus)))
+                Ok(used.map(|used| {
+                    used.into_iter()
+                        .fold(Usage::default(), Usage::saturating_add)
+                }))
             }
         }
     }
@@ -219,20 +232,20 @@ impl Gateway {
                 number,
             } => (key, Some((*upload, *number))),
         };
-        let object = match write.bucket.settings.versioning {
+        let object_usage = match write.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
             Versioning::Off | Versioning::Suspended => {
                 self.null_version_usage(write.authorizer, key).await?
             }
         };
         let Some((upload, number)) = part else {
-            return Ok(object);
+            return Ok(object_usage);
         };
         let bytes = self
             .part_bytes(write.authorizer, key, upload, number)
             .await?;
         Ok(Usage {
-            objects: object.objects,
+            objects: object_usage.objects,
             bytes,
         })
     }
@@ -299,25 +312,26 @@ impl Gateway {
         &self,
         bucket: &AuthorizedBucket,
         group: MetaGroupId,
-        extra: Usage,
+        extra_usage: Usage,
     ) -> Result<(), CommitError> {
         let (scope, quota) = (
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
         // Serialise rebalancing, since one round may be enough for the other waiters too.
-        let cached = self.shared.usage.entry(scope.clone());
-        let _guard = cached.lock().await;
+        let sample_slot = self.shared.usage_cache.entry(scope.clone());
+        let _guard = sample_slot.lock().await;
         match self
             .metadata()
-            .allocate_quota(bucket.id, quota, Some((group, extra)))
+            .allocate_quota(bucket.id, quota, Some((group, extra_usage)))
             .await
         {
             Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
             Ok(QuotaCheck::Full(used)) => {
                 // The quota may have changed meanwhile.
-                let quota = Quota::from_settings(&self.metadata().config().settings_of(bucket.id));
-                Err(quota_exceeded_error(bucket, &scope, quota, used, extra).into())
+                let quota =
+                    Quota::from_settings(&self.metadata().config().bucket_settings(bucket.id));
+                Err(quota_exceeded_error(bucket, &scope, quota, used, extra_usage).into())
             }
             Err(error) => Err(CommitError::Metadata(error.to_string())),
         }
@@ -328,20 +342,20 @@ impl PendingWrite<'_> {
     /// Returns the usage that the write adds.
     fn added_usage(&self) -> Usage {
         match self.destination {
-            Destination::Object { .. } => self.required,
-            Destination::Part { .. } => Usage::parts(self.required.bytes),
+            Destination::Object { .. } => self.required_usage,
+            Destination::Part { .. } => Usage::parts(self.required_usage.bytes),
         }
     }
 }
 
-fn exceeds(quota: Option<u64>, used: u64, extra: u64) -> bool {
-    extra > 0 && quota.is_some_and(|quota| used.saturating_add(extra) > quota)
+fn exceeds(quota: Option<u64>, used: u64, extra_usage: u64) -> bool {
+    extra_usage > 0 && quota.is_some_and(|quota| used.saturating_add(extra_usage) > quota)
 }
 
 /// Returns whether `extra_usage` fits within the quota.
-fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
-    !exceeds(quota.bytes, used.bytes, extra.bytes)
-        && !exceeds(quota.objects, used.objects, extra.objects)
+fn fits(quota: Quota, used: Usage, extra_usage: Usage) -> bool {
+    !exceeds(quota.bytes, used.bytes, extra_usage.bytes)
+        && !exceeds(quota.objects, used.objects, extra_usage.objects)
 }
 
 fn quota_exceeded_error(
@@ -349,7 +363,7 @@ fn quota_exceeded_error(
     scope: &QuotaScope,
     quota: Quota,
     used: Usage,
-    extra: Usage,
+    extra_usage: Usage,
 ) -> AccessError {
     let subject = match scope {
         QuotaScope::Bucket(_) => format!("The quota of the bucket {}", bucket.name),
@@ -357,13 +371,13 @@ fn quota_exceeded_error(
             format!("The quota of {owner}, who owns the bucket {},", bucket.name)
         }
     };
-    let (quota, unit, used, extra) = if exceeds(quota.bytes, used.bytes, extra.bytes) {
-        (quota.bytes, "bytes", used.bytes, extra.bytes)
+    let (quota, unit, used, extra_usage) = if exceeds(quota.bytes, used.bytes, extra_usage.bytes) {
+        (quota.bytes, "bytes", used.bytes, extra_usage.bytes)
     } else {
-        (quota.objects, "objects", used.objects, extra.objects)
+        (quota.objects, "objects", used.objects, extra_usage.objects)
     };
     AccessError::QuotaExceeded(format!(
-        "{subject} is {} {unit}: {used} are in use, and this request needs {extra} more. Delete \
+        "{subject} is {} {unit}: {used} are in use, and this request needs {extra_usage} more. Delete \
          objects, or have the quota raised.",
         quota.unwrap_or(0)
     ))
@@ -458,17 +472,23 @@ mod tests {
             fits(quota, over_quota, Usage::default()),
             "a replacement that adds nothing fits"
         );
-        let text = |scope, extra| match quota_exceeded_error(&bucket, &scope, quota, used, extra) {
+        let error_message = |scope, extra_usage| match quota_exceeded_error(
+            &bucket,
+            &scope,
+            quota,
+            used,
+            extra_usage,
+        ) {
             AccessError::QuotaExceeded(text) => text,
             other => panic!("{other}"),
         };
-        let bytes = text(QuotaScope::Bucket(BucketId(1)), Usage::object(61));
-        assert!(bytes.starts_with(
+        let bytes_message = error_message(QuotaScope::Bucket(BucketId(1)), Usage::object(61));
+        assert!(bytes_message.starts_with(
             "The quota of the bucket photos is 100 bytes: 40 are in use, and this request needs \
              61 more."
         ));
-        let objects = text(QuotaScope::Owner("ann".into()), Usage::object(5));
-        assert!(objects.starts_with(
+        let objects_message = error_message(QuotaScope::Owner("ann".into()), Usage::object(5));
+        assert!(objects_message.starts_with(
             "The quota of ann, who owns the bucket photos, is 3 objects: 3 are in use"
         ));
     }

@@ -26,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Readiness {
     draining: AtomicBool,
     /// Locked during a probe, so that concurrent checks share its result.
-    cached: Mutex<Option<(Instant, Result<(), NotReady>)>>,
+    last_result: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
 
 impl Readiness {
@@ -45,17 +45,17 @@ impl Readiness {
         if self.is_draining() {
             return Err(NotReady::Stopping);
         }
-        let mut cached = self.cached.lock().await;
-        if let Some((checked_at, cached_result)) = &*cached
+        let mut last_result = self.last_result.lock().await;
+        if let Some((checked_at, cached_result)) = &*last_result
             && checked_at.elapsed() < RESULT_TTL
         {
             return cached_result.clone();
         }
-        let was_ready = cached
+        let was_ready = last_result
             .as_ref()
             .is_none_or(|(_, cached_result)| cached_result.is_ok());
         let result = match probe_metadata(metadata).await {
-            Ok(()) => can_read(&metadata.map(), &nodes.view()),
+            Ok(()) => check_readable(&metadata.map(), &nodes.view_for_writing()),
             Err((group, reason)) => {
                 // The details include addresses, so log them instead of returning them to the
                 // caller.
@@ -70,7 +70,7 @@ impl Readiness {
                 Err(NotReady::Metadata(group))
             }
         };
-        *cached = Some((Instant::now(), result.clone()));
+        *last_result = Some((Instant::now(), result.clone()));
         result
     }
 }
@@ -85,7 +85,7 @@ enum ProbeError {
 
 /// Queries every metadata group. On failure, returns a group that did not respond, and why.
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
-    let probe_config_group = async { metadata.refresh_config().await.map(drop) };
+    let probe_group_0 = async { metadata.refresh_config().await.map(drop) };
     let probe_group = async |group: MetaGroupId| {
         let query = IndexQuery::IsEmpty {
             bucket: BucketId(0),
@@ -95,34 +95,34 @@ async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeEr
         })
         .await
     };
-    let probe_index_groups = join_all(metadata.index_groups().into_iter().map(probe_group));
-    let (config_result, index_results) = tokio::join!(
-        with_timeout(MetaGroupId(0), probe_config_group),
-        probe_index_groups
+    let probe_other_groups = join_all(metadata.index_groups().into_iter().map(probe_group));
+    let (group_0_result, other_results) = tokio::join!(
+        with_timeout(MetaGroupId(0), probe_group_0),
+        probe_other_groups
     );
-    config_result.and_then(|()| index_results.into_iter().collect())
+    group_0_result.and_then(|()| other_results.into_iter().collect())
 }
 
 async fn with_timeout(
     group: MetaGroupId,
-    response: impl Future<Output = Result<(), MetadataError>>,
+    probe: impl Future<Output = Result<(), MetadataError>>,
 ) -> Result<(), (MetaGroupId, ProbeError)> {
-    match timeout(PROBE_TIMEOUT.scaled(), response).await {
+    match timeout(PROBE_TIMEOUT.scaled(), probe).await {
         Ok(response) => response.map_err(|error| (group, error.into())),
         Err(_) => Err((group, ProbeError::Timeout)),
     }
 }
 
 /// Checks that the connected nodes hold enough shards to read from at least one placement group.
-fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
+fn check_readable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady> {
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);
     }
     let is_reachable = |slot: &&Slot| {
-        let mut targets = std::iter::once(&slot.target).chain(&slot.sources);
-        targets.any(|target| {
-            map.node_of(*target)
-                .is_some_and(|node| nodes.is_connected(node))
+        let mut disks = std::iter::once(&slot.disk).chain(&slot.sources);
+        disks.any(|disk| {
+            map.node_of(*disk)
+                .is_some_and(|node| health.is_connected(node))
         })
     };
     if map.groups.iter().any(|placement_group| {
@@ -133,7 +133,7 @@ fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
     let connected = map
         .nodes
         .keys()
-        .filter(|node| nodes.is_connected(**node))
+        .filter(|node| health.is_connected(**node))
         .count();
     Err(NotReady::TooFewNodes {
         connected,
@@ -144,8 +144,8 @@ fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, NodeState, PlacementGroup, Target, TargetState};
-    use tenfour_types::{NodeId, TargetId};
+    use tenfour_placement::{Disk, DiskState, Node, NodeState, PlacementGroup};
+    use tenfour_types::{DiskId, NodeId};
 
     #[test]
     fn ten_of_fourteen_shards_must_be_reachable() {
@@ -154,22 +154,22 @@ mod tests {
             rack: String::new(),
             state: NodeState::Up,
         };
-        let target = |id| Target {
+        let disk = |id| Disk {
             node: NodeId(id),
             weight: 1,
-            state: TargetState::Up,
+            state: DiskState::Up,
         };
         let slot = |index: usize| Slot {
-            target: TargetId(index as u32),
+            disk: DiskId(index as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
             nodes: (0..14).map(|id| (NodeId(id), node(id))).collect(),
-            targets: (0..14).map(|id| (TargetId(id), target(id))).collect(),
+            disks: (0..14).map(|id| (DiskId(id), disk(id))).collect(),
             ..ClusterMap::default()
         };
         assert!(
-            can_read(&map, &HealthView::all_connected(14))
+            check_readable(&map, &HealthView::all_connected(14))
                 .unwrap_err()
                 .to_string()
                 .contains("lay-groups")
@@ -177,17 +177,17 @@ mod tests {
         map.groups = vec![PlacementGroup {
             slots: std::array::from_fn(slot),
         }];
-        assert_eq!(can_read(&map, &HealthView::all_connected(10)), Ok(()));
-        let reason = can_read(&map, &HealthView::all_connected(9))
+        assert_eq!(check_readable(&map, &HealthView::all_connected(10)), Ok(()));
+        let reason = check_readable(&map, &HealthView::all_connected(9))
             .unwrap_err()
             .to_string();
         assert!(
             reason.starts_with("only 9 of 14 nodes are reachable"),
             "{reason}"
         );
-        map.groups[0].slots[13].sources = vec![TargetId(0)];
+        map.groups[0].slots[13].sources = vec![DiskId(0)];
         assert_eq!(
-            can_read(&map, &HealthView::all_connected(9)),
+            check_readable(&map, &HealthView::all_connected(9)),
             Ok(()),
             "a moving shard may still be at its source"
         );

@@ -30,26 +30,26 @@ pub(crate) struct Shared {
     pub(crate) cluster_key: ClusterKey,
     pub(crate) metadata: Metadata,
     pub(crate) lease: ArcSwap<Lease>,
-    pub(crate) renewal: LeaseRenewal,
+    pub(crate) lease_renewal: LeaseRenewal,
     /// Serializes map refreshes that are triggered by a node with a newer map.
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: Nodes,
     pub(crate) memory: Memory,
     pub(crate) cache: Cache,
     pub(crate) codec: Arc<dyn Codec>,
-    pub(crate) etags: EtagFactory,
+    pub(crate) etag_factory: EtagFactory,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) events: Arc<EventTargets>,
+    pub(crate) event_targets: Arc<EventTargets>,
     pub(crate) keys: Arc<KeyManager>,
     /// Number of shards rejected by full disks.
     pub(crate) disk_full_rejections: AtomicU64,
-    pub(crate) write_deadline: Duration,
-    pub(crate) read_deadline: Duration,
+    pub(crate) write_timeout: Duration,
+    pub(crate) read_timeout: Duration,
     pub(crate) read_renewal_interval: Duration,
-    pub(crate) replaced_read_max: Duration,
+    pub(crate) replaced_read_timeout: Duration,
     pub(crate) lifecycle_day: Duration,
     pub(crate) encryption: EncryptionSettings,
-    pub(crate) usage: UsageCache,
+    pub(crate) usage_cache: UsageCache,
 }
 
 /// State for replacing a lease that the cluster has ended.
@@ -57,7 +57,7 @@ pub(crate) struct Shared {
 pub(crate) struct LeaseRenewal {
     is_running: AtomicBool,
     /// The last lease that was ended, and when that was noticed.
-    last_lost: Mutex<Option<(LeaseId, Instant)>>,
+    last_lost_lease: Mutex<Option<(LeaseId, Instant)>>,
 }
 
 impl Shared {
@@ -73,21 +73,26 @@ impl Shared {
 
     /// Acquires a new lease in the background, unless `ended_lease` is already being replaced.
     pub(crate) fn renew_lease(self: &Arc<Self>, ended_lease: LeaseId) {
-        if self.renewal.is_running.swap(true, Ordering::AcqRel) {
+        if self.lease_renewal.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
         // Commands that were in flight may report the old lease after it has been replaced.
         if self.lease.load().id() != ended_lease {
-            return self.renewal.is_running.store(false, Ordering::Release);
+            return self
+                .lease_renewal
+                .is_running
+                .store(false, Ordering::Release);
         }
         let this = self.clone();
         tokio::spawn(async move {
             this.log_lost_lease(ended_lease);
-            match this.metadata.lease(&this.name).await {
+            match this.metadata.acquire_lease(&this.name).await {
                 Ok(lease) => this.lease.store(Arc::new(lease)),
                 Err(error) => tracing::warn!(%error, "failed to acquire a new lease"),
             }
-            this.renewal.is_running.store(false, Ordering::Release);
+            this.lease_renewal
+                .is_running
+                .store(false, Ordering::Release);
         });
     }
 
@@ -96,12 +101,12 @@ impl Shared {
     fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
         let previous_loss = self
-            .renewal
-            .last_lost
+            .lease_renewal
+            .last_lost_lease
             .lock()
             .replace((lease, Instant::now()));
-        if previous_loss.is_some_and(|(previous_loss, lost_at)| {
-            previous_loss != lease && lost_at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
+        if previous_loss.is_some_and(|(previous_lease, lost_at)| {
+            previous_lease != lease && lost_at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
         }) {
             tracing::error!(
                 name,
@@ -132,6 +137,6 @@ impl Shared {
             .refresh_map()
             .await
             .ok()
-            .filter(|newest| newest.epoch > stale_epoch)
+            .filter(|map| map.epoch > stale_epoch)
     }
 }

@@ -15,7 +15,7 @@ use tenfour_erasure::{BlockSums, CodecError, crc64, crc64_combine, crc64_of_bloc
 use tenfour_rdma::{Buffer, Frozen};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes};
-use tenfour_types::{Digest, Epoch, ShardIndex, StripeId, TargetId};
+use tenfour_types::{Digest, DiskId, Epoch, ShardIndex, StripeId};
 
 /// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict
 /// each other from the L1 cache.
@@ -47,7 +47,7 @@ pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> [usize; TOTAL_SHARDS] {
 pub(crate) struct StripeBuilder {
     shards: [Buffer; TOTAL_SHARDS],
     geometry: StripeGeometry,
-    filled: usize,
+    filled_bytes: usize,
 }
 
 /// All 14 shards, without their headers.
@@ -78,7 +78,7 @@ pub(crate) enum StripeError {
     BufferTooSmall,
 }
 
-fn copy(source: &[u8], destination: &mut [u8]) {
+fn copy_in_chunks(source: &[u8], destination: &mut [u8]) {
     for (destination, source) in destination
         .chunks_mut(COPY_CHUNK_BYTES)
         .zip(source.chunks(COPY_CHUNK_BYTES))
@@ -94,18 +94,18 @@ impl StripeBuilder {
         Some(Self {
             shards: buffers.try_into().ok()?,
             geometry,
-            filled: 0,
+            filled_bytes: 0,
         })
     }
 
     /// Returns the unfilled rest of the current data shard; empty if the stripe is full.
     pub(crate) fn unfilled(&mut self) -> &mut [u8] {
-        let shard = self.filled / self.geometry.shard_bytes;
-        let data = self.geometry.shard_data(shard);
-        let filled_in_shard = self.filled.saturating_sub(data.start);
+        let shard = self.filled_bytes / self.geometry.shard_bytes;
+        let data_range = self.geometry.shard_data(shard);
+        let filled_in_shard = self.filled_bytes.saturating_sub(data_range.start);
         match self.shards.get_mut(shard).filter(|_| shard < DATA_SHARDS) {
-            Some(buffer) => payload(self.geometry, shard, buffer)
-                .get_mut(filled_in_shard..data.len())
+            Some(buffer) => payload_mut(self.geometry, shard, buffer)
+                .get_mut(filled_in_shard..data_range.len())
                 .unwrap_or_default(),
             None => &mut [],
         }
@@ -113,61 +113,64 @@ impl StripeBuilder {
 
     /// Marks `bytes` of the slice returned by `unfilled` as filled.
     pub(crate) fn advance(&mut self, bytes: usize) {
-        self.filled = (self.filled + bytes).min(self.geometry.data_bytes);
+        self.filled_bytes = (self.filled_bytes + bytes).min(self.geometry.data_bytes);
     }
 
     /// Appends bytes, ignoring any that do not fit.
     pub(crate) fn append(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let space = self.unfilled();
-            let (head, rest) = bytes.split_at(bytes.len().min(space.len()));
+            let (prefix, rest) = bytes.split_at(bytes.len().min(space.len()));
             let Some(destination) = space
-                .get_mut(..head.len())
+                .get_mut(..prefix.len())
                 .filter(|destination| !destination.is_empty())
             else {
                 return;
             };
-            copy(head, destination);
-            self.advance(head.len());
+            copy_in_chunks(prefix, destination);
+            self.advance(prefix.len());
             bytes = rest;
         }
     }
 
     /// Appends zeros up to `offset` in the stripe's data.
     pub(crate) fn pad_to(&mut self, offset: usize) {
-        while self.filled < offset {
-            let missing = offset - self.filled;
+        while self.filled_bytes < offset {
+            let missing_bytes = offset - self.filled_bytes;
             let space = self.unfilled();
-            let zeros = missing.min(space.len());
-            let Some(space) = space.get_mut(..zeros).filter(|space| !space.is_empty()) else {
+            let zero_count = missing_bytes.min(space.len());
+            let Some(space) = space
+                .get_mut(..zero_count)
+                .filter(|space| !space.is_empty())
+            else {
                 return;
             };
             space.fill(0);
-            self.advance(zeros);
+            self.advance(zero_count);
         }
     }
 
     /// Shrinks the stripe to the data received so far, which is laid out again for the smaller
     /// geometry.
     pub(crate) fn truncate(mut self) -> Option<Self> {
-        let geometry = StripeGeometry::new(self.filled)?;
-        let mut bytes = Vec::with_capacity(self.filled);
+        let geometry = StripeGeometry::new(self.filled_bytes)?;
+        let mut bytes = Vec::with_capacity(self.filled_bytes);
         for (shard, buffer) in self.shards.iter_mut().enumerate().take(DATA_SHARDS) {
-            let payload = payload(self.geometry, shard, buffer);
-            let filled = payload.len().min(self.filled - bytes.len());
-            bytes.extend_from_slice(payload.get(..filled)?);
+            let payload = payload_mut(self.geometry, shard, buffer);
+            let filled_bytes = payload.len().min(self.filled_bytes - bytes.len());
+            bytes.extend_from_slice(payload.get(..filled_bytes)?);
         }
-        let mut truncated = Self {
+        let mut truncated_stripe = Self {
             geometry,
-            filled: 0,
+            filled_bytes: 0,
             ..self
         };
-        truncated.append(&bytes);
-        Some(truncated)
+        truncated_stripe.append(&bytes);
+        Some(truncated_stripe)
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.filled == self.geometry.data_bytes
+        self.filled_bytes == self.geometry.data_bytes
     }
 }
 
@@ -178,7 +181,7 @@ fn object_range(geometry: StripeGeometry, shard: usize) -> Range<usize> {
 }
 
 /// Returns the payload within a shard's buffer.
-fn payload(geometry: StripeGeometry, shard: usize, buffer: &mut Buffer) -> &mut [u8] {
+fn payload_mut(geometry: StripeGeometry, shard: usize, buffer: &mut Buffer) -> &mut [u8] {
     let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
     buffer
         .get_mut(start..start + geometry.shard_bytes)
@@ -217,27 +220,27 @@ impl EncodedStripe {
             initial_crc,
             |running_crc, (bytes, block_checksums)| {
                 let is_padded = bytes.len() < self.geometry.shard_bytes;
-                let summed = if is_padded {
+                let checksummed_len = if is_padded {
                     bytes.len() - bytes.len() % CRC_BLOCK_BYTES
                 } else {
                     bytes.len()
                 };
                 let block_checksums = block_checksums
-                    .get(..summed.div_ceil(CRC_BLOCK_BYTES))
+                    .get(..checksummed_len.div_ceil(CRC_BLOCK_BYTES))
                     .unwrap_or_default();
-                let (summed_bytes, rest) = bytes.split_at(summed);
-                let summed =
-                    crc64_of_blocks(block_checksums, summed).unwrap_or_else(|| crc64(summed_bytes));
-                let shard = crc64_combine(summed, crc64(rest), rest.len() as u64);
-                crc64_combine(running_crc, shard, bytes.len() as u64)
+                let (checksummed_bytes, rest) = bytes.split_at(checksummed_len);
+                let blocks_crc = crc64_of_blocks(block_checksums, checksummed_len)
+                    .unwrap_or_else(|| crc64(checksummed_bytes));
+                let shard_crc = crc64_combine(blocks_crc, crc64(rest), rest.len() as u64);
+                crc64_combine(running_crc, shard_crc, bytes.len() as u64)
             },
         )
     }
 
     /// Writes the shard headers for these disks and this map epoch.
-    pub(crate) fn address(
+    pub(crate) fn write_headers(
         self,
-        targets: &[TargetId; TOTAL_SHARDS],
+        disks: &[DiskId; TOTAL_SHARDS],
         epoch: Epoch,
     ) -> Result<AddressedStripe, StripeError> {
         let Self {
@@ -249,14 +252,14 @@ impl EncodedStripe {
         } = self;
         let header_bytes = header_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
-        let parts = ShardIndex::all()
+        let shard_inputs = ShardIndex::all()
             .zip(shards)
-            .zip(targets)
+            .zip(disks)
             .zip(block_checksums.iter())
             .zip(&mut records);
-        for ((((index, mut buffer), target), block_checksums), record) in parts {
+        for ((((index, mut buffer), disk), block_checksums), record) in shard_inputs {
             let start = record_start(geometry, index.get());
-            let header = shard_header(id, geometry, &digests, epoch, index, *target);
+            let header = shard_header(id, geometry, &digests, epoch, index, *disk);
             let header_buffer = buffer
                 .get_mut(start..start + header_bytes)
                 .ok_or(StripeError::BufferTooSmall)?;
@@ -314,16 +317,16 @@ impl AddressedStripe {
 
     /// Copies a record to `buffer`, with a header for another disk or epoch. Returns the record's
     /// length, or `None` if it does not fit.
-    pub(crate) fn copy_for(
+    pub(crate) fn copy_record_for(
         &self,
         index: ShardIndex,
-        target: TargetId,
+        disk: DiskId,
         epoch: Epoch,
         buffer: &mut [u8],
     ) -> Option<usize> {
         let record = self.record(index)?;
         buffer.get_mut(..record.len())?.copy_from_slice(&record);
-        let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, target);
+        let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, disk);
         let buffer = buffer.get_mut(..header_bytes(self.geometry.shard_bytes))?;
         header
             .write(self.block_checksums.get(index.get())?, crc64, buffer)
@@ -337,7 +340,7 @@ fn shard_header(
     digests: &[Digest; TOTAL_SHARDS],
     epoch: Epoch,
     index: ShardIndex,
-    target: TargetId,
+    disk: DiskId,
 ) -> ShardHeader {
     let digest = digests[index.get()];
     ShardHeader {
@@ -345,7 +348,7 @@ fn shard_header(
         index,
         payload_bytes: geometry.shard_bytes as u32,
         epoch,
-        target,
+        disk,
         digest,
     }
 }
@@ -364,7 +367,7 @@ mod tests {
     };
 
     /// Builds a stripe of sequential bytes, addressed to disks 0 to 13.
-    fn stripe(data_bytes: usize) -> AddressedStripe {
+    fn sample_stripe(data_bytes: usize) -> AddressedStripe {
         let config = DomainConfig::new(
             Provider::Shm,
             "stripe-test",
@@ -373,28 +376,30 @@ mod tests {
         );
         let domain = Domain::open(config).unwrap();
         let geometry = StripeGeometry::new(data_bytes).unwrap();
-        let lease = |bytes: &usize| {
+        let lease_buffer = |bytes: &usize| {
             let mut buffer = domain.pool().try_lease(*bytes).unwrap();
             buffer.fill(0xa5);
             buffer
         };
-        let mut builder =
-            StripeBuilder::new(buffer_sizes(geometry).iter().map(lease).collect(), geometry)
-                .unwrap();
-        let mut next = 0usize;
+        let mut builder = StripeBuilder::new(
+            buffer_sizes(geometry).iter().map(lease_buffer).collect(),
+            geometry,
+        )
+        .unwrap();
+        let mut next_offset = 0usize;
         while !builder.is_full() {
             let space = builder.unfilled();
             let bytes = space.len().min(1777);
             for byte in &mut space[..bytes] {
-                *byte = next as u8;
-                next += 1;
+                *byte = next_offset as u8;
+                next_offset += 1;
             }
             builder.advance(bytes);
         }
         assert!(builder.unfilled().is_empty());
-        assert_eq!(next, data_bytes);
-        let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
-        let object_data: Vec<u8> = encoded.object_bytes().flatten().copied().collect();
+        assert_eq!(next_offset, data_bytes);
+        let encoded_stripe = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
+        let object_data: Vec<u8> = encoded_stripe.object_bytes().flatten().copied().collect();
         assert!(
             object_data
                 .iter()
@@ -403,21 +408,18 @@ mod tests {
                 && object_data.len() == data_bytes
         );
         assert_eq!(
-            encoded.object_crc64(crc64(b"before")),
+            encoded_stripe.object_crc64(crc64(b"before")),
             crc64(&[b"before", &object_data[..]].concat())
         );
-        encoded
-            .address(
-                &std::array::from_fn(|index| TargetId(index as u32)),
-                Epoch(9),
-            )
+        encoded_stripe
+            .write_headers(&std::array::from_fn(|index| DiskId(index as u32)), Epoch(9))
             .unwrap()
     }
 
     #[test]
     fn records_are_valid_and_data_shards_hold_the_object() {
         for data_bytes in [1, 3904, 3905, 39_040, 400_000, 10 << 20] {
-            let stripe = stripe(data_bytes);
+            let stripe = sample_stripe(data_bytes);
             let chunks: Vec<u8> = stripe
                 .object_chunks()
                 .flat_map(|chunk| chunk.to_vec())
@@ -434,8 +436,8 @@ mod tests {
                 let record = stripe.record(index).unwrap();
                 let header = ShardHeader::read(&record, crc64).unwrap();
                 assert_eq!(
-                    (header.index, header.target, header.stripe),
-                    (index, TargetId(index.get() as u32), ID)
+                    (header.index, header.disk, header.stripe),
+                    (index, DiskId(index.get() as u32), ID)
                 );
                 let block_checksums = header.read_table(&record).unwrap();
                 let payload = &record[header_bytes(header.payload_bytes as usize)..];
@@ -458,8 +460,8 @@ mod tests {
 
     fn empty_builder(domain: &Domain, data_bytes: usize) -> StripeBuilder {
         let geometry = StripeGeometry::new(data_bytes).unwrap();
-        let memory = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-        StripeBuilder::new(memory.into(), geometry).unwrap()
+        let buffers = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
+        StripeBuilder::new(buffers.into(), geometry).unwrap()
     }
 
     #[test]
@@ -476,7 +478,7 @@ mod tests {
             let encoding = empty_builder(&domain, data_bytes).encode_yielding(ID, &*codec);
             encoding
                 .now_or_never()
-                .is_some_and(|encoded| encoded.is_ok())
+                .is_some_and(|encoded_stripe| encoded_stripe.is_ok())
         };
         assert!(completes_in_one_poll(1 << 20) && !completes_in_one_poll(10 << 20));
     }
@@ -485,61 +487,61 @@ mod tests {
     fn truncated_stripe_equals_planned_stripe() {
         let config = DomainConfig::new(Provider::Shm, "cut-test", ClusterKey::generate(), 32 << 20);
         let domain = Domain::open(config).unwrap();
-        let builder = |data_bytes| empty_builder(&domain, data_bytes);
+        let new_builder = |data_bytes| empty_builder(&domain, data_bytes);
         for data_bytes in [1, 39_041, 1 << 20, (3 << 20) + 7, (10 << 20) - 1] {
             let bytes: Vec<u8> = (0..data_bytes)
                 .map(|offset| (offset * 7 % 251) as u8)
                 .collect();
-            let (mut planned, mut truncated) = (builder(data_bytes), builder(10 << 20));
-            planned.append(&bytes);
-            truncated.append(&bytes);
-            let truncated = truncated.truncate().unwrap();
-            assert!(truncated.is_full());
-            let [planned, truncated] = [planned, truncated].map(|builder| {
-                let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
-                encoded
-                    .address(
-                        &std::array::from_fn(|index| TargetId(index as u32)),
-                        Epoch(9),
-                    )
-                    .unwrap()
-            });
-            assert_eq!(truncated.data_bytes() as usize, data_bytes);
+            let (mut planned_stripe, mut truncated_stripe) =
+                (new_builder(data_bytes), new_builder(10 << 20));
+            planned_stripe.append(&bytes);
+            truncated_stripe.append(&bytes);
+            let truncated_stripe = truncated_stripe.truncate().unwrap();
+            assert!(truncated_stripe.is_full());
+            let [planned_stripe, truncated_stripe] =
+                [planned_stripe, truncated_stripe].map(|builder| {
+                    let encoded_stripe = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
+                    encoded_stripe
+                        .write_headers(&std::array::from_fn(|index| DiskId(index as u32)), Epoch(9))
+                        .unwrap()
+                });
+            assert_eq!(truncated_stripe.data_bytes() as usize, data_bytes);
             for index in ShardIndex::all() {
                 assert!(
-                    planned.record(index).unwrap()[..] == truncated.record(index).unwrap()[..],
+                    planned_stripe.record(index).unwrap()[..]
+                        == truncated_stripe.record(index).unwrap()[..],
                     "{index}"
                 );
             }
         }
-        assert!(builder(10).truncate().is_none());
+        assert!(new_builder(10).truncate().is_none());
     }
 
     #[test]
-    fn copy_differs_only_in_target_and_epoch() {
-        let stripe = stripe(50_000);
+    fn copy_differs_only_in_disk_and_epoch() {
+        let stripe = sample_stripe(50_000);
         let index = ShardIndex::new(11).unwrap();
         let mut buffer = vec![0xee; 1 << 20];
         assert_eq!(
-            stripe.copy_for(index, TargetId(77), Epoch(10), &mut buffer[..100]),
+            stripe.copy_record_for(index, DiskId(77), Epoch(10), &mut buffer[..100]),
             None
         );
-        let bytes = stripe
-            .copy_for(index, TargetId(77), Epoch(10), &mut buffer)
+        let record_bytes = stripe
+            .copy_record_for(index, DiskId(77), Epoch(10), &mut buffer)
             .unwrap();
-        let copy = &buffer[..bytes];
-        let (original, copied) = (
+        let copied_record = &buffer[..record_bytes];
+        let (original_header, copied_header) = (
             ShardHeader::read(&stripe.record(index).unwrap(), crc64).unwrap(),
-            ShardHeader::read(copy, crc64).unwrap(),
+            ShardHeader::read(copied_record, crc64).unwrap(),
         );
         assert_eq!(
-            copied,
+            copied_header,
             ShardHeader {
-                target: TargetId(77),
+                disk: DiskId(77),
                 epoch: Epoch(10),
-                ..original
+                ..original_header
             }
         );
-        assert_eq!(copy[128..], stripe.record(index).unwrap()[128..]);
+        assert_eq!(copied_record[128..], stripe.record(index).unwrap()[128..]);
     }
 }

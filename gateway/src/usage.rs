@@ -21,10 +21,10 @@ pub(crate) enum QuotaScope {
 /// The last measured usage, and the writes admitted since.
 pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
-    pub(crate) measured: Usage,
+    pub(crate) measured_usage: Usage,
     /// An upper bound, since admitted writes may replace existing objects or fail. It triggers a
     /// new measurement, but never a rejection.
-    pub(crate) admitted: Usage,
+    pub(crate) admitted_usage: Usage,
 }
 
 /// Locked while measuring usage or rebalancing the quota's shares.
@@ -37,7 +37,7 @@ impl UsageCache {
     pub(crate) fn entry(&self, scope: QuotaScope) -> Arc<UsageSlot> {
         let mut entries = self.0.lock();
         if entries.len() >= CACHED_SCOPES_MAX && !entries.contains_key(&scope) {
-            entries.retain(|_, entries| Arc::strong_count(entries) > 1);
+            entries.retain(|_, slot| Arc::strong_count(slot) > 1);
         }
         entries.entry(scope).or_default().clone()
     }

@@ -18,19 +18,19 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
     /// Returns, for each row, how many of its 14 shards are intact on disk.
-    pub async fn verify(&self, rows: &[StripeRow]) -> Vec<usize> {
+    pub async fn count_intact_shards(&self, rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
         let mut by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
         for (position, row) in rows.iter().enumerate() {
             for index in ShardIndex::all() {
-                for target in map.holders(row, index) {
+                for disk in map.holders(row, index) {
                     let shard = ShardRef {
                         stripe: row.id,
                         index,
-                        target,
+                        disk,
                         digest: row.digests[index.get()],
                     };
-                    if let Some(node) = map.node_of(target) {
+                    if let Some(node) = map.node_of(disk) {
                         by_node.entry(node).or_default().push((position, shard));
                     }
                 }
@@ -39,15 +39,15 @@ impl Gateway {
         let requests = by_node
             .iter()
             .map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
-        let mut intact = vec![[false; 14]; rows.len()];
+        let mut intact_flags = vec![[false; 14]; rows.len()];
         for (position, index) in join_all(requests).await.into_iter().flatten() {
-            if let Some(flags) = intact.get_mut(position) {
+            if let Some(flags) = intact_flags.get_mut(position) {
                 flags[index.get()] = true;
             }
         }
-        intact
+        intact_flags
             .iter()
-            .map(|shards| shards.iter().filter(|is_intact| **is_intact).count())
+            .map(|flags| flags.iter().filter(|is_intact| **is_intact).count())
             .collect()
     }
 }
@@ -58,15 +58,15 @@ async fn intact_shards(
     node: NodeId,
     shards: &[(usize, ShardRef)],
 ) -> Vec<(usize, ShardIndex)> {
-    let mut intact = Vec::new();
+    let mut confirmed_shards = Vec::new();
     for shards in shards.chunks(SHARDS_PER_REQUEST) {
         let Some(link) = nodes.link(node) else {
-            return intact;
+            return confirmed_shards;
         };
-        let refs: Vec<ShardRef> = shards.iter().map(|(_, shard)| *shard).collect();
+        let shard_refs: Vec<ShardRef> = shards.iter().map(|(_, shard)| *shard).collect();
         let response = link.call(|request| ToNode::Verify {
             request,
-            shards: refs,
+            shards: shard_refs,
         });
         if let Ok(Ok(FromNode::Verified { results, .. })) =
             timeout(RESPONSE_TIMEOUT.scaled(), response).await
@@ -75,8 +75,9 @@ async fn intact_shards(
                 .iter()
                 .zip(results)
                 .filter(|(_, result)| result.is_ok());
-            intact.extend(intact_results.map(|((position, shard), _)| (*position, shard.index)));
+            confirmed_shards
+                .extend(intact_results.map(|((position, shard), _)| (*position, shard.index)));
         }
     }
-    intact
+    confirmed_shards
 }

@@ -23,7 +23,7 @@ use tenfour_types::limits::{
 use crate::counters::Counters;
 use crate::device::{Device, DeviceError, Input, Job, Slot};
 use crate::engine::{Engine, PendingJob};
-use crate::fold::{Line, folded};
+use crate::fold::{Line, fold_shard};
 use crate::work::Work;
 
 #[derive(Debug)]
@@ -56,13 +56,15 @@ impl<D: Device> DeviceCodec<D> {
     }
 
     /// Submits a stripe to the device, or returns `None` if no slot is free.
-    fn submit<'a>(
+    fn try_submit<'a>(
         &self,
         work: Work,
         shard: impl Fn(usize) -> &'a [u8],
     ) -> Option<PendingJob<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
-            self.counters.declined.fetch_add(1, Ordering::Relaxed);
+            self.counters
+                .declined_stripes
+                .fetch_add(1, Ordering::Relaxed);
             return None;
         };
         let shard_bytes = shard(work.sources[0]).len();
@@ -70,7 +72,7 @@ impl<D: Device> DeviceCodec<D> {
         let buffers = slot.inputs().chunks_exact_mut(shard_bytes);
         for ((input, buffer), source) in inputs.iter_mut().zip(buffers).zip(work.sources) {
             match self.engine.registrations().find(shard(source)) {
-                Some(registered) => *input = Input::Registered(registered),
+                Some(registered_slice) => *input = Input::Registered(registered_slice),
                 None => buffer.copy_from_slice(shard(source)),
             }
         }
@@ -96,14 +98,14 @@ impl<D: Device> DeviceCodec<D> {
             self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
             return false;
         };
-        let computed = || job.slot.outputs().chunks_exact(job.shard_bytes);
+        let device_outputs = || job.slot.outputs().chunks_exact(job.shard_bytes);
         let mut checksums = checksums.into_iter().flatten();
-        let is_correct = computed()
+        let is_correct = device_outputs()
             .zip(expected)
-            .all(|(shard, expected)| folded(shard, checksums.next()) == *expected);
+            .all(|(shard, expected)| fold_shard(shard, checksums.next()) == *expected);
         if is_correct {
-            for (output, computed) in outputs.zip(computed()) {
-                output.copy_from_slice(computed);
+            for (output, device_output) in outputs.zip(device_outputs()) {
+                output.copy_from_slice(device_output);
             }
             self.counters.stripes.fetch_add(1, Ordering::Relaxed);
             self.counters
@@ -136,18 +138,22 @@ fn plan_rebuild(
 ) -> Option<Work> {
     let lengths = || present.iter().flatten().map(|shard| shard.len());
     let shard_bytes = lengths().next()?;
-    let requested: Vec<usize> = rebuild.iter().map(|(index, _)| *index).collect();
-    let is_unique = |(position, index): (usize, &usize)| {
-        present.get(*index).is_some_and(Option::is_none) && !requested[..position].contains(index)
+    let requested_indices: Vec<usize> = rebuild.iter().map(|(index, _)| *index).collect();
+    let is_missing_and_unique = |(position, index): (usize, &usize)| {
+        present.get(*index).is_some_and(Option::is_none)
+            && !requested_indices[..position].contains(index)
     };
     let is_well_formed = lengths().count() >= DATA_SHARDS
         && fits_in_slot(
             shard_bytes,
             lengths().chain(rebuild.iter().map(|(_, buffer)| buffer.len())),
         )
-        && requested.iter().enumerate().all(is_unique);
+        && requested_indices
+            .iter()
+            .enumerate()
+            .all(is_missing_and_unique);
     is_well_formed
-        .then(|| Work::rebuild(present.each_ref().map(Option::is_some), &requested))
+        .then(|| Work::rebuild(present.each_ref().map(Option::is_some), &requested_indices))
         .flatten()
 }
 
@@ -171,11 +177,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .iter()
             .map(|shard| shard.len())
             .chain(parity.iter().map(|shard| shard.len()));
-        let submitted = match fits_in_slot(data[0].len(), lengths) {
-            true => self.submit(Work::encode(), |shard| data[shard]),
+        let pending_job = match fits_in_slot(data[0].len(), lengths) {
+            true => self.try_submit(Work::encode(), |shard| data[shard]),
             false => None,
         };
-        let Some(pending) = submitted else {
+        let Some(pending) = pending_job else {
             return self.cpu.encode(data, parity, checksums);
         };
         let mut checksums = checksums;
@@ -184,11 +190,14 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .map(|checksums| checksums.split_at_mut(DATA_SHARDS))
             .unzip();
         let mut data_checksums = data_checksums.into_iter().flatten();
-        let lines = data.map(|shard| folded(shard, data_checksums.next()));
+        let folded_data = data.map(|shard| fold_shard(shard, data_checksums.next()));
         let mut expected = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
-        let mut rows = expected.each_mut().map(|line| &mut line[..]);
-        self.cpu
-            .encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)?;
+        let mut expected_lines = expected.each_mut().map(|line| &mut line[..]);
+        self.cpu.encode(
+            &folded_data.each_ref().map(|line| &line[..]),
+            &mut expected_lines,
+            None,
+        )?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
         if self.finish(&pending, outputs, &expected, parity_checksums) {
             return Ok(());
@@ -205,12 +214,13 @@ impl<D: Device> Codec for DeviceCodec<D> {
             return self.cpu.reconstruct(present, rebuild);
         };
         let sources = work.sources;
-        let Some(pending) = self.submit(work, |shard| present[shard].unwrap_or_default()) else {
+        let Some(pending) = self.try_submit(work, |shard| present[shard].unwrap_or_default())
+        else {
             return self.cpu.reconstruct(present, rebuild);
         };
-        let mut lines = [None; TOTAL_SHARDS];
+        let mut folded_sources = [None; TOTAL_SHARDS];
         for source in sources {
-            lines[source] = present[source].map(|shard| folded(shard, None));
+            folded_sources[source] = present[source].map(|shard| fold_shard(shard, None));
         }
         let mut expected = vec![[0; SHARD_ALIGN_BYTES]; rebuild.len()];
         let buffers = rebuild.iter().zip(&mut expected);
@@ -218,7 +228,7 @@ impl<D: Device> Codec for DeviceCodec<D> {
             .map(|((index, _), line)| (*index, &mut line[..]))
             .collect();
         self.cpu.reconstruct(
-            &lines
+            &folded_sources
                 .each_ref()
                 .map(|line| line.as_ref().map(|line| &line[..])),
             &mut buffers,

@@ -11,7 +11,7 @@ pub(crate) struct Counters {
     pub(crate) bytes: AtomicU64,
     /// Stripes selected for the device that ran on the CPU, because no slot was free or the device
     /// was disabled.
-    pub(crate) declined: AtomicU64,
+    pub(crate) declined_stripes: AtomicU64,
     /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,
     /// Stripes for which the CPU was selected.
@@ -25,7 +25,7 @@ impl Counters {
         [
             ("gpu_stripes", load(&self.stripes)),
             ("gpu_bytes", load(&self.bytes)),
-            ("gpu_declined", load(&self.declined)),
+            ("gpu_declined", load(&self.declined_stripes)),
             ("gpu_taken_over", load(&self.cpu_fallbacks)),
             ("gpu_not_chosen", load(&self.cpu_stripes)),
         ]

@@ -71,11 +71,11 @@ pub(crate) enum Input {
 /// of a job's slot.
 pub(crate) fn group_by_work<S>(
     jobs: &[Job<S>],
-    base: impl Fn(usize, &S) -> u64,
+    slot_address: impl Fn(usize, &S) -> u64,
 ) -> Vec<(Work, Vec<Stripe>)> {
     let mut groups: Vec<(Work, Vec<Stripe>)> = Vec::new();
     for (index, job) in jobs.iter().enumerate() {
-        let stripe = Stripe::for_work(base(index, &job.slot), job.shard_bytes, &job.work);
+        let stripe = Stripe::for_work(slot_address(index, &job.slot), job.shard_bytes, &job.work);
         match groups.iter_mut().find(|(work, _)| *work == job.work) {
             Some((_, stripes)) => stripes.push(stripe),
             None => groups.push((job.work.clone(), vec![stripe])),
@@ -158,7 +158,7 @@ pub(crate) fn catch_driver_panic<T>(
 /// Calls the driver on a separate thread and waits at most `timeout`, because a call may never
 /// return.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
-    limit: Duration,
+    timeout: Duration,
     call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
 ) -> Result<T, DeviceError> {
     let (sender, receiver) = sync_channel(1);
@@ -167,8 +167,8 @@ pub(crate) fn call_with_timeout<T: Send + 'static>(
         .spawn(move || drop(sender.send(catch_driver_panic(call))))
         .map_err(|error| DeviceError::Thread(error.to_string()))?;
     receiver
-        .recv_timeout(limit)
-        .unwrap_or(Err(DeviceError::Hung(limit)))
+        .recv_timeout(timeout)
+        .unwrap_or(Err(DeviceError::Hung(timeout)))
 }
 
 #[cfg(test)]
@@ -194,12 +194,12 @@ mod tests {
     fn missing_symbol_is_an_error() {
         let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| ()));
-        let literal: Result<(), _> = catch_driver_panic(|| panic!("no cuFoo"));
-        let formatted: Result<(), _> = catch_driver_panic(|| panic!("no {}", "cuBar"));
+        let literal_panic: Result<(), _> = catch_driver_panic(|| panic!("no cuFoo"));
+        let formatted_panic: Result<(), _> = catch_driver_panic(|| panic!("no {}", "cuBar"));
         std::panic::set_hook(default_hook);
-        assert_eq!(literal, Err(DeviceError::Missing("no cuFoo".into())));
+        assert_eq!(literal_panic, Err(DeviceError::Missing("no cuFoo".into())));
         assert_eq!(
-            formatted.unwrap_err().to_string(),
+            formatted_panic.unwrap_err().to_string(),
             "the CUDA driver is missing or too old: no cuBar"
         );
     }

@@ -21,27 +21,27 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
 
 /// Computes the digest from the chaining values of all subtrees but the last, and the last
 /// subtree's data.
-pub(crate) fn digest(mut values: Vec<ChainingValue>, last_subtree: &[u8]) -> [u8; 32] {
-    if values.is_empty() {
+pub(crate) fn digest(mut chaining_values: Vec<ChainingValue>, last_subtree: &[u8]) -> [u8; 32] {
+    if chaining_values.is_empty() {
         return *blake3::hash(last_subtree).as_bytes();
     }
-    let offset = (values.len() * SUBTREE_BYTES) as u64;
-    values.push(
+    let offset = (chaining_values.len() * SUBTREE_BYTES) as u64;
+    chaining_values.push(
         blake3::Hasher::new()
             .set_input_offset(offset)
             .update(last_subtree)
             .finalize_non_root(),
     );
-    let (left, right) = values.split_at(left_len(values.len()));
+    let (left, right) = chaining_values.split_at(left_len(chaining_values.len()));
     *merge_subtrees_root(&merge(left), &merge(right), Mode::Hash).as_bytes()
 }
 
-fn merge(values: &[ChainingValue]) -> ChainingValue {
-    match values {
+fn merge(chaining_values: &[ChainingValue]) -> ChainingValue {
+    match chaining_values {
         [] => [0; 32],
-        [only] => *only,
+        [value] => *value,
         _ => {
-            let (left, right) = values.split_at(left_len(values.len()));
+            let (left, right) = chaining_values.split_at(left_len(chaining_values.len()));
             merge_subtrees_non_root(&merge(left), &merge(right), Mode::Hash)
         }
     }
@@ -63,20 +63,21 @@ mod tests {
             .collect();
         for length in (0..=9).flat_map(|count| [count * SUBTREE_BYTES, count * SUBTREE_BYTES + 1]) {
             let bytes = &bytes[..length];
-            let (full_subtrees, last) = bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
-            let value = |(number, chunk)| {
+            let (full_subtrees, last_subtree) =
+                bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
+            let chaining_value = |(subtree_index, subtree)| {
                 blake3::Hasher::new()
-                    .set_input_offset((number * SUBTREE_BYTES) as u64)
-                    .update(chunk)
+                    .set_input_offset((subtree_index * SUBTREE_BYTES) as u64)
+                    .update(subtree)
                     .finalize_non_root()
             };
-            let values = full_subtrees
+            let chaining_values = full_subtrees
                 .chunks(SUBTREE_BYTES)
                 .enumerate()
-                .map(value)
+                .map(chaining_value)
                 .collect();
             assert_eq!(
-                digest(values, last),
+                digest(chaining_values, last_subtree),
                 *blake3::hash(bytes).as_bytes(),
                 "{length} bytes"
             );

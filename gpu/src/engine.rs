@@ -41,9 +41,9 @@ pub(crate) struct Engine<D: Device> {
 
 struct Shared<S> {
     state: Mutex<State<S>>,
-    changed: Condvar,
-    timeout: Duration,
-    batches: AtomicU64,
+    state_changed: Condvar,
+    batch_timeout: Duration,
+    batch_count: AtomicU64,
 }
 
 struct State<S> {
@@ -66,7 +66,7 @@ impl<D: Device> Engine<D> {
     /// than `open_timeout`.
     pub(crate) fn start(
         open: impl FnOnce() -> Result<D, DeviceError> + Send + 'static,
-        timeout: Duration,
+        batch_timeout: Duration,
         open_timeout: Duration,
     ) -> Result<Self, DeviceError> {
         let shared = Arc::new(Shared {
@@ -76,13 +76,13 @@ impl<D: Device> Engine<D> {
                 failure: None,
                 stopping: false,
             }),
-            changed: Condvar::new(),
-            timeout: timeout.scaled(),
-            batches: AtomicU64::new(0),
+            state_changed: Condvar::new(),
+            batch_timeout: batch_timeout.scaled(),
+            batch_count: AtomicU64::new(0),
         });
         let (open_tx, open_rx) = sync_channel(1);
         let thread_shared = shared.clone();
-        let body = move || match catch_driver_panic(|| allocate_slots(open()?)) {
+        let thread_body = move || match catch_driver_panic(|| allocate_slots(open()?)) {
             Err(error) => drop(open_tx.send(Err(error))),
             Ok((device, slots)) => {
                 thread_shared.state.lock().free_slots = slots;
@@ -92,7 +92,7 @@ impl<D: Device> Engine<D> {
                 {
                     return; // The caller has already timed out.
                 }
-                Driver {
+                EngineThread {
                     device,
                     shared: thread_shared,
                     lanes: [const { None }; LANES],
@@ -102,7 +102,7 @@ impl<D: Device> Engine<D> {
         };
         thread::Builder::new()
             .name("tenfour-gpu".to_owned())
-            .spawn(body)
+            .spawn(thread_body)
             .map_err(|error| DeviceError::Thread(error.to_string()))?;
         let open_timeout = open_timeout.scaled();
         let (name, registrations) = open_rx
@@ -124,8 +124,8 @@ impl<D: Device> Engine<D> {
     }
 
     /// Returns the number of batches launched.
-    pub(crate) fn batches(&self) -> u64 {
-        self.shared.batches.load(Ordering::Relaxed)
+    pub(crate) fn batch_count(&self) -> u64 {
+        self.shared.batch_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn has_free_slot(&self) -> bool {
@@ -153,31 +153,31 @@ impl<D: Device> Engine<D> {
     }
 
     pub(crate) fn submit(&self, job: Job<D::Slot>) -> PendingJob<D::Slot> {
-        let (reply_tx, response) = sync_channel(1);
+        let (reply_tx, reply_rx) = sync_channel(1);
         let mut state = self.shared.state.lock();
         if state.failure.is_some() {
             forget(job);
         } else {
             state.queue.push_back(QueuedJob { job, reply_tx });
-            self.shared.changed.notify_one();
+            self.shared.state_changed.notify_one();
         }
-        PendingJob(response)
+        PendingJob(reply_rx)
     }
 
     /// Waits for a job. Returns `None` if the device was disabled meanwhile. A timeout disables the
     /// device.
     pub(crate) fn wait(&self, pending: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
-        let timeout = self.shared.timeout;
+        let timeout = self.shared.batch_timeout;
         // At worst, a job waits in the queue for as long as it runs; a longer wait means that the
         // driver thread is hung. Wait once more, in case the whole process was suspended.
-        let response = pending
+        let result = pending
             .0
             .recv_timeout(timeout * 3)
             .or_else(|error| match error {
                 RecvTimeoutError::Timeout => pending.0.recv_timeout(timeout),
                 RecvTimeoutError::Disconnected => Err(error),
             });
-        match response {
+        match result {
             Ok(job) if self.failure().is_some() => {
                 self.release_slot(job.slot);
                 None
@@ -195,7 +195,7 @@ impl<D: Device> Engine<D> {
     /// returned.
     pub(crate) fn shutdown(&self) {
         self.shared.state.lock().stopping = true;
-        self.shared.changed.notify_one();
+        self.shared.state_changed.notify_one();
     }
 
     /// Disables the device permanently.
@@ -235,7 +235,7 @@ impl<S> Shared<S> {
         } else {
             state.free_slots.push(slot);
             if state.stopping {
-                self.changed.notify_one();
+                self.state_changed.notify_one();
             }
         }
     }
@@ -256,24 +256,24 @@ impl<S> Shared<S> {
             drop(reply_tx);
         }
         forget(std::mem::take(&mut state.free_slots));
-        self.changed.notify_one();
+        self.state_changed.notify_one();
     }
 }
 
 /// The batch running in a lane.
 struct RunningBatch<S> {
     jobs: Vec<Job<S>>,
-    reply_tx: Vec<SyncSender<Job<S>>>,
-    started: Instant,
+    reply_senders: Vec<SyncSender<Job<S>>>,
+    started_at: Instant,
 }
 
-struct Driver<D: Device> {
+struct EngineThread<D: Device> {
     device: D,
     shared: Arc<Shared<D::Slot>>,
     lanes: [Option<RunningBatch<D::Slot>>; LANES],
 }
 
-impl<D: Device> Driver<D> {
+impl<D: Device> EngineThread<D> {
     fn run(mut self) {
         let Err(reason) = catch_driver_panic(|| self.run_loop()) else {
             let slots = std::mem::take(&mut self.shared.state.lock().free_slots);
@@ -281,7 +281,12 @@ impl<D: Device> Driver<D> {
             return self.device.registrations().clear();
         };
         self.shared.disable(reason);
-        for RunningBatch { jobs, reply_tx, .. } in self.lanes.iter_mut().filter_map(Option::take) {
+        for RunningBatch {
+            jobs,
+            reply_senders: reply_tx,
+            ..
+        } in self.lanes.iter_mut().filter_map(Option::take)
+        {
             forget(jobs);
             drop(reply_tx);
         }
@@ -291,7 +296,7 @@ impl<D: Device> Driver<D> {
 
     fn run_loop(&mut self) -> Result<(), DeviceError> {
         loop {
-            let progress = self.complete_batches()? | self.launch_batch()?;
+            let made_progress = self.complete_batches()? | self.launch_batch()?;
             let mut state = self.shared.state.lock();
             if let Some(reason) = &state.failure {
                 return Err(reason.clone());
@@ -301,37 +306,44 @@ impl<D: Device> Driver<D> {
             }
             let is_idle = self.lanes.iter().all(Option::is_none);
             if is_idle && state.queue.is_empty() {
-                self.shared.changed.wait(&mut state);
-            } else if !progress {
-                self.shared.changed.wait_for(&mut state, POLL_INTERVAL);
+                self.shared.state_changed.wait(&mut state);
+            } else if !made_progress {
+                self.shared
+                    .state_changed
+                    .wait_for(&mut state, POLL_INTERVAL);
             }
         }
     }
 
     /// Returns the jobs of finished batches to their callers.
     fn complete_batches(&mut self) -> Result<bool, DeviceError> {
-        let mut progress = false;
+        let mut made_progress = false;
         for lane in 0..LANES {
             let Some(batch) = &self.lanes[lane] else {
                 continue;
             };
             // Read the clock before polling, since the process may be suspended between the two.
-            let is_overdue = batch.started.elapsed() > self.shared.timeout;
+            let is_overdue = batch.started_at.elapsed() > self.shared.batch_timeout;
             if self.device.is_done(lane)? {
-                let Some(RunningBatch { jobs, reply_tx, .. }) = self.lanes[lane].take() else {
+                let Some(RunningBatch {
+                    jobs,
+                    reply_senders: reply_tx,
+                    ..
+                }) = self.lanes[lane].take()
+                else {
                     continue;
                 };
                 for (job, reply_tx) in jobs.into_iter().zip(reply_tx) {
-                    if let Err(undelivered) = reply_tx.send(job) {
-                        self.shared.release_slot(undelivered.0.slot);
+                    if let Err(send_error) = reply_tx.send(job) {
+                        self.shared.release_slot(send_error.0.slot);
                     }
                 }
-                progress = true;
+                made_progress = true;
             } else if is_overdue {
-                return Err(DeviceError::Hung(self.shared.timeout));
+                return Err(DeviceError::Hung(self.shared.batch_timeout));
             }
         }
-        Ok(progress)
+        Ok(made_progress)
     }
 
     /// Launches all queued jobs as one batch, if a lane is idle.
@@ -339,11 +351,11 @@ impl<D: Device> Driver<D> {
         let Some(lane) = self.lanes.iter().position(Option::is_none) else {
             return Ok(false);
         };
-        let queued = std::mem::take(&mut self.shared.state.lock().queue);
-        if queued.is_empty() {
+        let queued_jobs = std::mem::take(&mut self.shared.state.lock().queue);
+        if queued_jobs.is_empty() {
             return Ok(false);
         }
-        let (jobs, reply_tx) = queued
+        let (jobs, reply_senders) = queued_jobs
             .into_iter()
             .map(|QueuedJob { job, reply_tx }| (job, reply_tx))
             .unzip();
@@ -351,12 +363,12 @@ impl<D: Device> Driver<D> {
         // its memory.
         let batch = self.lanes[lane].insert(RunningBatch {
             jobs,
-            reply_tx,
-            started: Instant::now(),
+            reply_senders,
+            started_at: Instant::now(),
         });
         self.device.launch(lane, &mut batch.jobs)?;
-        batch.started = Instant::now();
-        self.shared.batches.fetch_add(1, Ordering::Relaxed);
+        batch.started_at = Instant::now();
+        self.shared.batch_count.fetch_add(1, Ordering::Relaxed);
         Ok(true)
     }
 }

@@ -18,7 +18,7 @@ pub(crate) type Line = [u8; SHARD_ALIGN_BYTES];
 
 /// Folds a shard, whose length must be a multiple of the line size. Optionally computes its block
 /// CRCs too, while the data is in cache.
-pub(crate) fn folded(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> Line {
+pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> Line {
     let mut sum = [0; SHARD_ALIGN_BYTES];
     if let Some(checksums) = &mut checksums {
         checksums.clear();
@@ -49,29 +49,33 @@ fn gf_double(byte: u8) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{data, stripe};
+    use crate::tests::{data_shards, random_stripe};
     use tenfour_erasure::{best, block_sums};
 
     #[test]
     fn folding_commutes_with_encoding() {
         for shard_bytes in [64, 16_384, 16_384 + 128, 300 * 64] {
-            let shards = stripe(shard_bytes, 3);
-            let lines = data(&shards).map(|shard| folded(shard, None));
+            let shards = random_stripe(shard_bytes, 3);
+            let folded_data = data_shards(&shards).map(|shard| fold_shard(shard, None));
             let mut expected = [[0; SHARD_ALIGN_BYTES]; 4];
-            let mut rows = expected.each_mut().map(|line| &mut line[..]);
+            let mut expected_lines = expected.each_mut().map(|line| &mut line[..]);
             best()
-                .encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)
+                .encode(
+                    &folded_data.each_ref().map(|line| &line[..]),
+                    &mut expected_lines,
+                    None,
+                )
                 .unwrap();
             for (shard, expected) in shards[10..].iter().zip(expected) {
                 let mut checksums = BlockSums::new();
                 assert_eq!(
-                    (folded(shard, Some(&mut checksums)), checksums),
+                    (fold_shard(shard, Some(&mut checksums)), checksums),
                     (expected, block_sums(shard))
                 );
                 for corrupt_offset in [0, 63, shard_bytes / 2, shard_bytes - 1] {
                     let mut shard = shard.clone();
                     shard[corrupt_offset] ^= 0x80;
-                    assert_ne!(folded(&shard, None), expected);
+                    assert_ne!(fold_shard(&shard, None), expected);
                 }
             }
         }

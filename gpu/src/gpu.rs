@@ -14,7 +14,7 @@ use crate::codec::DeviceCodec;
 use crate::counters::Counters;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::engine::{BATCH_TIMEOUT, Engine, SLOTS};
-use crate::ffi::{self, Cuda, DeviceMemory, Module, Pinned};
+use crate::ffi::{self, Cuda, DeviceMemory, Module, PinnedMemory};
 use crate::measure::{self, Row, STRIPE_BYTES};
 use crate::probe::{LOOKED_FOR, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, STARTUP_TIMEOUT, When};
@@ -24,7 +24,7 @@ use crate::work::Work;
 const BENCH_BYTES: usize = 512 << 20;
 
 /// Extra timeout for each GiB of host memory that is registered.
-const REGISTER_TIME_PER_GIB: Duration = Duration::from_secs(1);
+const REGISTER_TIMEOUT_PER_GIB: Duration = Duration::from_secs(1);
 
 /// No usable GPU was found.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,7 +72,7 @@ impl Gpu {
     /// `Always`, nothing is offloaded to the device before [`Gpu::measure`].
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
         let probe_result = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
-        let (module_tx, module) = sync_channel(1);
+        let (module_tx, module_rx) = sync_channel(1);
         let open = move || {
             let module = Module::open(0)?;
             let device = Cuda::new(&module)?;
@@ -84,7 +84,7 @@ impl Gpu {
                 reason: error.startup_message(),
                 found: probe_result.clone(),
             })?;
-        let module = module.recv().map_err(|_| OpenError {
+        let module = module_rx.recv().map_err(|_| OpenError {
             reason: "the GPU thread exited".to_owned(),
             found: probe_result,
         })?;
@@ -130,14 +130,14 @@ impl Gpu {
         start: usize,
         bytes: usize,
     ) -> Result<(), DeviceError> {
-        let (module, list) = (
+        let (module, registrations) = (
             self.module.clone(),
             self.selector.codec().engine().registrations().clone(),
         );
         // Registration makes every page resident.
-        let extra_time = REGISTER_TIME_PER_GIB * (bytes >> 30) as u32;
-        self.call_driver(extra_time, move || {
-            ffi::register(&module, &list, Box::new(owner), start, bytes)
+        let extra_timeout = REGISTER_TIMEOUT_PER_GIB * (bytes >> 30) as u32;
+        self.call_driver(extra_timeout, move || {
+            ffi::register(&module, &registrations, Box::new(owner), start, bytes)
         })
     }
 
@@ -145,15 +145,15 @@ impl Gpu {
     /// timeout.
     fn call_driver<T: Send + 'static>(
         &self,
-        extra_time: Duration,
+        extra_timeout: Duration,
         call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
     ) -> Result<T, DeviceError> {
         self.check_enabled()?;
-        let response = call_with_timeout((STARTUP_TIMEOUT + extra_time).scaled(), call);
-        if let Err(reason @ DeviceError::Hung(_)) = &response {
+        let result = call_with_timeout((STARTUP_TIMEOUT + extra_timeout).scaled(), call);
+        if let Err(reason @ DeviceError::Hung(_)) = &result {
             self.selector.codec().engine().disable(reason.clone());
         }
-        response
+        result
     }
 
     fn check_enabled(&self) -> Result<(), DeviceError> {
@@ -182,14 +182,17 @@ impl Gpu {
     /// results for selection from now on.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
         let mut costs = self.measure_costs(&mut vec![0xa5; STRIPE_BYTES])?;
-        let mut pinned = self.allocate_pinned(1)?;
-        costs.0.extend(self.measure_costs(pinned.memory(0))?.0);
+        let mut pinned_stripes = self.allocate_pinned(1)?;
+        costs
+            .0
+            .extend(self.measure_costs(pinned_stripes.memory(0))?.0);
         self.selector.set_costs(costs.clone());
         Ok(costs)
     }
 
     fn measure_costs(&self, memory: &mut [u8]) -> Result<Costs, DeviceError> {
-        let costs = measure::costs(self.selector.codec(), memory).map_err(measurement_error)?;
+        let costs =
+            measure::measure_costs(self.selector.codec(), memory).map_err(measurement_error)?;
         self.check_enabled().map(|()| costs)
     }
 
@@ -198,7 +201,7 @@ impl Gpu {
     pub fn counted(&self) -> Vec<(&'static str, u64)> {
         let engine = self.selector.codec().engine();
         let mut metrics = self.counters.snapshot().to_vec();
-        metrics.push(("gpu_batches", engine.batches()));
+        metrics.push(("gpu_batches", engine.batch_count()));
         metrics.push(("gpu_lost", u64::from(engine.failure().is_some())));
         metrics
     }
@@ -217,25 +220,33 @@ impl Gpu {
 
     /// Runs benchmarks, each for `duration`: the kernels alone, relative to a plain device copy;
     /// and, for shards of up to `SHARD_BYTES_MAX`, with transfers and end to end.
-    pub fn bench(&self, shards: &[usize], duration: Duration) -> Result<Vec<Row>, DeviceError> {
+    pub fn bench(
+        &self,
+        shard_sizes: &[usize],
+        duration: Duration,
+    ) -> Result<Vec<Row>, DeviceError> {
         let mut rows = Vec::new();
-        for shard_bytes in shards.iter().copied() {
+        for shard_bytes in shard_sizes.iter().copied() {
             rows.extend(catch_driver_panic(|| {
                 self.bench_kernels(shard_bytes, duration)
             })?);
             if shard_bytes > SHARD_BYTES_MAX {
                 continue; // Too large for a slot.
             }
-            let mut pinned = self.allocate_pinned(SLOTS)?;
-            let mut host = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
-            for callers in [1, SLOTS] {
-                let mut registered: Vec<&mut [u8]> = pinned.buffers().take(callers).collect();
-                let mut host: Vec<&mut [u8]> = host
+            let mut pinned_stripes = self.allocate_pinned(SLOTS)?;
+            let mut host_memory = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
+            for caller_count in [1, SLOTS] {
+                let mut registered_buffers: Vec<&mut [u8]> =
+                    pinned_stripes.buffers().take(caller_count).collect();
+                let mut host_buffers: Vec<&mut [u8]> = host_memory
                     .iter_mut()
-                    .take(callers)
+                    .take(caller_count)
                     .map(|memory| &mut memory[..])
                     .collect();
-                for (residency, buffers) in [("registered", &mut registered), ("host", &mut host)] {
+                for (residency, buffers) in [
+                    ("registered", &mut registered_buffers),
+                    ("host", &mut host_buffers),
+                ] {
                     for (op, with_checksums) in [("encode", false), ("encode+crc", true)] {
                         let codec = self.selector.codec();
                         let gb_per_s = measure::measure_encode_throughput(
@@ -250,7 +261,7 @@ impl Gpu {
                             op,
                             shard_bytes,
                             residency,
-                            callers,
+                            callers: caller_count,
                             gb_per_s,
                             of_copy_bandwidth: None,
                         });
@@ -267,9 +278,12 @@ impl Gpu {
         duration: Duration,
     ) -> Result<Vec<Row>, DeviceError> {
         let mut memory = DeviceMemory::new(&self.module, BENCH_BYTES)?;
-        let half = BENCH_BYTES / 2;
-        let (copies, time) = repeat(&mut memory, duration, |memory| memory.launch_copy(half))?;
-        let copied_gb_per_s = 2.0 * half as f64 * copies as f64 / 1e9 / time.as_secs_f64();
+        let half_bytes = BENCH_BYTES / 2;
+        let (copy_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
+            memory.launch_copy(half_bytes)
+        })?;
+        let copy_gb_per_s =
+            2.0 * half_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
         let stripes = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
         let present_after_losing = |count: usize| std::array::from_fn(|shard| shard >= count);
         let ops = [
@@ -288,12 +302,12 @@ impl Gpu {
         let mut rows = Vec::new();
         for (op, work, moved_shards) in ops {
             let Some(work) = work else { continue };
-            let (launches, time) = repeat(&mut memory, duration, |memory| {
+            let (launches, elapsed) = repeat_launches(&mut memory, duration, |memory| {
                 memory.launch(stripes, shard_bytes, &work)
             })?;
-            let gb_per_s = measure::gb_per_s(launches * stripes as u64, shard_bytes, time);
+            let gb_per_s = measure::gb_per_s(launches * stripes as u64, shard_bytes, elapsed);
             let bandwidth_fraction =
-                gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copied_gb_per_s;
+                gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copy_gb_per_s;
             rows.push(Row {
                 op,
                 shard_bytes,
@@ -315,7 +329,7 @@ impl Gpu {
         for _ in 0..stripes {
             let module = self.module.clone();
             let mut memory = self.call_driver(Duration::ZERO, move || {
-                Pinned::new(module.context(), STRIPE_BYTES)
+                PinnedMemory::new(module.context(), STRIPE_BYTES)
             })?;
             memory.fill(0xa5);
             self.selector.codec().engine().registrations().add(
@@ -331,7 +345,7 @@ impl Gpu {
 
 /// Repeats `launch` for `duration`, in batches that take well under a second. Returns the number of
 /// launches and the elapsed time.
-fn repeat(
+fn repeat_launches(
     memory: &mut DeviceMemory,
     duration: Duration,
     launch: impl Fn(&mut DeviceMemory) -> Result<(), DeviceError>,
@@ -360,13 +374,13 @@ fn measurement_error(error: CodecError) -> DeviceError {
 
 struct PinnedStripes<'a> {
     gpu: &'a Gpu,
-    stripes: Vec<Pinned>,
+    stripes: Vec<PinnedMemory>,
 }
 
 impl PinnedStripes<'_> {
-    fn memory(&mut self, number: usize) -> &mut [u8] {
+    fn memory(&mut self, index: usize) -> &mut [u8] {
         self.stripes
-            .get_mut(number)
+            .get_mut(index)
             .map(|memory| &mut **memory)
             .unwrap_or_default()
     }

@@ -12,9 +12,9 @@ use parking_lot::RwLock;
 
 /// The registered ranges. Clones share the list.
 #[derive(Clone, Default)]
-pub(crate) struct Registrations(Arc<RwLock<Vec<Range>>>);
+pub(crate) struct Registrations(Arc<RwLock<Vec<RegisteredRange>>>);
 
-struct Range {
+struct RegisteredRange {
     start: usize,
     bytes: usize,
     _owner: Box<dyn Any + Send + Sync>,
@@ -29,7 +29,7 @@ pub(crate) struct RegisteredSlice {
 impl Registrations {
     /// Adds a range, which `owner` keeps registered.
     pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
-        self.0.write().push(Range {
+        self.0.write().push(RegisteredRange {
             start,
             bytes,
             _owner: Box::new(owner),
@@ -49,7 +49,7 @@ impl Registrations {
     /// Returns the slice's location, if it is entirely within a registered range.
     pub(crate) fn find(&self, slice: &[u8]) -> Option<RegisteredSlice> {
         let address = slice.as_ptr().addr();
-        let covers = |range: &Range| {
+        let covers = |range: &RegisteredRange| {
             address
                 .checked_sub(range.start)
                 .is_some_and(|offset| offset <= range.bytes && range.bytes - offset >= slice.len())

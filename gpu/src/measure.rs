@@ -75,10 +75,10 @@ impl<'a> Stripe<'a> {
 
     /// Reconstructs the first shard from the others.
     fn rebuild(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
-        let (first, others) = self.memory.split_at_mut(self.shard_bytes);
-        let mut shards = others.chunks_exact(self.shard_bytes);
+        let (first_shard, other_shards) = self.memory.split_at_mut(self.shard_bytes);
+        let mut shards = other_shards.chunks_exact(self.shard_bytes);
         let present = std::array::from_fn(|shard| if shard == 0 { None } else { shards.next() });
-        codec.reconstruct(&present, &mut [(0, first)])
+        codec.reconstruct(&present, &mut [(0, first_shard)])
     }
 
     fn run(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(), CodecError> {
@@ -89,12 +89,12 @@ impl<'a> Stripe<'a> {
     }
 
     /// Runs one round, and returns the wall-clock and CPU time per call.
-    fn round(
+    fn run_round(
         &mut self,
         codec: &dyn Codec,
         operation: Operation,
     ) -> Result<(Duration, Duration), CodecError> {
-        let (started, cpu_time) = (Instant::now(), thread_cpu_time());
+        let (started, start_cpu_time) = (Instant::now(), thread_cpu_time());
         let mut calls = 0;
         loop {
             self.run(codec, operation)?;
@@ -102,7 +102,7 @@ impl<'a> Stripe<'a> {
             if started.elapsed() >= ROUND_DURATION {
                 return Ok((
                     started.elapsed() / calls,
-                    thread_cpu_time().saturating_sub(cpu_time) / calls,
+                    thread_cpu_time().saturating_sub(start_cpu_time) / calls,
                 ));
             }
         }
@@ -125,7 +125,7 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
 
 /// Measures costs in `memory`, which holds [`STRIPE_BYTES`] and may or may not be registered. Takes
 /// well under a second.
-pub(crate) fn costs<D: Device>(
+pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
     memory: &mut [u8],
 ) -> Result<Costs, CodecError> {
@@ -134,15 +134,19 @@ pub(crate) fn costs<D: Device>(
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in SHARD_BYTES {
             let mut stripe = Stripe::new(memory, shard_bytes);
-            let (mut cpu, mut device, mut offload_cpu_time) = (Vec::new(), Vec::new(), Vec::new());
+            let (mut cpu_latencies, mut device_latencies, mut offload_cpu_time) =
+                (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
-                cpu.push(stripe.round(&**codec.cpu(), operation)?.0);
-                let (latency, cpu_time) = stripe.round(codec, operation)?;
-                device.push(latency);
+                cpu_latencies.push(stripe.run_round(&**codec.cpu(), operation)?.0);
+                let (latency, cpu_time) = stripe.run_round(codec, operation)?;
+                device_latencies.push(latency);
                 offload_cpu_time.push(cpu_time);
             }
-            let (cpu, device, offload_cpu_time) =
-                (median(cpu), median(device), median(offload_cpu_time));
+            let (cpu, device, offload_cpu_time) = (
+                median(cpu_latencies),
+                median(device_latencies),
+                median(offload_cpu_time),
+            );
             costs.push(Cost {
                 operation,
                 shard_bytes,
@@ -166,7 +170,7 @@ pub(crate) fn measure_encode_throughput(
 ) -> Result<f64, CodecError> {
     let started = Instant::now();
     let stripes = std::thread::scope(|scope| {
-        let callers: Vec<_> = buffers
+        let threads: Vec<_> = buffers
             .iter_mut()
             .map(|memory| {
                 scope.spawn(|| {
@@ -182,15 +186,15 @@ pub(crate) fn measure_encode_throughput(
                 })
             })
             .collect();
-        callers
+        threads
             .into_iter()
-            .map(|caller| caller.join().unwrap_or(Ok(0)))
+            .map(|thread| thread.join().unwrap_or(Ok(0)))
             .sum::<Result<u64, CodecError>>()
     })?;
     Ok(gb_per_s(stripes, shard_bytes, started.elapsed()))
 }
 
 /// Returns data throughput in 10^9 bytes per second.
-pub(crate) fn gb_per_s(stripes: u64, shard_bytes: usize, time: Duration) -> f64 {
-    stripes as f64 * (DATA_SHARDS * shard_bytes) as f64 / 1e9 / time.as_secs_f64()
+pub(crate) fn gb_per_s(stripes: u64, shard_bytes: usize, elapsed: Duration) -> f64 {
+    stripes as f64 * (DATA_SHARDS * shard_bytes) as f64 / 1e9 / elapsed.as_secs_f64()
 }

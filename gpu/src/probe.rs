@@ -36,34 +36,35 @@ pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)
 }
 
-pub(crate) fn probe_with_timeout(limit: Duration) -> Probe {
+pub(crate) fn probe_with_timeout(timeout: Duration) -> Probe {
     let failed_probe = |reason: DeviceError| Probe {
         driver: Err(reason.startup_message()),
         compiler: false,
         devices: Vec::new(),
     };
-    call_with_timeout(limit.scaled(), || Ok(detect())).unwrap_or_else(failed_probe)
+    call_with_timeout(timeout.scaled(), || Ok(detect())).unwrap_or_else(failed_probe)
 }
 
 fn detect() -> Probe {
-    let compiler = catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
+    let has_compiler =
+        catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
     if !catch_driver_panic(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {
         let reason = format!("the dynamic loader could not find {}", LOOKED_FOR[0]);
         return Probe {
             driver: Err(reason),
-            compiler,
+            compiler: has_compiler,
             devices: Vec::new(),
         };
     }
     match catch_driver_panic(|| Ok((ffi::probe::driver_version()?, ffi::probe::devices()?))) {
         Ok((version, devices)) => Probe {
             driver: Ok(version),
-            compiler,
+            compiler: has_compiler,
             devices,
         },
         Err(reason) => Probe {
             driver: Err(reason.to_string()),
-            compiler,
+            compiler: has_compiler,
             devices: Vec::new(),
         },
     }

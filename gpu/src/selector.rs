@@ -68,7 +68,7 @@ pub struct Costs(pub Vec<Cost>);
 impl Costs {
     /// Whether the device is the better choice. Its advantage grows with size, so the next smaller
     /// measured size is used.
-    fn prefer_device(
+    fn prefers_device(
         &self,
         operation: Operation,
         shard_bytes: usize,
@@ -95,7 +95,7 @@ impl Costs {
     }
 
     /// Whether the device is the better choice in any measured case.
-    fn ever_prefer_device(&self) -> bool {
+    fn ever_prefers_device(&self) -> bool {
         self.0
             .iter()
             .any(|cost| cost.device.min(cost.device_busy) < cost.cpu)
@@ -108,7 +108,7 @@ impl Costs {
         sizes.sort_unstable();
         sizes
             .into_iter()
-            .find(|bytes| self.prefer_device(Operation::Encode, *bytes, is_registered, is_loaded))
+            .find(|bytes| self.prefers_device(Operation::Encode, *bytes, is_registered, is_loaded))
     }
 }
 
@@ -116,21 +116,21 @@ impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
         let loads = [(false, "an idle"), (true, "a busy")];
-        for (number, ((is_registered, memory_kind), (is_loaded, load))) in memory_kinds
+        for (index, ((is_registered, memory_kind), (is_loaded, load))) in memory_kinds
             .into_iter()
             .flat_map(|memory_kind| loads.map(|load| (memory_kind, load)))
             .enumerate()
         {
-            let comma = if number == 0 { "" } else { ", " };
+            let separator = if index == 0 { "" } else { ", " };
             match self.encodes_from(is_registered, is_loaded) {
                 Some(bytes) => write!(
                     formatter,
-                    "{comma}{memory_kind} memory on {load} machine: GPU for shards of at least \
+                    "{separator}{memory_kind} memory on {load} machine: GPU for shards of at least \
                      {bytes} bytes"
                 )?,
                 None => write!(
                     formatter,
-                    "{comma}{memory_kind} memory on {load} machine: CPU"
+                    "{separator}{memory_kind} memory on {load} machine: CPU"
                 )?,
             }
         }
@@ -145,23 +145,23 @@ pub(crate) struct CodecSelector<D: Device> {
     costs: RwLock<Costs>,
     /// Number of calls currently running on the CPU.
     active_cpu_calls: AtomicUsize,
-    processors: usize,
+    processor_count: usize,
     counters: Arc<Counters>,
 }
 
 impl<D: Device> CodecSelector<D> {
     pub(crate) fn new(
         codec: DeviceCodec<D>,
-        when: When,
-        processors: usize,
+        mode: When,
+        processor_count: usize,
         counters: Arc<Counters>,
     ) -> Self {
         Self {
             codec,
-            mode: when,
+            mode,
             costs: RwLock::default(),
             active_cpu_calls: AtomicUsize::new(0),
-            processors,
+            processor_count,
             counters,
         }
     }
@@ -177,7 +177,7 @@ impl<D: Device> CodecSelector<D> {
 
     /// Whether any stripes are offloaded to the device.
     pub(crate) fn is_device_useful(&self) -> bool {
-        self.mode == When::Always || self.costs.read().ever_prefer_device()
+        self.mode == When::Always || self.costs.read().ever_prefers_device()
     }
 
     fn should_offload(&self, operation: Operation, sample: &[u8]) -> bool {
@@ -186,11 +186,11 @@ impl<D: Device> CodecSelector<D> {
             When::Measured => {
                 // Count this call too.
                 let is_loaded =
-                    self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processors;
+                    self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processor_count;
                 let is_registered = self.codec.is_registered(sample);
                 self.costs
                     .read()
-                    .prefer_device(operation, sample.len(), is_registered, is_loaded)
+                    .prefers_device(operation, sample.len(), is_registered, is_loaded)
                     && self.codec.engine().has_free_slot()
             }
         }
@@ -297,21 +297,22 @@ mod tests {
             cost(1 << 20, 600, 300, 200),
             cost(65536, 40, 80, 15),
         ]);
-        let prefer = |bytes, loaded| costs.prefer_device(Operation::Encode, bytes, true, loaded);
+        let prefers_device =
+            |bytes, is_loaded| costs.prefers_device(Operation::Encode, bytes, true, is_loaded);
         assert_eq!(
-            [4095, 4096, 65535, 65536].map(|bytes| prefer(bytes, true)),
+            [4095, 4096, 65535, 65536].map(|bytes| prefers_device(bytes, true)),
             [false, false, false, true]
         );
         assert_eq!(
-            [65536, (1 << 20) - 64, 1 << 20].map(|bytes| prefer(bytes, false)),
+            [65536, (1 << 20) - 64, 1 << 20].map(|bytes| prefers_device(bytes, false)),
             [false, false, true]
         );
         assert!(
-            !costs.prefer_device(Operation::Encode, 1 << 20, false, true),
+            !costs.prefers_device(Operation::Encode, 1 << 20, false, true),
             "not measured for this kind of memory"
         );
         assert!(
-            !costs.prefer_device(Operation::Rebuild, 1 << 20, true, true),
+            !costs.prefers_device(Operation::Rebuild, 1 << 20, true, true),
             "not measured for this operation"
         );
         assert_eq!(
@@ -324,9 +325,10 @@ mod tests {
         assert!(costs.to_string().ends_with(
             "other memory on an idle machine: CPU, other memory on a busy machine: CPU"
         ));
-        assert!(!Costs::default().prefer_device(Operation::Encode, 1 << 20, true, true));
+        assert!(!Costs::default().prefers_device(Operation::Encode, 1 << 20, true, true));
         assert!(
-            costs.ever_prefer_device() && !Costs(vec![cost(4096, 4, 60, 10)]).ever_prefer_device()
+            costs.ever_prefers_device()
+                && !Costs(vec![cost(4096, 4, 60, 10)]).ever_prefers_device()
         );
     }
 }

@@ -55,8 +55,8 @@ pub(crate) struct Work {
     /// The shards that are read.
     pub(crate) sources: [usize; DATA_SHARDS],
     /// The shards that are written.
-    requested: [usize; PARITY_SHARDS],
-    rows: usize,
+    output_indices: [usize; PARITY_SHARDS],
+    output_count: usize,
     /// One row per requested shard, over either the sources or the four syndromes.
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
 }
@@ -67,8 +67,8 @@ impl Work {
         Self {
             kernel: Kernel::Encode,
             sources: std::array::from_fn(|shard| shard),
-            requested: std::array::from_fn(|row| DATA_SHARDS + row),
-            rows: PARITY_SHARDS,
+            output_indices: std::array::from_fn(|row| DATA_SHARDS + row),
+            output_count: PARITY_SHARDS,
             coefficients: [[0; DATA_SHARDS]; PARITY_SHARDS],
         }
     }
@@ -96,27 +96,27 @@ impl Work {
         Some(Self {
             kernel,
             sources: plan.sources,
-            requested: indexes,
-            rows: requested.len(),
+            output_indices: indexes,
+            output_count: requested.len(),
             coefficients,
         })
     }
 
     /// Returns the output shards, in the order in which they follow the sources.
-    pub(crate) fn requested(&self) -> &[usize] {
-        &self.requested[..self.rows]
+    pub(crate) fn output_indices(&self) -> &[usize] {
+        &self.output_indices[..self.output_count]
     }
 
     /// Builds the kernel's second parameter. `Product` and `Syndrome` consist only of 32-bit words,
     /// so they have no padding.
     pub(crate) fn plan_parameter(&self) -> Vec<u32> {
-        let terms = match self.kernel {
+        let term_count = match self.kernel {
             Kernel::Encode => return Vec::new(),
             Kernel::Product1 | Kernel::Product2 => DATA_SHARDS,
             Kernel::Syndrome3 | Kernel::Syndrome4 => PARITY_SHARDS,
         };
         let mut words = Vec::new();
-        for row in &self.coefficients[..self.rows] {
+        for row in &self.coefficients[..self.output_count] {
             for bit in 0..8 {
                 let mask = |coefficient: &u8| {
                     if coefficient >> bit & 1 == 1 {
@@ -125,11 +125,11 @@ impl Work {
                         0
                     }
                 };
-                words.extend(row[..terms].iter().map(mask));
+                words.extend(row[..term_count].iter().map(mask));
             }
         }
-        let requested = self.requested().iter().map(|shard| *shard as u32);
-        if terms == DATA_SHARDS {
+        let requested = self.output_indices().iter().map(|shard| *shard as u32);
+        if term_count == DATA_SHARDS {
             words.extend(
                 self.sources
                     .iter()
@@ -138,7 +138,7 @@ impl Work {
             );
         } else {
             words.extend(requested);
-            words.push(self.sources.iter().fold(0, |used, shard| used | 1 << shard));
+            words.push(self.sources.iter().fold(0, |mask, shard| mask | 1 << shard));
         }
         words
     }
@@ -149,19 +149,19 @@ impl Work {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Stripe {
     shards: [u64; TOTAL_SHARDS],
-    vectors: u64,
+    vector_count: u64,
 }
 
 impl Stripe {
     /// Lays out the sources and outputs of `work` from `base`.
     pub(crate) fn for_work(base: u64, shard_bytes: usize, work: &Work) -> Self {
         let mut shards = [0; TOTAL_SHARDS];
-        for (position, shard) in work.sources.iter().chain(work.requested()).enumerate() {
+        for (position, shard) in work.sources.iter().chain(work.output_indices()).enumerate() {
             shards[*shard] = base + (position * shard_bytes) as u64;
         }
         Self {
             shards,
-            vectors: (shard_bytes / VECTOR_BYTES) as u64,
+            vector_count: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
 
@@ -170,13 +170,13 @@ impl Stripe {
         let shards = std::array::from_fn(|shard| base + (shard * shard_bytes) as u64);
         Self {
             shards,
-            vectors: (shard_bytes / VECTOR_BYTES) as u64,
+            vector_count: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
 
     /// Returns the number of thread blocks needed.
     fn blocks(&self) -> u32 {
-        self.vectors.div_ceil(u64::from(THREADS)) as u32
+        self.vector_count.div_ceil(u64::from(THREADS)) as u32
     }
 }
 
@@ -192,7 +192,7 @@ impl Batch {
         let words = self
             .0
             .iter()
-            .flat_map(|stripe| stripe.shards.into_iter().chain([stripe.vectors]));
+            .flat_map(|stripe| stripe.shards.into_iter().chain([stripe.vector_count]));
         words.flat_map(u64::to_le_bytes).collect()
     }
 }
@@ -224,14 +224,14 @@ mod tests {
 
     /// The driver accepts at most 4 KiB of parameters.
     #[test]
-    fn the_parameters_fit_a_launch() {
+    fn parameters_fit_the_launch_limit() {
         let present = std::array::from_fn(|shard| shard >= 4);
-        for requested in 1..=4 {
-            let lost: Vec<usize> = (0..requested).collect();
+        for lost_count in 1..=4 {
+            let lost: Vec<usize> = (0..lost_count).collect();
             let work = Work::rebuild(present, &lost).unwrap();
             assert!(
                 size_of::<Batch>() + 4 * work.plan_parameter().len() <= 4096,
-                "{requested}"
+                "{lost_count}"
             );
         }
         assert_eq!(Work::rebuild(present, &[]), None);

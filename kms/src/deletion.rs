@@ -2,7 +2,7 @@
 
 use crate::KeyError;
 use crate::keyring::{DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring};
-use crate::store::{KeyringStore, change};
+use crate::store::{KeyringStore, update_keyring};
 use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, sleep};
@@ -21,39 +21,47 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn delete_after(
     store: &dyn KeyringStore,
     id: &str,
-    wait: Duration,
+    waiting_period: Duration,
 ) -> Result<(), KeyError> {
-    schedule_deletion(store, id, wait, CLUSTER_TIME_TIMEOUT.scaled()).await
+    schedule_deletion(store, id, waiting_period, CLUSTER_TIME_TIMEOUT.scaled()).await
 }
 
 async fn schedule_deletion(
     store: &dyn KeyringStore,
     id: &str,
-    wait: Duration,
+    waiting_period: Duration,
     timeout: Duration,
 ) -> Result<(), KeyError> {
-    let initial_time_s = store.time_s().await?;
-    change(store, |ring| {
-        Ok(ring.put(&ring.find(id)?.scheduled_for_deletion(DELETION_TIME_UNSET)?))
+    let initial_time_s = store.cluster_time_s().await?;
+    update_keyring(store, |keyring| {
+        Ok(keyring.put_changes(
+            &keyring
+                .find(id)?
+                .scheduled_for_deletion(DELETION_TIME_UNSET)?,
+        ))
     })
     .await?;
     let now_s = wait_for_time_advance(store, initial_time_s, timeout).await?;
-    let at_s = now_s
-        .saturating_add(wait.as_secs())
+    let delete_at_s = now_s
+        .saturating_add(waiting_period.as_secs())
         .min(DELETION_TIME_UNSET - 1);
-    change(store, |ring| set_deletion_time(ring, id, at_s))
+    update_keyring(store, |keyring| set_deletion_time(keyring, id, delete_at_s))
         .await
         .map(drop)
 }
 
-fn set_deletion_time(ring: &Keyring, id: &str, at_s: u64) -> Result<DocumentChanges, KeyError> {
-    let key = ring.find(id)?;
+fn set_deletion_time(
+    keyring: &Keyring,
+    id: &str,
+    delete_at_s: u64,
+) -> Result<DocumentChanges, KeyError> {
+    let key = keyring.find(id)?;
     if (key.state, key.delete_at_s) != (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) {
         return Err(KeyError::Rejected(format!(
             "the key {id} was changed concurrently; that change is kept"
         )));
     }
-    Ok(ring.put(&key.scheduled_for_deletion(at_s)?))
+    Ok(keyring.put_changes(&key.scheduled_for_deletion(delete_at_s)?))
 }
 
 async fn wait_for_time_advance(
@@ -63,7 +71,7 @@ async fn wait_for_time_advance(
 ) -> Result<u64, KeyError> {
     let deadline = Instant::now() + timeout;
     loop {
-        match store.time_s().await? {
+        match store.cluster_time_s().await? {
             Some(now_s) if Some(now_s) > initial_time_s => return Ok(now_s),
             _ if Instant::now() > deadline => {
                 let reason = "the cluster time is not advancing, which happens while half of the nodes are \
@@ -90,15 +98,15 @@ mod tests {
 
     #[async_trait]
     impl KeyringStore for MockClockStore {
-        fn cached(&self) -> Arc<Config> {
-            self.0.cached()
+        fn cached_config(&self) -> Arc<Config> {
+            self.0.cached_config()
         }
 
-        async fn latest(&self) -> Result<Arc<Config>, KeyError> {
-            self.0.latest().await
+        async fn latest_config(&self) -> Result<Arc<Config>, KeyError> {
+            self.0.latest_config().await
         }
 
-        async fn time_s(&self) -> Result<Option<u64>, KeyError> {
+        async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError> {
             let mut times = self.1.lock();
             Ok(if times.len() > 1 {
                 times.remove(0)
@@ -107,20 +115,20 @@ mod tests {
             })
         }
 
-        async fn change(
+        async fn commit_changes(
             &self,
             revision: u64,
             documents: DocumentChanges,
         ) -> Result<bool, KeyError> {
-            self.0.change(revision, documents).await
+            self.0.commit_changes(revision, documents).await
         }
     }
 
     #[tokio::test]
     async fn waiting_period_starts_after_cluster_time_advances() {
-        let (wait, long_timeout) = (Duration::from_secs(100), Duration::from_secs(60));
+        let (waiting_period, long_timeout) = (Duration::from_secs(100), Duration::from_secs(60));
         // Cluster time is stale, was never set, or does not advance.
-        for (times, delete_at, timeout) in [
+        for (times, expected_delete_at_s, timeout) in [
             (
                 vec![Some(1000), Some(1000), Some(90_000)],
                 Some(90_100),
@@ -134,16 +142,18 @@ mod tests {
             (vec![Some(1000)], None, Duration::ZERO),
         ] {
             let store = MockClockStore(MemoryStore::default(), Mutex::new(times));
-            let key = (
+            let key_document = (
                 "key/a".to_owned(),
                 Some("{\"id\":\"a\",\"state\":\"enabled\"}".to_owned()),
             );
-            assert!(store.change(0, vec![key]).await.unwrap());
+            assert!(store.commit_changes(0, vec![key_document]).await.unwrap());
             assert_eq!(
-                schedule_deletion(&store, "a", wait, timeout).await.is_ok(),
-                delete_at.is_some()
+                schedule_deletion(&store, "a", waiting_period, timeout)
+                    .await
+                    .is_ok(),
+                expected_delete_at_s.is_some()
             );
-            let key = Keyring::from_config(&store.cached())
+            let key = Keyring::from_config(&store.cached_config())
                 .find("a")
                 .unwrap()
                 .clone();
@@ -151,7 +161,7 @@ mod tests {
                 (key.state, key.delete_at_s),
                 (
                     KeyState::PendingDeletion,
-                    delete_at.or(Some(DELETION_TIME_UNSET))
+                    expected_delete_at_s.or(Some(DELETION_TIME_UNSET))
                 )
             );
         }

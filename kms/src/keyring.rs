@@ -16,7 +16,7 @@ use tenfour_types::SharedMap;
 
 /// The key that wraps data keys for SSE-S3, and for SSE-KMS requests that name no key. Created on
 /// first use.
-pub const DEFAULT_KEY: &str = "default";
+pub const DEFAULT_KEY_ID: &str = "default";
 /// Placeholder deletion time of a key whose waiting period has not started yet.
 pub const DELETION_TIME_UNSET: u64 = u64::MAX;
 /// Maximum length of a key id.
@@ -26,7 +26,7 @@ const DESCRIPTION_CHARS_MAX: usize = 8192;
 /// Maximum number of versions per key: 50 years of monthly rotation.
 const VERSIONS_MAX: usize = 600;
 /// Prefix of the keyring's document names.
-const PREFIX: &str = "key/";
+const DOCUMENT_PREFIX: &str = "key/";
 
 /// Whether a key may be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub enum KeyState {
 /// A key in the keyring.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RingKey {
+pub struct KeyringKey {
     /// The id by which requests name the key.
     pub id: String,
     pub description: String,
@@ -78,7 +78,7 @@ pub struct KeyVersion {
 /// All keys in one version of the configuration.
 #[derive(Debug, Default)]
 pub struct Keyring {
-    keys: BTreeMap<String, RingKey>,
+    keys: BTreeMap<String, KeyringKey>,
     /// Ids of keys whose documents cannot be parsed.
     unreadable_ids: BTreeSet<String>,
 }
@@ -95,33 +95,33 @@ impl Keyring {
     }
 
     fn from_documents(documents: &SharedMap<String, String>) -> Self {
-        let mut ring = Self::default();
-        for (document_name, text) in documents.range(PREFIX.to_owned()..) {
-            let Some(id) = document_name.strip_prefix(PREFIX) else {
+        let mut keyring = Self::default();
+        for (document_name, text) in documents.range(DOCUMENT_PREFIX.to_owned()..) {
+            let Some(id) = document_name.strip_prefix(DOCUMENT_PREFIX) else {
                 break;
             };
-            match serde_json::from_str::<RingKey>(text) {
-                Ok(key) if key.id == id => drop(ring.keys.insert(id.to_owned(), key)),
-                _ => drop(ring.unreadable_ids.insert(id.to_owned())),
+            match serde_json::from_str::<KeyringKey>(text) {
+                Ok(key) if key.id == id => drop(keyring.keys.insert(id.to_owned(), key)),
+                _ => drop(keyring.unreadable_ids.insert(id.to_owned())),
             }
         }
-        ring
+        keyring
     }
 
     /// Returns all keys, ordered by id.
-    pub fn keys(&self) -> impl Iterator<Item = &RingKey> {
+    pub fn keys(&self) -> impl Iterator<Item = &KeyringKey> {
         self.keys.values()
     }
 
     /// Returns the keys' metadata for operators, without key material.
     pub fn as_json(&self) -> Value {
-        let key = |key: &RingKey| {
+        let key_json = |key: &KeyringKey| {
             let delete_at_s = key
                 .delete_at_s
-                .filter(|delete_at| *delete_at != DELETION_TIME_UNSET);
+                .filter(|delete_at_s| *delete_at_s != DELETION_TIME_UNSET);
             json!({ "id": key.id, "state": key.state, "restricted": key.restricted, "created_s": key.created_s, "delete_at_s": delete_at_s, "versions": key.versions.len() })
         };
-        self.keys().map(key).collect()
+        self.keys().map(key_json).collect()
     }
 
     /// Returns the ids of keys whose documents cannot be parsed, perhaps because a newer release
@@ -130,7 +130,7 @@ impl Keyring {
         self.unreadable_ids.iter().map(String::as_str)
     }
 
-    pub fn find(&self, id: &str) -> Result<&RingKey, KeyError> {
+    pub fn find(&self, id: &str) -> Result<&KeyringKey, KeyError> {
         if self.unreadable_ids.contains(id) {
             let reason =
                 format!("this version of tenfour cannot parse the document of the key {id}");
@@ -142,7 +142,7 @@ impl Keyring {
     }
 
     /// Returns the key with this id, if it is enabled.
-    pub fn find_enabled(&self, id: &str) -> Result<&RingKey, KeyError> {
+    pub fn find_enabled(&self, id: &str) -> Result<&KeyringKey, KeyError> {
         let key = self.find(id)?;
         if key.state == KeyState::Enabled {
             Ok(key)
@@ -165,20 +165,20 @@ impl Keyring {
     /// Returns the master key for sealing new material: the master key that sealed the newest
     /// existing version. A new master key, which some gateways may still lack, is thus not used
     /// until the keyring is resealed.
-    fn sealing_key<'a>(&self, masters: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
-        let newest = self.versions().max_by_key(|version| version.created_s);
-        match newest {
-            Some(version) => masters
+    fn sealing_key<'a>(&self, master_keys: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
+        let newest_version = self.versions().max_by_key(|version| version.created_s);
+        match newest_version {
+            Some(version) => master_keys
                 .find(&version.master)
-                .ok_or_else(|| missing_master_error(masters, &version.master)),
-            None => masters.iter().next().ok_or(KeyError::NoMasterKey),
+                .ok_or_else(|| missing_master_error(master_keys, &version.master)),
+            None => master_keys.iter().next().ok_or(KeyError::NoMasterKey),
         }
     }
 
     /// Returns the changes that create a key.
     pub fn create(
         &self,
-        masters: &MasterKeys,
+        master_keys: &MasterKeys,
         id: &str,
         description: &str,
         now_s: u64,
@@ -193,34 +193,34 @@ impl Keyring {
         if self.keys.contains_key(id) || self.unreadable_ids.contains(id) {
             return Err(KeyError::Rejected(format!("the key {id} already exists")));
         }
-        let mut key = RingKey {
+        let mut key = KeyringKey {
             id: id.to_owned(),
             created_s: now_s,
-            ..RingKey::default()
+            ..KeyringKey::default()
         };
         key.set_description(description)?;
-        key.add_version(self.sealing_key(masters)?, now_s)?;
-        Ok(vec![key.document()])
+        key.add_version(self.sealing_key(master_keys)?, now_s)?;
+        Ok(vec![key.to_document()])
     }
 
     /// Adds a new version to a key. The new version wraps data keys from now on; older versions can
     /// still unwrap.
     pub fn rotate(
         &self,
-        masters: &MasterKeys,
+        master_keys: &MasterKeys,
         id: &str,
         now_s: u64,
     ) -> Result<DocumentChanges, KeyError> {
         let mut key = self.find_enabled(id)?.clone();
-        key.add_version(self.sealing_key(masters)?, now_s)?;
-        Ok(vec![key.document()])
+        key.add_version(self.sealing_key(master_keys)?, now_s)?;
+        Ok(vec![key.to_document()])
     }
 
     /// Reseals all key material with `new_master`. The master keys that currently seal it must be
     /// in `master_keys`.
     pub fn reseal(
         &self,
-        masters: &MasterKeys,
+        master_keys: &MasterKeys,
         new_master: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
         if let Some(id) = self.unreadable_ids().next() {
@@ -235,28 +235,28 @@ impl Keyring {
                 .iter_mut()
                 .filter(|version| version.master != new_master.name())
             {
-                let material = version.unseal(&id, masters)?;
+                let material = version.unseal(&id, master_keys)?;
                 version.seal(&id, &material, new_master);
             }
             if self.keys.get(&id) != Some(&key) {
-                changes.push(key.document());
+                changes.push(key.to_document());
             }
         }
         Ok(changes)
     }
 
     /// Returns the change that stores an updated key.
-    pub fn put(&self, key: &RingKey) -> DocumentChanges {
-        vec![key.document()]
+    pub fn put_changes(&self, key: &KeyringKey) -> DocumentChanges {
+        vec![key.to_document()]
     }
 
     /// Returns the changes that remove keys whose deletion time has passed.
-    pub fn remove_overdue(&self, now_s: u64) -> DocumentChanges {
-        let is_due = |key: &&RingKey| {
+    pub fn overdue_removal_changes(&self, now_s: u64) -> DocumentChanges {
+        let is_due = |key: &&KeyringKey| {
             key.state == KeyState::PendingDeletion
-                && key
-                    .delete_at_s
-                    .is_some_and(|delete_at| delete_at <= now_s && delete_at != DELETION_TIME_UNSET)
+                && key.delete_at_s.is_some_and(|delete_at_s| {
+                    delete_at_s <= now_s && delete_at_s != DELETION_TIME_UNSET
+                })
         };
         self.keys
             .values()
@@ -266,7 +266,7 @@ impl Keyring {
     }
 }
 
-impl RingKey {
+impl KeyringKey {
     pub fn set_description(&mut self, description: &str) -> Result<(), KeyError> {
         if description.chars().count() > DESCRIPTION_CHARS_MAX {
             let reason =
@@ -298,8 +298,8 @@ impl RingKey {
     }
 
     /// Returns a copy that is pending deletion at `delete_at_s`, in Unix seconds.
-    pub fn scheduled_for_deletion(&self, at_s: u64) -> Result<Self, KeyError> {
-        Ok(self.with_state(KeyState::PendingDeletion, Some(at_s)))
+    pub fn scheduled_for_deletion(&self, delete_at_s: u64) -> Result<Self, KeyError> {
+        Ok(self.with_state(KeyState::PendingDeletion, Some(delete_at_s)))
     }
 
     /// Returns a copy with its deletion cancelled. The key stays disabled.
@@ -314,7 +314,7 @@ impl RingKey {
     }
 
     /// Returns a copy with the `restricted` flag set or cleared.
-    pub fn restricted(&self, restricted: bool) -> Self {
+    pub fn with_restricted(&self, restricted: bool) -> Self {
         Self {
             restricted,
             ..self.clone()
@@ -333,10 +333,10 @@ impl RingKey {
     }
 
     /// Checks that `master_keys` can unseal all versions of the key.
-    pub fn check(&self, masters: &MasterKeys) -> Result<(), KeyError> {
+    pub fn check_unsealable(&self, master_keys: &MasterKeys) -> Result<(), KeyError> {
         self.versions
             .iter()
-            .try_for_each(|version| version.unseal(&self.id, masters).map(drop))
+            .try_for_each(|version| version.unseal(&self.id, master_keys).map(drop))
     }
 
     fn add_version(&mut self, master: &MasterKey, now_s: u64) -> Result<(), KeyError> {
@@ -363,12 +363,12 @@ impl RingKey {
     /// Unseals the newest version, and returns its id and wrapping key.
     pub(super) fn unseal_newest(
         &self,
-        masters: &MasterKeys,
+        master_keys: &MasterKeys,
     ) -> Result<(u32, WrappingKey), KeyError> {
         let version = self.versions.last().ok_or(KeyError::Damaged)?;
         Ok((
             version.id,
-            WrappingKey::from_data_key(version.unseal(&self.id, masters)?),
+            WrappingKey::from_data_key(version.unseal(&self.id, master_keys)?),
         ))
     }
 
@@ -376,16 +376,16 @@ impl RingKey {
     pub(super) fn unseal_version(
         &self,
         id: u32,
-        masters: &MasterKeys,
+        master_keys: &MasterKeys,
     ) -> Result<WrappingKey, KeyError> {
         let version = self.versions.iter().find(|version| version.id == id);
         let version = version.ok_or_else(|| KeyError::NoSuchKey(self.id.clone()))?;
         Ok(WrappingKey::from_data_key(
-            version.unseal(&self.id, masters)?,
+            version.unseal(&self.id, master_keys)?,
         ))
     }
 
-    fn document(&self) -> (String, Option<String>) {
+    fn to_document(&self) -> (String, Option<String>) {
         (
             document_name(&self.id),
             Some(serde_json::to_string(self).unwrap_or_default()),
@@ -394,29 +394,29 @@ impl RingKey {
 }
 
 impl KeyVersion {
-    fn context(&self, key: &str) -> Vec<u8> {
-        format!("tenfour keyring v1\0{key}\0{}", self.id).into_bytes()
+    fn associated_data(&self, key_id: &str) -> Vec<u8> {
+        format!("tenfour keyring v1\0{key_id}\0{}", self.id).into_bytes()
     }
 
-    fn seal(&mut self, key: &str, material: &DataKey, master: &MasterKey) {
-        self.sealed = hex::encode(master.key().wrap(material, &self.context(key)));
+    fn seal(&mut self, key_id: &str, material: &DataKey, master: &MasterKey) {
+        self.sealed = hex::encode(master.key().wrap(material, &self.associated_data(key_id)));
         master.name().clone_into(&mut self.master);
     }
 
-    fn unseal(&self, key: &str, masters: &MasterKeys) -> Result<DataKey, KeyError> {
-        let master = masters
+    fn unseal(&self, key_id: &str, master_keys: &MasterKeys) -> Result<DataKey, KeyError> {
+        let master = master_keys
             .find(&self.master)
-            .ok_or_else(|| missing_master_error(masters, &self.master))?;
-        let sealed = hex::decode(&self.sealed).map_err(|_| KeyError::Damaged)?;
+            .ok_or_else(|| missing_master_error(master_keys, &self.master))?;
+        let sealed_material = hex::decode(&self.sealed).map_err(|_| KeyError::Damaged)?;
         master
             .key()
-            .unwrap(&sealed, &self.context(key))
+            .unwrap(&sealed_material, &self.associated_data(key_id))
             .map_err(|_| KeyError::Damaged)
     }
 }
 
-fn missing_master_error(masters: &MasterKeys, master_name: &str) -> KeyError {
-    if masters.is_empty() {
+fn missing_master_error(master_keys: &MasterKeys, master_name: &str) -> KeyError {
+    if master_keys.is_empty() {
         KeyError::NoMasterKey
     } else {
         KeyError::WrongMasterKey(master_name.to_owned())
@@ -424,7 +424,7 @@ fn missing_master_error(masters: &MasterKeys, master_name: &str) -> KeyError {
 }
 
 fn document_name(id: &str) -> String {
-    format!("{PREFIX}{id}")
+    format!("{DOCUMENT_PREFIX}{id}")
 }
 
 fn is_valid_id(id: &str) -> bool {

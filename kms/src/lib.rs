@@ -17,7 +17,7 @@ pub mod store;
 #[cfg(test)]
 mod tests;
 
-use keyring::{DEFAULT_KEY, Keyring};
+use keyring::{DEFAULT_KEY_ID, Keyring};
 use master::MasterKeys;
 use service::{ServiceConfig, ServiceConfigError, ServiceKey, Services};
 use std::fmt;
@@ -41,7 +41,7 @@ const SERVICE_TAG: u8 = 2;
 pub struct KeysConfig {
     /// The keys that seal the keyring. Empty by default, in which case keyring keys can be neither
     /// used nor created.
-    pub masters: MasterKeys,
+    pub master_keys: MasterKeys,
     /// External key services. None by default.
     pub services: Vec<ServiceConfig>,
     /// The region in the ARNs of keyring keys, as used in policies. Default `us-east-1`.
@@ -52,7 +52,7 @@ impl Default for KeysConfig {
     fn default() -> Self {
         let region = "us-east-1".to_owned();
         Self {
-            masters: MasterKeys::default(),
+            master_keys: MasterKeys::default(),
             services: Vec::new(),
             region,
         }
@@ -127,7 +127,7 @@ pub enum KeyError {
 
 /// Wraps and unwraps data keys. The default has no master key, so it supports only SSE-C.
 pub struct KeyManager {
-    masters: MasterKeys,
+    master_keys: MasterKeys,
     services: Services,
     region: String,
     store: Arc<dyn KeyringStore>,
@@ -136,10 +136,12 @@ pub struct KeyManager {
 impl Default for KeyManager {
     fn default() -> Self {
         let KeysConfig {
-            masters, region, ..
+            master_keys,
+            region,
+            ..
         } = KeysConfig::default();
         Self {
-            masters,
+            master_keys,
             services: Services::default(),
             region,
             store: Arc::<MemoryStore>::default(),
@@ -151,7 +153,7 @@ impl KeyManager {
     /// For tests: creates a manager with one master key and an in-memory keyring.
     pub fn new(master: &DataKey) -> Self {
         Self {
-            masters: MasterKeys::single(master),
+            master_keys: MasterKeys::single(master),
             ..Self::default()
         }
     }
@@ -159,12 +161,12 @@ impl KeyManager {
     /// Creates a manager whose keyring is stored in the cluster's metadata.
     pub fn for_cluster(metadata: Metadata, config: KeysConfig) -> Result<Self, ServiceConfigError> {
         let KeysConfig {
-            masters,
+            master_keys,
             services,
             region,
         } = config;
         Ok(Self {
-            masters,
+            master_keys,
             services: Services::new(&services)?,
             region,
             store: Arc::new(metadata),
@@ -183,8 +185,8 @@ impl KeyManager {
         if *kind != EncryptionKind::Kms || data_key.first() != Some(&KEYRING_TAG) {
             return None;
         }
-        let ring = self.cached_ring(config);
-        let key = ring.find(key_id).ok().filter(|key| key.restricted)?;
+        let keyring = self.cached_keyring(config);
+        let key = keyring.find(key_id).ok().filter(|key| key.restricted)?;
         Some(format!(
             "arn:aws:kms:{}:{ACCOUNT}:key/{}",
             self.region, key.id
@@ -201,11 +203,15 @@ impl KeyManager {
 
     /// Rejects an unusable keyring key as [`KeyManager::unwrap_data_key`] would, but without
     /// unwrapping, so it needs no master key or key service.
-    pub async fn check(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
+    pub async fn check_key_usable(
+        &self,
+        config: &Config,
+        encryption: &Encryption,
+    ) -> Result<(), KeyError> {
         match self.check_cached(config, encryption) {
             // The key may be newer than the cached keyring.
             Err(KeyError::NoSuchKey(_)) => {
-                Keyring::from_config(&*self.store.latest().await?)
+                Keyring::from_config(&*self.store.latest_config().await?)
                     .find_enabled(&encryption.key_id)?;
                 Ok(())
             }
@@ -222,7 +228,7 @@ impl KeyManager {
             ..
         } = encryption;
         if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_TAG) {
-            self.cached_ring(config).find_enabled(key_id)?;
+            self.cached_keyring(config).find_enabled(key_id)?;
         }
         Ok(())
     }
@@ -296,14 +302,17 @@ impl KeyManager {
                 .map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
-            (&KEYRING_TAG, wrapped) => {
-                let (version, wrapped) = wrapped.split_first_chunk().ok_or(KeyError::Damaged)?;
-                let version = self
-                    .unseal_version(config, key_id, u32::from_be_bytes(*version))
+            (&KEYRING_TAG, payload) => {
+                let (version_id, wrapped_key) =
+                    payload.split_first_chunk().ok_or(KeyError::Damaged)?;
+                let wrapping_key = self
+                    .unseal_version(config, key_id, u32::from_be_bytes(*version_id))
                     .await?;
-                version.unwrap(wrapped, &aad).map_err(|_| KeyError::Damaged)
+                wrapping_key
+                    .unwrap(wrapped_key, &aad)
+                    .map_err(|_| KeyError::Damaged)
             }
-            (&SERVICE_TAG, wrapped) => {
+            (&SERVICE_TAG, wrapped_key) => {
                 let listed_key = self.services.find(key_id, key_id_from_name(key_id));
                 let service_key = listed_key
                     .or_else(|| {
@@ -315,7 +324,7 @@ impl KeyManager {
                             "no `[[kms]]` entry of this gateway lists the key {key_id}"
                         ))
                     })?;
-                service_key.unwrap(wrapped, &aad, context).await
+                service_key.unwrap(wrapped_key, &aad, context).await
             }
             _ => Err(KeyError::Damaged),
         }
@@ -328,20 +337,22 @@ impl KeyManager {
         kind: EncryptionKind,
         key_name: Option<&str>,
         context: Option<&str>,
-        is_shared: bool,
+        uses_bucket_key: bool,
     ) -> Result<Encryption, KeyError> {
         let (id, service_key) = match key_name {
             None => match self.services.default_key() {
                 Some(service_key) => (service_key.id, Some(service_key)),
-                None => (DEFAULT_KEY, None),
+                None => (DEFAULT_KEY_ID, None),
             },
             Some(key_name) => self.resolve_key(config, key_name),
         };
         let aad = associated_data(kind, id, context);
         let data_key = match service_key {
             Some(service_key) => {
-                let wrapped = service_key.wrap(key, &aad, context, is_shared).await?;
-                [&[SERVICE_TAG][..], &wrapped].concat()
+                let wrapped_key = service_key
+                    .wrap(key, &aad, context, uses_bucket_key)
+                    .await?;
+                [&[SERVICE_TAG][..], &wrapped_key].concat()
             }
             None => self.wrap_with_keyring(config, id, key, &aad).await?,
         };
@@ -352,7 +363,7 @@ impl KeyManager {
             data_key,
             key_id,
             context,
-            bucket_key: is_shared && kind == EncryptionKind::Kms,
+            bucket_key: uses_bucket_key && kind == EncryptionKind::Kms,
         })
     }
 
@@ -369,7 +380,7 @@ impl KeyManager {
             return (service_key.id, Some(service_key));
         }
         let is_not_in_keyring = matches!(
-            self.cached_ring(config).find(id),
+            self.cached_keyring(config).find(id),
             Err(KeyError::NoSuchKey(_))
         );
         match self
@@ -389,16 +400,17 @@ impl KeyManager {
         key: &DataKey,
         associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
-        let ring = match self.keyring_containing(config, id).await {
-            Err(KeyError::NoSuchKey(missing)) if missing == DEFAULT_KEY => {
+        let keyring = match self.keyring_containing(config, id).await {
+            Err(KeyError::NoSuchKey(missing_id)) if missing_id == DEFAULT_KEY_ID => {
                 self.ensure_default_key().await?
             }
             result => result?,
         };
-        let (version, wrapping_key) = ring.find_enabled(id)?.unseal_newest(&self.masters)?;
+        let (version_id, wrapping_key) =
+            keyring.find_enabled(id)?.unseal_newest(&self.master_keys)?;
         Ok([
             &[KEYRING_TAG][..],
-            &version.to_be_bytes(),
+            &version_id.to_be_bytes(),
             &wrapping_key.wrap(key, associated_data),
         ]
         .concat())
@@ -409,23 +421,26 @@ impl KeyManager {
         &self,
         config: &Config,
         id: &str,
-        number: u32,
+        version_id: u32,
     ) -> Result<WrappingKey, KeyError> {
-        let ring = self.keyring_containing(config, id).await?;
-        match ring.find_enabled(id)?.unseal_version(number, &self.masters) {
+        let keyring = self.keyring_containing(config, id).await?;
+        match keyring
+            .find_enabled(id)?
+            .unseal_version(version_id, &self.master_keys)
+        {
             Err(KeyError::NoSuchKey(_)) => {}
             result => return result,
         }
-        Keyring::from_config(&*self.store.latest().await?)
+        Keyring::from_config(&*self.store.latest_config().await?)
             .find_enabled(id)?
-            .unseal_version(number, &self.masters)
+            .unseal_version(version_id, &self.master_keys)
     }
 
     /// Returns the keyring of `config` or of the store's cache, whichever is newer.
-    fn cached_ring(&self, config: &Config) -> Arc<Keyring> {
-        let cached = self.store.cached();
-        Keyring::from_config(if cached.version > config.version {
-            &cached
+    fn cached_keyring(&self, config: &Config) -> Arc<Keyring> {
+        let cached_config = self.store.cached_config();
+        Keyring::from_config(if cached_config.version > config.version {
+            &cached_config
         } else {
             config
         })
@@ -437,27 +452,27 @@ impl KeyManager {
         config: &Config,
         id: &str,
     ) -> Result<Arc<Keyring>, KeyError> {
-        let ring = self.cached_ring(config);
-        match ring.find(id) {
+        let keyring = self.cached_keyring(config);
+        match keyring.find(id) {
             Err(KeyError::NoSuchKey(_)) => {}
-            result => return result.map(|_| ring.clone()),
+            result => return result.map(|_| keyring.clone()),
         }
-        let ring = Keyring::from_config(&*self.store.latest().await?);
-        ring.find(id)?;
-        Ok(ring)
+        let keyring = Keyring::from_config(&*self.store.latest_config().await?);
+        keyring.find(id)?;
+        Ok(keyring)
     }
 
     async fn ensure_default_key(&self) -> Result<Arc<Keyring>, KeyError> {
         let description = "created automatically, for SSE-S3 and for SSE-KMS without a key id";
-        let create_if_missing = |ring: &Keyring| match ring.find(DEFAULT_KEY) {
+        let create_if_missing = |keyring: &Keyring| match keyring.find(DEFAULT_KEY_ID) {
             Err(KeyError::NoSuchKey(_)) => {
-                ring.create(&self.masters, DEFAULT_KEY, description, now_s())
+                keyring.create(&self.master_keys, DEFAULT_KEY_ID, description, now_s())
             }
             result => result.map(|_| Vec::new()),
         };
-        let config = store::change(&*self.store, create_if_missing).await?;
+        let config = store::update_keyring(&*self.store, create_if_missing).await?;
         tracing::info!(
-            key = DEFAULT_KEY,
+            key = DEFAULT_KEY_ID,
             "created the cluster's default encryption key"
         );
         Ok(Keyring::from_config(&config))

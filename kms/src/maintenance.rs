@@ -11,59 +11,61 @@ use tokio::time::sleep;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Whether this gateway's master keys can unseal the keyring.
-enum MasterState {
+enum MasterKeyState {
     Usable,
     /// No master key is configured. `key_count` is the number of keys in the keyring.
     Missing {
-        keys: usize,
+        key_count: usize,
     },
     /// Master keys are configured, but not the one named `missing_name`.
     Wrong {
-        missing: String,
+        missing_name: String,
     },
 }
 
 impl KeyManager {
     /// Spawns the maintenance task, which ends when the manager is dropped.
     pub fn spawn_maintenance(self: &Arc<Self>) {
-        tokio::spawn(run(Arc::downgrade(self)));
+        tokio::spawn(maintenance_loop(Arc::downgrade(self)));
     }
 
     /// Logs a message if this gateway cannot use the keyring.
     pub fn log_master_key_problems(&self) {
         match self.master_key_state() {
-            MasterState::Missing { keys: 0 } => tracing::warn!(
+            MasterKeyState::Missing { key_count: 0 } => tracing::warn!(
                 "this gateway has no master key; requests for encryption are rejected unless they \
                  provide their own key (SSE-C). Set `master_key_file`"
             ),
-            MasterState::Missing { keys } => tracing::error!(
+            MasterKeyState::Missing { key_count: keys } => tracing::error!(
                 keys,
                 "THIS GATEWAY HAS NO MASTER KEY, but the cluster has encryption keys: it cannot \
                  read objects encrypted with them. Set `master_key_file`"
             ),
-            MasterState::Wrong { missing } => tracing::error!(
+            MasterKeyState::Wrong {
+                missing_name: missing,
+            } => tracing::error!(
                 missing,
                 "THIS GATEWAY HAS THE WRONG MASTER KEY: it cannot read objects encrypted with the \
                  cluster's keys. Add the master key that seals them to the file named by \
                  `master_key_file`"
             ),
-            MasterState::Usable => {}
+            MasterKeyState::Usable => {}
         }
     }
 
-    fn master_key_state(&self) -> MasterState {
-        let ring = Keyring::from_config(&self.store.cached());
-        if self.masters.is_empty() {
-            return MasterState::Missing {
-                keys: ring.keys().count(),
+    fn master_key_state(&self) -> MasterKeyState {
+        let keyring = Keyring::from_config(&self.store.cached_config());
+        if self.master_keys.is_empty() {
+            return MasterKeyState::Missing {
+                key_count: keyring.keys().count(),
             };
         }
-        let missing = ring
+        let missing_name = keyring
             .master_key_names()
             .into_iter()
-            .find(|name| self.masters.find(name).is_none());
-        missing.map_or(MasterState::Usable, |name| MasterState::Wrong {
-            missing: name.to_owned(),
+            .find(|name| self.master_keys.find(name).is_none());
+        missing_name.map_or(MasterKeyState::Usable, |name| MasterKeyState::Wrong {
+            missing_name: name.to_owned(),
         })
     }
 
@@ -71,8 +73,8 @@ impl KeyManager {
     /// wrong one.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
         let state = self.master_key_state();
-        let is_missing = matches!(state, MasterState::Missing { .. });
-        let is_wrong = matches!(state, MasterState::Wrong { .. });
+        let is_missing = matches!(state, MasterKeyState::Missing { .. });
+        let is_wrong = matches!(state, MasterKeyState::Wrong { .. });
         [
             ("master_key_missing", is_missing),
             ("master_key_wrong", is_wrong),
@@ -102,29 +104,33 @@ impl KeyManager {
     /// Returns whether any keys were overdue. Uses cluster time and never the local clock, because
     /// deletion is irreversible.
     async fn try_remove_overdue(&self) -> Result<bool, KeyError> {
-        let overdue = |now_s| Keyring::from_config(&self.store.cached()).remove_overdue(now_s);
-        if overdue(u64::MAX).is_empty() {
+        let overdue_removals = |now_s| {
+            Keyring::from_config(&self.store.cached_config()).overdue_removal_changes(now_s)
+        };
+        if overdue_removals(u64::MAX).is_empty() {
             return Ok(false);
         }
-        let Some(now_s) = self.store.time_s().await? else {
+        let Some(now_s) = self.store.cluster_time_s().await? else {
             return Ok(false);
         };
-        if overdue(now_s).is_empty() {
+        if overdue_removals(now_s).is_empty() {
             return Ok(false);
         }
-        store::change(&*self.store, |ring| Ok(ring.remove_overdue(now_s)))
-            .await
-            .map(|_| true)
+        store::update_keyring(&*self.store, |keyring| {
+            Ok(keyring.overdue_removal_changes(now_s))
+        })
+        .await
+        .map(|_| true)
     }
 }
 
-async fn run(manager: Weak<KeyManager>) {
+async fn maintenance_loop(manager: Weak<KeyManager>) {
     loop {
         sleep(MAINTENANCE_INTERVAL.scaled()).await;
         let Some(manager) = manager.upgrade() else {
             return;
         };
-        manager.services.sweep();
+        manager.services.evict_expired();
         manager.remove_overdue().await;
     }
 }

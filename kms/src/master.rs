@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 /// Maximum number of master keys. Rotation needs two; the rest leaves space for the master keys of
 /// restored keyrings.
 const MASTER_KEYS_MAX: usize = 16;
-const NAME_CONTEXT: &str = "tenfour 2026 names of master keys v1";
+const NAME_DERIVATION_CONTEXT: &str = "tenfour 2026 names of master keys v1";
 /// Length of a master key's name: long enough to avoid collisions within a cluster, and too short
 /// to help guess the key.
 const NAME_BYTES: usize = 6;
@@ -76,7 +76,7 @@ impl MasterKeys {
 
 impl MasterKey {
     fn new(key: &DataKey) -> Self {
-        let digest = blake3::derive_key(NAME_CONTEXT, key.bytes());
+        let digest = blake3::derive_key(NAME_DERIVATION_CONTEXT, key.bytes());
         Self {
             name: hex::encode(&digest[..NAME_BYTES]),
             key: WrappingKey::from_data_key(key.clone()),
@@ -107,11 +107,11 @@ mod tests {
 
     #[test]
     fn keys_parse_with_any_separator_and_are_redacted() {
-        let (old, new) = ("1f".repeat(32), "A0".repeat(32));
+        let (old_key, new_key) = ("1f".repeat(32), "A0".repeat(32));
         for text in [
-            format!("{old}\n{new}\n"),
-            format!("\u{feff}{old},{new}"),
-            format!(" {old} {new} "),
+            format!("{old_key}\n{new_key}\n"),
+            format!("\u{feff}{old_key},{new_key}"),
+            format!(" {old_key} {new_key} "),
         ] {
             let keys = MasterKeys::parse(&text).unwrap();
             assert_eq!(keys.iter().count(), 2);

@@ -20,31 +20,39 @@ const ATTEMPTS_MAX: usize = 10;
 #[async_trait]
 pub trait KeyringStore: Send + Sync {
     /// Returns the locally cached configuration.
-    fn cached(&self) -> Arc<Config>;
+    fn cached_config(&self) -> Arc<Config>;
 
     /// Fetches the latest configuration.
-    async fn latest(&self) -> Result<Arc<Config>, KeyError>;
+    async fn latest_config(&self) -> Result<Arc<Config>, KeyError>;
 
     /// Returns the cluster time, as agreed by a majority of machines, in Unix seconds. `None` if it
     /// is not known yet.
-    async fn time_s(&self) -> Result<Option<u64>, KeyError>;
+    async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError>;
 
     /// Applies the changes if the documents are still at `revision`, and otherwise returns false.
     /// Returns once the change is in effect on all gateways.
-    async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError>;
+    async fn commit_changes(
+        &self,
+        revision: u64,
+        documents: DocumentChanges,
+    ) -> Result<bool, KeyError>;
 }
 
 /// Applies the changes that `compute_changes` computes from the latest keyring, retrying on
 /// conflicts. An empty change is not submitted.
-pub async fn change(
+pub async fn update_keyring(
     store: &dyn KeyringStore,
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<Arc<Config>, KeyError> {
     for _ in 0..ATTEMPTS_MAX {
-        let config = store.latest().await?;
+        let config = store.latest_config().await?;
         let documents = compute_changes(&Keyring::from_config(&config))?;
-        if documents.is_empty() || store.change(config.identities.revision, documents).await? {
-            return store.latest().await;
+        if documents.is_empty()
+            || store
+                .commit_changes(config.identities.revision, documents)
+                .await?
+        {
+            return store.latest_config().await;
         }
     }
     Err(KeyError::Unavailable(
@@ -54,17 +62,17 @@ pub async fn change(
 
 #[async_trait]
 impl KeyringStore for Metadata {
-    fn cached(&self) -> Arc<Config> {
+    fn cached_config(&self) -> Arc<Config> {
         self.config()
     }
 
-    async fn latest(&self) -> Result<Arc<Config>, KeyError> {
+    async fn latest_config(&self) -> Result<Arc<Config>, KeyError> {
         self.refresh_config()
             .await
             .map_err(|error| KeyError::Unavailable(error.to_string()))
     }
 
-    async fn time_s(&self) -> Result<Option<u64>, KeyError> {
+    async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError> {
         let Some(group) = self.index_groups().into_iter().next() else {
             return Ok(None);
         };
@@ -78,14 +86,18 @@ impl KeyringStore for Metadata {
         }
     }
 
-    async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError> {
+    async fn commit_changes(
+        &self,
+        revision: u64,
+        documents: DocumentChanges,
+    ) -> Result<bool, KeyError> {
         let change = IdentityChange {
             revision,
             documents,
             ..IdentityChange::default()
         };
         match self
-            .cluster(ClusterCommand::ChangeIdentities { change })
+            .cluster_command(ClusterCommand::ChangeIdentities { change })
             .await
         {
             Ok(Ok(_)) => Ok(true),
@@ -102,19 +114,23 @@ pub struct MemoryStore(Mutex<Arc<Config>>);
 
 #[async_trait]
 impl KeyringStore for MemoryStore {
-    fn cached(&self) -> Arc<Config> {
+    fn cached_config(&self) -> Arc<Config> {
         self.0.lock().clone()
     }
 
-    async fn latest(&self) -> Result<Arc<Config>, KeyError> {
-        Ok(self.cached())
+    async fn latest_config(&self) -> Result<Arc<Config>, KeyError> {
+        Ok(self.cached_config())
     }
 
-    async fn time_s(&self) -> Result<Option<u64>, KeyError> {
+    async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError> {
         Ok(Some(now_s()))
     }
 
-    async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError> {
+    async fn commit_changes(
+        &self,
+        revision: u64,
+        documents: DocumentChanges,
+    ) -> Result<bool, KeyError> {
         let mut config = self.0.lock();
         if config.identities.revision != revision {
             return Ok(false);

@@ -1,8 +1,8 @@
 //! Tests of key management, with an in-memory keyring.
 
-use crate::keyring::{DEFAULT_KEY, DocumentChanges, KeyState, Keyring};
+use crate::keyring::{DEFAULT_KEY_ID, DocumentChanges, KeyState, Keyring};
 use crate::master::MasterKeys;
-use crate::store::change;
+use crate::store::update_keyring;
 use crate::*;
 use async_trait::async_trait;
 
@@ -10,24 +10,24 @@ const OLD_MASTER: &str = "010101010101010101010101010101010101010101010101010101
 const NEW_MASTER: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
 /// Creates key managers that share one keyring, each with the given master keys.
-fn gateways<const N: usize>(masters: [&str; N]) -> [KeyManager; N] {
+fn key_managers<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryStore>::default();
-    let keys = |text: &str| {
+    let new_manager = |text: &str| {
         let masters = if text.is_empty() {
             MasterKeys::default()
         } else {
             MasterKeys::parse(text).unwrap()
         };
         KeyManager {
-            masters,
+            master_keys: masters,
             store: store.clone(),
             ..KeyManager::default()
         }
     };
-    masters.map(keys)
+    master_key_texts.map(new_manager)
 }
 
-fn kms(key_id: Option<&str>, context: Option<&str>) -> EncryptionRequest {
+fn kms_request(key_id: Option<&str>, context: Option<&str>) -> EncryptionRequest {
     EncryptionRequest::Kms {
         key_id: key_id.map(str::to_owned),
         context: context.map(str::to_owned),
@@ -50,29 +50,33 @@ impl KeyManager {
             .bytes())
     }
 
-    async fn ring(&self) -> Arc<Keyring> {
-        Keyring::from_config(&self.store.latest().await.unwrap())
+    async fn keyring(&self) -> Arc<Keyring> {
+        Keyring::from_config(&self.store.latest_config().await.unwrap())
     }
 
     async fn set_key_state(&self, id: &str, state: KeyState, delete_at_s: Option<u64>) {
-        let set = |ring: &Keyring| {
-            let key = ring.find(id)?.clone();
-            Ok(ring.put(&keyring::RingKey {
+        let set_state = |keyring: &Keyring| {
+            let key = keyring.find(id)?.clone();
+            Ok(keyring.put_changes(&keyring::KeyringKey {
                 state,
                 delete_at_s,
                 ..key
             }))
         };
-        change(&*self.store, set).await.unwrap();
+        update_keyring(&*self.store, set_state).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn first_object_creates_shared_default_key() {
-    let [first_gateway, second_gateway, no_master, wrong_master] =
-        gateways([OLD_MASTER, OLD_MASTER, "", NEW_MASTER]);
+    let [
+        first_gateway,
+        second_gateway,
+        keyless_gateway,
+        wrong_key_gateway,
+    ] = key_managers([OLD_MASTER, OLD_MASTER, "", NEW_MASTER]);
     assert_eq!(
-        no_master
+        keyless_gateway
             .generate(&EncryptionRequest::S3)
             .await
             .unwrap_err(),
@@ -86,66 +90,72 @@ async fn first_object_creates_shared_default_key() {
         second_gateway.unwrap_key(&encryption).await.unwrap(),
         *key.bytes()
     );
-    let (second, _) = second_gateway
+    let (second_key, _) = second_gateway
         .generate(&EncryptionRequest::S3)
         .await
         .unwrap();
-    assert_ne!(second.bytes(), key.bytes());
+    assert_ne!(second_key.bytes(), key.bytes());
     assert_eq!(
         second_gateway
-            .ring()
+            .keyring()
             .await
-            .find(DEFAULT_KEY)
+            .find(DEFAULT_KEY_ID)
             .unwrap()
             .versions
             .len(),
         1
     );
     assert_eq!(
-        no_master.unwrap_key(&encryption).await,
+        keyless_gateway.unwrap_key(&encryption).await,
         Err(KeyError::NoMasterKey)
     );
-    let name = first_gateway
-        .masters
+    let master_key_name = first_gateway
+        .master_keys
         .iter()
         .next()
         .unwrap()
         .name()
         .to_owned();
     assert_eq!(
-        wrong_master.unwrap_key(&encryption).await,
-        Err(KeyError::WrongMasterKey(name.clone()))
+        wrong_key_gateway.unwrap_key(&encryption).await,
+        Err(KeyError::WrongMasterKey(master_key_name.clone()))
     );
     assert_eq!(
-        wrong_master
+        wrong_key_gateway
             .generate(&EncryptionRequest::S3)
             .await
             .unwrap_err(),
-        KeyError::WrongMasterKey(name)
+        KeyError::WrongMasterKey(master_key_name)
     );
 }
 
 #[tokio::test]
 async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
-    let [keys] = gateways([OLD_MASTER]);
-    let missing = keys.generate(&kms(Some("orders"), None)).await.unwrap_err();
-    assert_eq!(missing, KeyError::NoSuchKey("orders".to_owned()));
-    change(&*keys.store, |ring| {
-        ring.create(&keys.masters, "orders", "", 1)
+    let [key_manager] = key_managers([OLD_MASTER]);
+    let error = key_manager
+        .generate(&kms_request(Some("orders"), None))
+        .await
+        .unwrap_err();
+    assert_eq!(error, KeyError::NoSuchKey("orders".to_owned()));
+    update_keyring(&*key_manager.store, |keyring| {
+        keyring.create(&key_manager.master_keys, "orders", "", 1)
     })
     .await
     .unwrap();
     let arn = "arn:aws:kms:us-east-1:000000000000:key/orders";
-    let (key, encryption) = keys
-        .generate(&kms(Some(arn), Some("{\"a\":\"b\"}")))
+    let (key, encryption) = key_manager
+        .generate(&kms_request(Some(arn), Some("{\"a\":\"b\"}")))
         .await
         .unwrap();
     assert_eq!(
         (encryption.key_id.as_str(), encryption.kind),
         ("orders", EncryptionKind::Kms)
     );
-    assert_eq!(keys.unwrap_key(&encryption).await.unwrap(), *key.bytes());
-    for other in [
+    assert_eq!(
+        key_manager.unwrap_key(&encryption).await.unwrap(),
+        *key.bytes()
+    );
+    for altered_encryption in [
         Encryption {
             context: None,
             ..encryption.clone()
@@ -155,68 +165,99 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
             ..encryption.clone()
         },
     ] {
-        assert_eq!(keys.unwrap_key(&other).await, Err(KeyError::Damaged));
+        assert_eq!(
+            key_manager.unwrap_key(&altered_encryption).await,
+            Err(KeyError::Damaged)
+        );
     }
     assert_eq!(
-        keys.generate(&kms(None, None)).await.unwrap().1.key_id,
-        DEFAULT_KEY
+        key_manager
+            .generate(&kms_request(None, None))
+            .await
+            .unwrap()
+            .1
+            .key_id,
+        DEFAULT_KEY_ID
     );
 }
 
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
-    let [keys] = gateways([OLD_MASTER]);
-    let (key, before) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    change(&*keys.store, |ring| {
-        ring.rotate(&keys.masters, DEFAULT_KEY, 2)
+    let [key_manager] = key_managers([OLD_MASTER]);
+    let (key, old_encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    update_keyring(&*key_manager.store, |keyring| {
+        keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
     })
     .await
     .unwrap();
-    let (_, after) = keys.generate(&EncryptionRequest::S3).await.unwrap();
+    let (_, new_encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     assert_ne!(
-        before.data_key[1..5],
-        after.data_key[1..5],
+        old_encryption.data_key[1..5],
+        new_encryption.data_key[1..5],
         "the newest version should wrap"
     );
-    assert_eq!(keys.unwrap_key(&before).await.unwrap(), *key.bytes());
+    assert_eq!(
+        key_manager.unwrap_key(&old_encryption).await.unwrap(),
+        *key.bytes()
+    );
 }
 
 #[tokio::test]
 async fn disabled_pending_and_deleted_keys_are_rejected() {
-    let [keys] = gateways([OLD_MASTER]);
-    let (key, encryption) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    let disabled = KeyError::Disabled(DEFAULT_KEY.to_owned());
+    let [key_manager] = key_managers([OLD_MASTER]);
+    let (key, encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let disabled_error = KeyError::Disabled(DEFAULT_KEY_ID.to_owned());
     for (state, delete_at_s) in [
         (KeyState::Disabled, None),
         (KeyState::PendingDeletion, Some(now_s() + 60)),
     ] {
-        keys.set_key_state(DEFAULT_KEY, state, delete_at_s).await;
-        keys.remove_overdue().await;
-        assert_eq!(keys.unwrap_key(&encryption).await, Err(disabled.clone()));
+        key_manager
+            .set_key_state(DEFAULT_KEY_ID, state, delete_at_s)
+            .await;
+        key_manager.remove_overdue().await;
         assert_eq!(
-            keys.generate(&EncryptionRequest::S3).await.unwrap_err(),
-            disabled
+            key_manager.unwrap_key(&encryption).await,
+            Err(disabled_error.clone())
         );
         assert_eq!(
-            keys.check(&Config::default(), &encryption).await,
-            Err(disabled.clone())
+            key_manager
+                .generate(&EncryptionRequest::S3)
+                .await
+                .unwrap_err(),
+            disabled_error
+        );
+        assert_eq!(
+            key_manager
+                .check_key_usable(&Config::default(), &encryption)
+                .await,
+            Err(disabled_error.clone())
         );
     }
-    keys.set_key_state(DEFAULT_KEY, KeyState::Enabled, None)
+    key_manager
+        .set_key_state(DEFAULT_KEY_ID, KeyState::Enabled, None)
         .await;
-    assert_eq!(keys.unwrap_key(&encryption).await.unwrap(), *key.bytes());
-    keys.set_key_state(DEFAULT_KEY, KeyState::PendingDeletion, Some(now_s()))
-        .await;
-    keys.remove_overdue().await;
-    let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
-    assert_eq!(keys.unwrap_key(&encryption).await, Err(no_such_key.clone()));
     assert_eq!(
-        keys.check(&Config::default(), &encryption).await,
+        key_manager.unwrap_key(&encryption).await.unwrap(),
+        *key.bytes()
+    );
+    key_manager
+        .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(now_s()))
+        .await;
+    key_manager.remove_overdue().await;
+    let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
+    assert_eq!(
+        key_manager.unwrap_key(&encryption).await,
         Err(no_such_key.clone())
     );
-    keys.generate(&EncryptionRequest::S3).await.unwrap();
     assert_eq!(
-        keys.unwrap_key(&encryption).await,
+        key_manager
+            .check_key_usable(&Config::default(), &encryption)
+            .await,
+        Err(no_such_key.clone())
+    );
+    key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    assert_eq!(
+        key_manager.unwrap_key(&encryption).await,
         Err(no_such_key),
         "a recreated key must not unwrap old data keys"
     );
@@ -225,40 +266,45 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
 /// A view of the keyring with a stale cache and a fixed or unknown cluster time.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
-    cached: Arc<Config>,
-    time_s: Option<u64>,
+    stale_config: Arc<Config>,
+    cluster_time_s: Option<u64>,
 }
 
 #[async_trait]
 impl KeyringStore for StaleStore {
-    fn cached(&self) -> Arc<Config> {
-        self.cached.clone()
+    fn cached_config(&self) -> Arc<Config> {
+        self.stale_config.clone()
     }
 
-    async fn latest(&self) -> Result<Arc<Config>, KeyError> {
-        self.inner.latest().await
+    async fn latest_config(&self) -> Result<Arc<Config>, KeyError> {
+        self.inner.latest_config().await
     }
 
-    async fn time_s(&self) -> Result<Option<u64>, KeyError> {
-        Ok(self.time_s)
+    async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError> {
+        Ok(self.cluster_time_s)
     }
 
-    async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError> {
-        self.inner.change(revision, documents).await
+    async fn commit_changes(
+        &self,
+        revision: u64,
+        documents: DocumentChanges,
+    ) -> Result<bool, KeyError> {
+        self.inner.commit_changes(revision, documents).await
     }
 }
 
 #[tokio::test]
 async fn key_deletion_uses_only_cluster_time() {
-    let [keys] = gateways([OLD_MASTER]);
-    keys.generate(&EncryptionRequest::S3).await.unwrap();
-    keys.set_key_state(DEFAULT_KEY, KeyState::PendingDeletion, Some(1000))
+    let [key_manager] = key_managers([OLD_MASTER]);
+    key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    key_manager
+        .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(1000))
         .await;
-    for (time_s, survives) in [(None, true), (Some(999), true), (Some(1000), false)] {
+    for (cluster_time_s, survives) in [(None, true), (Some(999), true), (Some(1000), false)] {
         let store = Arc::new(StaleStore {
-            inner: keys.store.clone(),
-            cached: keys.store.cached(),
-            time_s,
+            inner: key_manager.store.clone(),
+            stale_config: key_manager.store.cached_config(),
+            cluster_time_s,
         });
         KeyManager {
             store,
@@ -267,31 +313,31 @@ async fn key_deletion_uses_only_cluster_time() {
         .remove_overdue()
         .await;
         assert_eq!(
-            keys.ring().await.find(DEFAULT_KEY).is_ok(),
+            key_manager.keyring().await.find(DEFAULT_KEY_ID).is_ok(),
             survives,
-            "{time_s:?}"
+            "{cluster_time_s:?}"
         );
     }
 }
 
 #[tokio::test]
 async fn key_material_newer_than_cache_is_fetched() {
-    let [keys] = gateways([OLD_MASTER]);
-    keys.generate(&EncryptionRequest::S3).await.unwrap();
-    let cached = keys.store.cached();
-    change(&*keys.store, |ring| {
-        ring.rotate(&keys.masters, DEFAULT_KEY, 2)
+    let [key_manager] = key_managers([OLD_MASTER]);
+    key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let stale_config = key_manager.store.cached_config();
+    update_keyring(&*key_manager.store, |keyring| {
+        keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
     })
     .await
     .unwrap();
-    let (key, encryption) = keys.generate(&EncryptionRequest::S3).await.unwrap();
+    let (key, encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     let store = Arc::new(StaleStore {
-        inner: keys.store.clone(),
-        cached,
-        time_s: None,
+        inner: key_manager.store.clone(),
+        stale_config,
+        cluster_time_s: None,
     });
     let stale_manager = KeyManager {
-        masters: keys.masters.clone(),
+        master_keys: key_manager.master_keys.clone(),
         store,
         ..KeyManager::default()
     };
@@ -301,22 +347,24 @@ async fn key_material_newer_than_cache_is_fetched() {
     );
 
     let store = Arc::new(StaleStore {
-        inner: keys.store.clone(),
-        cached: Arc::default(),
-        time_s: None,
+        inner: key_manager.store.clone(),
+        stale_config: Arc::default(),
+        cluster_time_s: None,
     });
     let empty_cache_manager = KeyManager {
         store,
         ..KeyManager::default()
     };
     let config = Config::default();
-    let unknown = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
+    let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
     assert_eq!(
         empty_cache_manager.check_cached(&config, &encryption),
-        Err(unknown)
+        Err(no_such_key)
     );
     assert_eq!(
-        empty_cache_manager.check(&config, &encryption).await,
+        empty_cache_manager
+            .check_key_usable(&config, &encryption)
+            .await,
         Ok(()),
         "the check should not need a master key"
     );
@@ -324,83 +372,113 @@ async fn key_material_newer_than_cache_is_fetched() {
 
 #[tokio::test]
 async fn master_key_rotates_during_rolling_restart() {
-    let both = format!("{OLD_MASTER}\n{NEW_MASTER}");
-    let [old, with_both_masters, new] = gateways([OLD_MASTER, &both, NEW_MASTER]);
-    let (_, first) = old.generate(&EncryptionRequest::S3).await.unwrap();
+    let both_master_keys = format!("{OLD_MASTER}\n{NEW_MASTER}");
+    let [old_gateway, dual_key_gateway, new_gateway] =
+        key_managers([OLD_MASTER, &both_master_keys, NEW_MASTER]);
+    let (_, first_encryption) = old_gateway.generate(&EncryptionRequest::S3).await.unwrap();
     // A gateway that has both master keys still seals with the old one, which all gateways have.
-    change(&*with_both_masters.store, |ring| {
-        ring.create(&with_both_masters.masters, "b", "", 2)
+    update_keyring(&*dual_key_gateway.store, |keyring| {
+        keyring.create(&dual_key_gateway.master_keys, "b", "", 2)
     })
     .await
     .unwrap();
-    let (_, second) = old.generate(&kms(Some("b"), None)).await.unwrap();
-    let new_master = with_both_masters.masters.iter().next_back().unwrap();
-    let reseal = |ring: &Keyring| ring.reseal(&with_both_masters.masters, new_master);
-    change(&*with_both_masters.store, reseal).await.unwrap();
-    for encryption in [&first, &second] {
+    let (_, second_encryption) = old_gateway
+        .generate(&kms_request(Some("b"), None))
+        .await
+        .unwrap();
+    let new_master = dual_key_gateway.master_keys.iter().next_back().unwrap();
+    let reseal = |keyring: &Keyring| keyring.reseal(&dual_key_gateway.master_keys, new_master);
+    update_keyring(&*dual_key_gateway.store, reseal)
+        .await
+        .unwrap();
+    for encryption in [&first_encryption, &second_encryption] {
         assert_eq!(
-            new.unwrap_key(encryption).await.unwrap(),
-            with_both_masters.unwrap_key(encryption).await.unwrap()
+            new_gateway.unwrap_key(encryption).await.unwrap(),
+            dual_key_gateway.unwrap_key(encryption).await.unwrap()
         );
         assert!(matches!(
-            old.unwrap_key(encryption).await,
+            old_gateway.unwrap_key(encryption).await,
             Err(KeyError::WrongMasterKey(_))
         ));
     }
     assert!(
-        with_both_masters
-            .ring()
+        dual_key_gateway
+            .keyring()
             .await
-            .reseal(&with_both_masters.masters, new_master)
+            .reseal(&dual_key_gateway.master_keys, new_master)
             .unwrap()
             .is_empty(),
         "a second reseal should change nothing"
     );
     assert!(
-        old.ring()
+        old_gateway
+            .keyring()
             .await
-            .reseal(&old.masters, old.masters.iter().next().unwrap())
+            .reseal(
+                &old_gateway.master_keys,
+                old_gateway.master_keys.iter().next().unwrap()
+            )
             .is_err()
     );
 }
 
 #[tokio::test]
 async fn customer_key_needs_no_master_key() {
-    let keys = KeyManager::default();
-    let customer = CustomerKey(DataKey::new([5; 32]));
-    let (key, encryption) = keys
-        .generate(&EncryptionRequest::Customer(customer.clone()))
+    let key_manager = KeyManager::default();
+    let customer_key = CustomerKey(DataKey::new([5; 32]));
+    let (key, encryption) = key_manager
+        .generate(&EncryptionRequest::Customer(customer_key.clone()))
         .await
         .unwrap();
-    let open = async |customer: Option<&CustomerKey>| {
-        keys.unwrap_data_key(&Config::default(), &encryption, customer)
+    let unwrap_with = async |customer_key: Option<&CustomerKey>| {
+        key_manager
+            .unwrap_data_key(&Config::default(), &encryption, customer_key)
             .await
             .map(|key| *key.bytes())
     };
-    assert_eq!(open(Some(&customer)).await.unwrap(), *key.bytes());
-    assert_eq!(open(None).await, Err(KeyError::CustomerKeyNeeded));
-    let other = CustomerKey(DataKey::new([6; 32]));
-    assert_eq!(open(Some(&other)).await, Err(KeyError::WrongCustomerKey));
+    assert_eq!(
+        unwrap_with(Some(&customer_key)).await.unwrap(),
+        *key.bytes()
+    );
+    assert_eq!(unwrap_with(None).await, Err(KeyError::CustomerKeyNeeded));
+    let wrong_key = CustomerKey(DataKey::new([6; 32]));
+    assert_eq!(
+        unwrap_with(Some(&wrong_key)).await,
+        Err(KeyError::WrongCustomerKey)
+    );
 }
 
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
-    let [keys] = gateways([OLD_MASTER]);
-    let newer = (
+    let [key_manager] = key_managers([OLD_MASTER]);
+    let future_document = (
         "key/default".to_owned(),
         Some("[\"of a newer version\"]".to_owned()),
     );
-    assert!(keys.store.change(0, vec![newer]).await.unwrap());
+    assert!(
+        key_manager
+            .store
+            .commit_changes(0, vec![future_document])
+            .await
+            .unwrap()
+    );
     assert!(matches!(
-        keys.generate(&EncryptionRequest::S3).await,
+        key_manager.generate(&EncryptionRequest::S3).await,
         Err(KeyError::Unavailable(_))
     ));
-    let master = keys.masters.iter().next().unwrap();
-    assert!(keys.ring().await.reseal(&keys.masters, master).is_err());
+    let master = key_manager.master_keys.iter().next().unwrap();
     assert!(
-        keys.ring()
+        key_manager
+            .keyring()
             .await
-            .create(&keys.masters, DEFAULT_KEY, "", 1)
+            .reseal(&key_manager.master_keys, master)
+            .is_err()
+    );
+    assert!(
+        key_manager
+            .keyring()
+            .await
+            .create(&key_manager.master_keys, DEFAULT_KEY_ID, "", 1)
             .is_err()
     );
 }

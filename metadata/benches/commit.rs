@@ -10,15 +10,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, Precondition,
 };
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
-    Body, BucketId, BucketName, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId,
-    Headers, Manifest, ObjectKey, StripeRow,
+    Body, BucketId, BucketName, ClusterId, CommandId, Digest, ETag, Epoch, Extent, Headers,
+    Manifest, ObjectKey, PlacementGroupId, StripeRow,
 };
 
 const RUN_DURATION: Duration = Duration::from_secs(3);
@@ -70,13 +70,13 @@ async fn run() {
         }
     };
     let name = BucketName::new("bench").expect("valid bucket name");
-    let create = ClusterCommand::CreateBucket {
+    let create_bucket = ClusterCommand::CreateBucket {
         name,
         owner: "bench".to_owned(),
         created_ms: 0,
     };
-    let Ok(ClusterDone::Bucket(bucket)) = metadata
-        .cluster(create)
+    let Ok(ClusterSuccess::Bucket(bucket)) = metadata
+        .cluster_command(create_bucket)
         .await
         .expect("the metadata service should respond")
     else {
@@ -87,14 +87,14 @@ async fn run() {
         .await
         .expect("failed to refresh the config");
     let lease = metadata
-        .lease("bench")
+        .acquire_lease("bench")
         .await
         .expect("failed to acquire a lease");
 
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (cpu, idle_period) = (cpu_time(), Duration::from_secs(3));
+    let (cpu_before, idle_period) = (cpu_time(), Duration::from_secs(3));
     tokio::time::sleep(idle_period).await;
-    let cpu_fraction = (cpu_time() - cpu).as_secs_f64() / idle_period.as_secs_f64();
+    let cpu_fraction = (cpu_time() - cpu_before).as_secs_f64() / idle_period.as_secs_f64();
     println!(
         "idle: 3 replicas, 3 groups and a client use {:.2} % of a core",
         cpu_fraction * 100.0
@@ -116,16 +116,16 @@ async fn run() {
         measure("read", callers, &caller, Caller::read).await;
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let peak = status
+    let peak_memory = status
         .lines()
         .find(|line| line.starts_with("VmHWM"))
         .unwrap_or("VmHWM: unknown")
         .to_owned();
-    let log = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
+    let log_bytes = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
     println!(
         "{} for the whole process; one replica's log uses {} MiB of disk",
-        peak.replace('\t', ""),
-        log >> 20
+        peak_memory.replace('\t', ""),
+        log_bytes >> 20
     );
     for server in servers {
         server.shutdown().await;
@@ -146,39 +146,42 @@ struct Caller {
 
 impl Caller {
     /// Commits a 4 KiB PUT: one stripe and one object.
-    async fn commit(self: Arc<Self>, caller: usize, round: u64) {
-        let key =
-            ObjectKey::new(&format!("caller-{caller}/object-{}", round % 64)).expect("valid key");
+    async fn commit(self: Arc<Self>, caller_id: usize, round: u64) {
+        let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", round % 64))
+            .expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
-        let (ticket, mut stripe) = (self.lease.command(), self.lease.stripe(group));
+        let (command_ticket, mut stripe_ticket) = (
+            self.lease.allocate_command(),
+            self.lease.allocate_stripe(group),
+        );
         let row = StripeRow {
-            id: stripe.id(),
-            group: GroupId(1),
+            id: stripe_ticket.id(),
+            group: PlacementGroupId(1),
             epoch: Epoch(0),
             data_bytes: 4096,
             live_bytes: 4096,
             digests: [Digest([5; 16]); 14],
             overrides: Vec::new(),
         };
-        let command = put(self.bucket, key, ticket.id(), row);
+        let command = put_command(self.bucket, key, command_ticket.id(), row);
         let envelope = Envelope {
-            id: ticket.id(),
+            id: command_ticket.id(),
             config: self.metadata.config().version,
             command,
         };
-        stripe.mark_commit_sent();
+        stripe_ticket.mark_commit_sent();
         self.metadata
             .commit(group, envelope)
             .await
             .expect("the metadata service should respond")
             .expect("the commit should succeed");
-        ticket.mark_decided();
-        stripe.mark_committed();
+        command_ticket.mark_decided();
+        stripe_ticket.mark_committed();
     }
 
-    async fn read(self: Arc<Self>, caller: usize, round: u64) {
+    async fn read(self: Arc<Self>, caller_id: usize, round: u64) {
         let key =
-            ObjectKey::new(&format!("caller-{caller}/object-{}", round % 8)).expect("valid key");
+            ObjectKey::new(&format!("caller-{caller_id}/object-{}", round % 8)).expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
         let query = IndexQuery::Object {
             bucket: self.bucket,
@@ -194,7 +197,7 @@ impl Caller {
     }
 }
 
-fn put(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) -> IndexCommand {
+fn put_command(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) -> IndexCommand {
     let manifest = Manifest {
         version: id,
         size: 4096,
@@ -228,21 +231,21 @@ where
     F: Fn(Arc<Caller>, usize, u64) -> R + Copy + Send + 'static,
     R: Future<Output = ()> + Send,
 {
-    let (cpu, started) = (cpu_time(), Instant::now());
-    let tasks = (0..callers).map(|number| {
+    let (cpu_before, started) = (cpu_time(), Instant::now());
+    let tasks = (0..callers).map(|caller_id| {
         let caller = Arc::clone(caller);
         tokio::spawn(async move {
             let mut latencies = Vec::new();
             while started.elapsed() < RUN_DURATION {
                 let call_started = Instant::now();
-                operation(Arc::clone(&caller), number, latencies.len() as u64).await;
+                operation(Arc::clone(&caller), caller_id, latencies.len() as u64).await;
                 latencies.push(call_started.elapsed());
             }
             latencies
         })
     });
     let latencies = futures::future::try_join_all(tasks).await.expect("callers");
-    let (elapsed, cpu) = (started.elapsed(), cpu_time() - cpu);
+    let (elapsed, cpu_elapsed) = (started.elapsed(), cpu_time() - cpu_before);
     let mut latencies: Vec<Duration> = latencies.into_iter().flatten().collect();
     latencies.sort_unstable();
     let count = latencies.len().max(1);
@@ -250,7 +253,7 @@ where
         "{label:>8} {callers:>8} {:>12.0} {:>10} {:>12.0}",
         count as f64 / elapsed.as_secs_f64(),
         latencies.get(count / 2).map_or(0, Duration::as_micros),
-        cpu.as_secs_f64() * 1e6 / count as f64,
+        cpu_elapsed.as_secs_f64() * 1e6 / count as f64,
     );
 }
 

@@ -11,7 +11,7 @@ use crate::raft::SnapshotBegin;
 use crate::raft_types::{Batch, BatchBuilder, Entry, Replica, StoredMembership, TypeConfig, Vote};
 use crate::store::mark;
 use crate::table::change_log::read_records;
-use crate::table::{MemoryStore, Scan, Space, Store, Table, read_increment, write_snapshot};
+use crate::table::{MemoryStore, ScanControl, Space, Store, Table, read_increment, write_snapshot};
 use bytes::BytesMut;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Serialize, de::DeserializeOwned};
@@ -19,15 +19,15 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::{
     ClusterEnvelope, ClusterQuery, ClusterReply, ClusterResponse, Envelope, IndexQuery, IndexReply,
     cluster::Heartbeat,
-    index::{IndexCommand, IndexResponseAt},
+    index::{IndexCommand, VersionedIndexResponse},
 };
 use tenfour_metadata_client::backup::{Backup, Chains};
 use tenfour_metadata_client::client::ReplicaStatus;
-use tenfour_metadata_client::integrity::journal::intact_bytes;
+use tenfour_metadata_client::integrity::journal::intact_prefix_bytes;
 use tenfour_metadata_client::net::frame::take_frame;
 use tenfour_metadata_client::net::{Frame, Hello, Role};
 use tenfour_types::limits::MESSAGE_BYTES_MAX;
-use tenfour_types::shard_service::TargetStatus;
+use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 
 /// A stream yields the same frames however it is split, and each frame re-encodes to its original
@@ -36,11 +36,14 @@ pub fn frames(bytes: &[u8]) -> bool {
     let Some((&split_at, stream)) = bytes.split_first() else {
         return false;
     };
-    let (whole, consumed) = take_frames(stream, stream.len());
+    let (unsplit_frames, consumed) = take_frames(stream, stream.len());
     let (split_frames, _) = take_frames(stream, usize::from(split_at) % (stream.len() + 1));
-    assert_eq!(whole, split_frames, "split at {split_at}");
-    assert_eq!(whole.concat(), stream.get(..consumed).unwrap_or_default());
-    !whole.is_empty()
+    assert_eq!(unsplit_frames, split_frames, "split at {split_at}");
+    assert_eq!(
+        unsplit_frames.concat(),
+        stream.get(..consumed).unwrap_or_default()
+    );
+    !unsplit_frames.is_empty()
 }
 
 /// Parses a stream that arrives in two chunks. Returns the re-encoded frames and their total size.
@@ -63,13 +66,13 @@ fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
                 group,
                 body,
             })) => {
-                let mut written = Vec::new();
-                let fill = |out: &mut Vec<u8>| {
+                let mut encoded = Vec::new();
+                let write_body = |out: &mut Vec<u8>| {
                     out.extend_from_slice(&body);
                     Ok(())
                 };
-                assert!(Frame::write_with(&mut written, id, kind, group, fill).is_ok());
-                frames.push(written);
+                assert!(Frame::write_with(&mut encoded, id, kind, group, write_body).is_ok());
+                frames.push(encoded);
             }
         }
     }
@@ -79,14 +82,17 @@ fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
 
 /// Fuzzes the decoder of the hello that a peer sends during the handshake.
 pub fn hello(bytes: &[u8]) -> bool {
-    let ours = Hello::new(ClusterId([9; 16]), Role::Client);
-    let Ok(theirs) = ours.check(bytes) else {
+    let local_hello = Hello::new(ClusterId([9; 16]), Role::Client);
+    let Ok(peer_hello) = local_hello.check(bytes) else {
         return false;
     };
-    assert_eq!(ours.check(&theirs.to_bytes()).as_ref(), Ok(&theirs));
     assert_eq!(
-        (theirs.protocol, theirs.cluster),
-        (ours.protocol, ours.cluster)
+        local_hello.check(&peer_hello.to_bytes()).as_ref(),
+        Ok(&peer_hello)
+    );
+    assert_eq!(
+        (peer_hello.protocol, peer_hello.cluster),
+        (local_hello.protocol, local_hello.cluster)
     );
     true
 }
@@ -94,12 +100,12 @@ pub fn hello(bytes: &[u8]) -> bool {
 /// Fuzzes the decoders of frame bodies, log rows and entry payloads; the first byte selects the
 /// type.
 pub fn messages(bytes: &[u8]) -> bool {
-    let kinds: [fn(&[u8]) -> bool; 20] = [
+    let checks: [fn(&[u8]) -> bool; 20] = [
         round_trips::<Envelope<IndexCommand>>,
         round_trips::<ClusterEnvelope>,
         round_trips::<IndexQuery>,
         round_trips::<ClusterQuery>,
-        round_trips::<IndexResponseAt>,
+        round_trips::<VersionedIndexResponse>,
         round_trips::<ClusterResponse>,
         round_trips::<IndexReply>,
         round_trips::<ClusterReply>,
@@ -114,12 +120,12 @@ pub fn messages(bytes: &[u8]) -> bool {
         round_trips::<VoteResponse<u64>>,
         round_trips::<SnapshotBegin>,
         |bytes| round_trips::<Entry>(bytes) | round_trips::<StoredMembership>(bytes),
-        batch,
+        check_batch,
     ];
     let Some((kind, body)) = bytes.split_first() else {
         return false;
     };
-    kinds
+    checks
         .get(usize::from(*kind))
         .is_some_and(|check| check(body))
 }
@@ -140,7 +146,7 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
 }
 
 /// A batch of envelopes that decodes completely must be rebuilt identically from them.
-fn batch(bytes: &[u8]) -> bool {
+fn check_batch(bytes: &[u8]) -> bool {
     let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else {
         return false;
     };
@@ -157,27 +163,27 @@ fn batch(bytes: &[u8]) -> bool {
 
 /// Fuzzes the decoder of the durability mark, which records how far the Raft log is durable.
 pub fn marks(bytes: &[u8]) -> bool {
-    let read = |block: &[u8]| {
+    let check_block = |block: &[u8]| {
         mark::decode(block).is_some_and(|groups| {
             let encoded = postcard::to_stdvec(&groups).unwrap_or_default();
             assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&groups));
             true
         })
     };
-    read(&mark::with_checksum(bytes)) | read(bytes)
+    check_block(&mark::with_checksum(bytes)) | check_block(bytes)
 }
 
 /// fjall's journal must be truncated at a batch boundary, and truncation must be idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
-    let intact = |bytes: &[u8]| {
-        intact_bytes(bytes)
+    let intact_prefix_len = |bytes: &[u8]| {
+        intact_prefix_bytes(bytes)
             .ok()
             .and_then(|intact| usize::try_from(intact).ok())
     };
-    let intact_len = intact(bytes).unwrap_or(usize::MAX);
+    let intact_len = intact_prefix_len(bytes).unwrap_or(usize::MAX);
     assert!(intact_len <= bytes.len());
     assert_eq!(
-        intact(bytes.get(..intact_len).unwrap_or_default()),
+        intact_prefix_len(bytes.get(..intact_len).unwrap_or_default()),
         Some(intact_len)
     );
     intact_len > 0
@@ -204,17 +210,20 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
         (count_rows(&store), stream_bytes(stream))
     );
     let second_store = MemoryStore::new();
-    let mut written = Vec::new();
-    let copied = store.read(|table| write_snapshot(table, &mut written));
-    let installed = second_store.install(&mut &written[..]);
-    assert!(installed.is_ok_and(|installed| copied.is_ok_and(|copied| copied == installed)));
-    let mut rewritten = Vec::new();
+    let mut first_stream = Vec::new();
+    let write_summary = store.read(|table| write_snapshot(table, &mut first_stream));
+    let install_summary = second_store.install(&mut &first_stream[..]);
+    assert!(
+        install_summary
+            .is_ok_and(|installed| write_summary.is_ok_and(|copied| copied == installed))
+    );
+    let mut second_stream = Vec::new();
     assert!(
         second_store
-            .read(|table| write_snapshot(table, &mut rewritten))
+            .read(|table| write_snapshot(table, &mut second_stream))
             .is_ok()
     );
-    assert_eq!(written, rewritten);
+    assert_eq!(first_stream, second_stream);
     true
 }
 
@@ -226,18 +235,21 @@ pub fn increments(bytes: &[u8]) -> bool {
     };
     match kind % 3 {
         0 => {
-            let (records, keys) = read_records(bytes);
-            assert!(keys <= bytes.len(), "{records} records with {keys} keys");
-            records > 0
+            let (record_count, key_count) = read_records(bytes);
+            assert!(
+                key_count <= bytes.len(),
+                "{record_count} records with {key_count} keys"
+            );
+            record_count > 0
         }
         1 => {
             let mut rows = 0;
-            let read = read_increment(&mut &*bytes, &mut |changes| {
+            let result = read_increment(&mut &*bytes, &mut |changes| {
                 rows += changes.len() as u64;
                 Ok(())
             });
-            assert!(read.as_ref().is_ok_and(|read| rows <= read.rows) || read.is_err());
-            read.is_ok()
+            assert!(result.as_ref().is_ok_and(|read| rows <= read.rows) || result.is_err());
+            result.is_ok()
         }
         _ => {
             let Ok(backup) = Backup::from_bytes(bytes) else {
@@ -276,15 +288,15 @@ fn stream_bytes(stream: &[u8]) -> u64 {
 
 fn count_rows(store: &MemoryStore) -> u64 {
     let mut rows = 0;
-    let counted = store.read(|table: &dyn Table| {
+    let scan_result = store.read(|table: &dyn Table| {
         Space::ALL.into_iter().try_for_each(|space| {
             table.scan(space, &[], &mut |_, _| {
                 rows += 1;
-                Ok(Scan::Continue)
+                Ok(ScanControl::Continue)
             })
         })
     });
-    assert!(counted.is_ok());
+    assert!(scan_result.is_ok());
     rows
 }
 
@@ -314,15 +326,15 @@ fn count_chunk_rows(mut chunk: &[u8]) -> u64 {
     let mut rows = 0;
     while let Some((header, rest)) = chunk.split_first_chunk::<9>() {
         let [_, k0, k1, k2, k3, v0, v1, v2, v3] = *header;
-        let bytes = u64::from(u32::from_le_bytes([k0, k1, k2, k3]))
+        let row_len = u64::from(u32::from_le_bytes([k0, k1, k2, k3]))
             + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
-        let Some(next) = usize::try_from(bytes)
+        let Some(remaining) = usize::try_from(row_len)
             .ok()
             .and_then(|bytes| rest.get(bytes..))
         else {
             break;
         };
-        (chunk, rows) = (next, rows + 1);
+        (chunk, rows) = (remaining, rows + 1);
     }
     rows
 }
@@ -343,7 +355,7 @@ mod tests {
         RepairProgress, ScrubProgress, StateMark,
     };
     use tenfour_metadata_client::api::index::{
-        Backlog, Conditions, Event, EventKind, EventNotification, EventPage, IndexDone,
+        Backlog, DeleteConditions, Event, EventKind, EventNotification, EventPage, IndexDone,
         IndexRejection, IndexResponse, ListPage, NewVersion, ObjectView, Precondition,
         VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
     };
@@ -353,8 +365,9 @@ mod tests {
     use tenfour_metadata_client::net::Kind;
     use tenfour_types::metrics::DiskMetrics;
     use tenfour_types::{
-        Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, MetaGroupId,
-        NodeId, ObjectKey, Retention, RetentionMode, TargetId, VersionId, VersionRef, Versioning,
+        Attributes, Body, BucketId, CommandId, DiskId, ETag, Headers, LeaseId, Manifest,
+        MetaGroupId, NodeId, ObjectKey, Retention, RetentionMode, VersionId, VersionRef,
+        Versioning,
     };
     use xxhash_rust::xxh3::xxh3_64;
 
@@ -397,9 +410,9 @@ mod tests {
         }
     }
 
-    fn batch_of(envelopes: usize) -> Batch {
+    fn batch_of(envelope_count: usize) -> Batch {
         let mut builder = BatchBuilder::new();
-        for _ in 0..envelopes {
+        for _ in 0..envelope_count {
             assert!(builder.push(&postcard::to_stdvec(&envelope()).unwrap()));
         }
         builder.build()
@@ -421,7 +434,7 @@ mod tests {
 
     #[test]
     fn hello_corpus_passes() {
-        let hello_of = |role| Hello::new(ClusterId([9; 16]), role).to_bytes();
+        let encode_hello = |role| Hello::new(ClusterId([9; 16]), role).to_bytes();
         let replica = Role::Replica {
             id: 3,
             incarnation: u128::MAX,
@@ -430,8 +443,8 @@ mod tests {
             "metadata_hello",
             hello,
             &[
-                ("client", hello_of(Role::Client)),
-                ("replica", hello_of(replica)),
+                ("client", encode_hello(Role::Client)),
+                ("replica", encode_hello(replica)),
             ],
         );
     }
@@ -459,15 +472,15 @@ mod tests {
             ..Attributes::default()
         };
         let kind = EventKind::Deleted;
-        let [user, address, request, name, owner, rule, target] =
+        let [user, address, request, bucket_name, owner, rule, target] =
             ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
         let notification = EventNotification {
             kind,
             user,
             address,
-            request,
-            at_ms: 300,
-            bucket: name,
+            request_id: request,
+            timestamp_ms: 300,
+            bucket: bucket_name,
             owner,
             rule,
             target: target.clone(),
@@ -479,12 +492,12 @@ mod tests {
             notification: Some(notification.clone()),
             is_retained_by_default: true,
         };
-        let object = Precondition::Match(vec![ETag {
+        let precondition = Precondition::Match(vec![ETag {
             md5: [7; 16],
             parts: Some(3),
         }]);
-        let conditions = Conditions {
-            object,
+        let conditions = DeleteConditions {
+            object: precondition,
             modified_s: Some(300),
             size: Some(5),
             is_only_version: true,
@@ -501,14 +514,14 @@ mod tests {
             bypass_governance: true,
         };
         let backlog = Backlog {
-            waiting: 300,
+            pending: 300,
             dropped: 1,
             delivered_below: 2,
             error: "away".to_owned(),
         };
         let after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
         let (prefix, delimiter) = ("photos/".to_owned(), Some("/".to_owned()));
-        let list = VersionsRequest {
+        let list_request = VersionsRequest {
             bucket,
             prefix,
             delimiter,
@@ -516,10 +529,10 @@ mod tests {
             limit: 300,
             with_tags: true,
         };
-        let response = |response| {
+        let encode_response = |response| {
             encode_with_kind(
                 4,
-                &IndexResponseAt {
+                &VersionedIndexResponse {
                     config,
                     applied: 300,
                     response,
@@ -555,7 +568,7 @@ mod tests {
         ];
         let view = ObjectView {
             manifest,
-            parts: None,
+            part_count: None,
             segments: Vec::new(),
             attributes,
         };
@@ -568,11 +581,11 @@ mod tests {
             etag: None,
             notification,
         };
-        let deleted: IndexReply = Ok(IndexDone::VersionDeleted {
+        let deleted_reply: IndexReply = Ok(IndexDone::VersionDeleted {
             id: Some(version),
             is_marker: true,
         });
-        let lock = BucketChange::ObjectLock(ObjectLock {
+        let object_lock_change = BucketChange::ObjectLock(ObjectLock {
             default: Some(DefaultRetention {
                 mode: RetentionMode::Compliance,
                 count: 7,
@@ -609,23 +622,29 @@ mod tests {
                         id: None,
                         command: ClusterCommand::ChangeBucket {
                             bucket,
-                            change: lock,
+                            change: object_lock_change,
                         },
                     },
                 ),
             ),
-            ("versions", encode_with_kind(2, &IndexQuery::Versions(list))),
-            ("object-answer", response(IndexResponse::Object(Some(view)))),
+            (
+                "versions",
+                encode_with_kind(2, &IndexQuery::Versions(list_request)),
+            ),
+            (
+                "object-answer",
+                encode_response(IndexResponse::Object(Some(view))),
+            ),
             (
                 "versions-answer",
-                response(IndexResponse::Versions(VersionPage {
+                encode_response(IndexResponse::Versions(VersionPage {
                     entries,
                     is_truncated: true,
                 })),
             ),
             (
                 "events-answer",
-                response(IndexResponse::Events(EventPage {
+                encode_response(IndexResponse::Events(EventPage {
                     events: vec![event],
                     backlogs: [(target, backlog)].into(),
                 })),
@@ -634,7 +653,7 @@ mod tests {
                 "config",
                 encode_with_kind(5, &ClusterResponse::Config(Arc::new(config))),
             ),
-            ("version-deleted", encode_with_kind(6, &deleted)),
+            ("version-deleted", encode_with_kind(6, &deleted_reply)),
         ]
     }
 
@@ -673,36 +692,36 @@ mod tests {
             entries: Vec::new(),
             has_more: true,
         });
-        let response = IndexResponseAt {
+        let response = VersionedIndexResponse {
             config: ConfigVersion(3),
             applied: 300,
             response: page,
             grouping_version: ConfigVersion(2),
         };
-        let register = tenfour_metadata_client::api::ClusterCommand::RegisterNode {
+        let register_command = tenfour_metadata_client::api::ClusterCommand::RegisterNode {
             node: NodeId(3),
             endpoints: vec!["tcp:127.0.0.1:7001".into()],
             rack: "r1".into(),
-            targets: vec![(TargetId(7), 300)],
+            disks: vec![(DiskId(7), 300)],
         };
         let repair = RepairProgress {
             shards_left: 300,
             bytes_rebuilt: 1 << 33,
             ..RepairProgress::default()
         };
-        let collect = GcProgress {
-            copies_buried: 300,
-            targets_barred: 1,
+        let gc_progress = GcProgress {
+            copies_tombstoned: 300,
+            disks_suspended: 1,
             ..GcProgress::default()
         };
         let scrub = ScrubProgress {
-            running: 1,
+            disks_in_progress: 1,
             ended_seconds_ago: Some(300),
             ..ScrubProgress::default()
         };
-        let (node, epoch, poisoned) = (NodeId(3), Epoch(8), vec![TargetId(7)]);
-        let targets = vec![TargetStatus {
-            target: TargetId(7),
+        let (node, epoch, poisoned_disks) = (NodeId(3), Epoch(8), vec![DiskId(7)]);
+        let disks = vec![DiskStatus {
+            disk: DiskId(7),
             healthy: true,
             shards: 300,
             used_bytes: 1 << 33,
@@ -710,26 +729,26 @@ mod tests {
             flushes: 5,
         }];
         let (dir, reason) = ("/mnt/7".to_owned(), "it is being opened".to_owned());
-        let disks_out = vec![OfflineDisk {
-            target: TargetId(7),
-            folder: dir,
-            is_late: true,
-            why: reason,
+        let offline_disks = vec![OfflineDisk {
+            disk: DiskId(7),
+            dir,
+            is_opening: true,
+            reason,
         }];
         let (is_opening, clock_ms) = (true, 1_767_225_600_000);
         let heartbeat = Heartbeat {
             node,
             epoch,
-            poisoned,
+            poisoned_disks,
             repair,
-            collect,
+            gc: gc_progress,
             scrub,
             is_opening,
-            targets,
-            disks_out,
+            disks,
+            offline_disks,
             clock_ms,
             metrics: vec![DiskMetrics {
-                target: TargetId(7),
+                disk: DiskId(7),
                 waiting: 300,
                 ..DiskMetrics::default()
             }],
@@ -743,7 +762,7 @@ mod tests {
         )]
         .into();
         let reply: IndexReply = Ok(IndexDone::Deleted { existed: true });
-        let rejected: IndexReply = Err(IndexRejection::Malformed("what".into()));
+        let rejected_reply: IndexReply = Err(IndexRejection::Malformed("what".into()));
         let seeds = [
             ("envelope", encode_with_kind(0, &envelope())),
             (
@@ -752,7 +771,7 @@ mod tests {
                     1,
                     &ClusterEnvelope {
                         id: None,
-                        command: register,
+                        command: register_command,
                     },
                 ),
             ),
@@ -767,7 +786,12 @@ mod tests {
             ),
             (
                 "cluster-query",
-                encode_with_kind(3, &ClusterQuery::Map { known: Epoch(8) }),
+                encode_with_kind(
+                    3,
+                    &ClusterQuery::Map {
+                        known_epoch: Epoch(8),
+                    },
+                ),
             ),
             (
                 "fates",
@@ -793,7 +817,7 @@ mod tests {
                 encode_with_kind(
                     3,
                     &ClusterQuery::ConfigSince {
-                        known: ConfigVersion(5),
+                        known_version: ConfigVersion(5),
                     },
                 ),
             ),
@@ -807,14 +831,14 @@ mod tests {
                 encode_with_kind(5, &ClusterResponse::ConfigUpToDate),
             ),
             ("reply", encode_with_kind(6, &reply)),
-            ("refusal", encode_with_kind(6, &rejected)),
+            ("refusal", encode_with_kind(6, &rejected_reply)),
             (
                 "cluster-reply",
                 encode_with_kind(
                     7,
-                    &ClusterReply::Ok(tenfour_metadata_client::api::cluster::ClusterDone::Epoch(
-                        Epoch(9),
-                    )),
+                    &ClusterReply::Ok(
+                        tenfour_metadata_client::api::cluster::ClusterSuccess::Epoch(Epoch(9)),
+                    ),
                 ),
             ),
             ("heartbeat", encode_with_kind(8, &heartbeat)),
@@ -916,17 +940,17 @@ mod tests {
             out
         };
         let clear = || [&[4][..], &5u64.to_le_bytes()].concat();
-        let whole = batch(&[item(b"key", b"value"), clear(), item(b"k", b"")]);
-        let torn = [
-            &whole[..],
+        let intact_batch = batch(&[item(b"key", b"value"), clear(), item(b"k", b"")]);
+        let torn_journal = [
+            &intact_batch[..],
             &batch(&[item(b"key", b"value")])[..30],
             &[0; 40],
         ]
         .concat();
         let seeds = [
             ("empty-batch", batch(&[])),
-            ("batch", whole.clone()),
-            ("torn", torn),
+            ("batch", intact_batch.clone()),
+            ("torn", torn_journal),
         ];
         replay("metadata_journal", journal, &seeds);
         assert!(!journal(&[0; 100]));
@@ -941,26 +965,26 @@ mod tests {
         changes.set(Space::Objects, b"photos/2".to_vec(), None);
         store.commit_entries(&(5..=6), changes).unwrap();
         let records = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
-        let (changed, mut stream) = (store.changed(4, 6).unwrap().unwrap(), Vec::new());
-        write_increment(&*store.freeze().unwrap(), &changed, &mut stream).unwrap();
-        let part = |(group, applied)| GroupSnapshot {
+        let (changed_keys, mut stream) = (store.changed_keys(4, 6).unwrap().unwrap(), Vec::new());
+        write_increment(&*store.freeze().unwrap(), &changed_keys, &mut stream).unwrap();
+        let to_snapshot = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
             applied,
             first_chunk: 1,
-            chunks: 2,
+            chunk_count: 2,
             bytes: 300,
         };
-        let parts = [(0, 7), (1, 300)].map(part).to_vec();
+        let snapshots = [(0, 7), (1, 300)].map(to_snapshot).to_vec();
         let catalogue = Catalogue {
             cluster: ClusterId([9; 16]),
             number: 3,
-            taken_ms: 1 << 40,
-            parts,
+            created_ms: 1 << 40,
+            snapshots,
         };
         let increment = Backup {
             series: 7 << 99,
             parent: 2,
-            since: vec![(MetaGroupId(1), 200)],
+            base_log_indexes: vec![(MetaGroupId(1), 200)],
             ..Backup::from(catalogue.clone())
         };
         let encode_with_kind = |kind: u8, bytes: Vec<u8>| [vec![kind], bytes].concat();
@@ -981,9 +1005,9 @@ mod tests {
         table.put(Space::Objects, vec![0xff; 300], vec![7; 500]);
         let mut stream = Vec::new();
         write_snapshot(&table, &mut stream).unwrap();
-        let mut empty = Vec::new();
-        write_snapshot(&MemoryTable::default(), &mut empty).unwrap();
-        assert_eq!(snapshot_of_rows(b""), empty);
+        let mut empty_stream = Vec::new();
+        write_snapshot(&MemoryTable::default(), &mut empty_stream).unwrap();
+        assert_eq!(snapshot_of_rows(b""), empty_stream);
         let rows = [
             &[1, 1, 0, 0, 0, 3, 0, 0, 0][..],
             b"aone",
@@ -996,7 +1020,7 @@ mod tests {
             snapshot,
             &[
                 ("three-rows", stream),
-                ("empty", empty),
+                ("empty", empty_stream),
                 ("rows-alone", rows),
             ],
         );

@@ -19,8 +19,8 @@ mod survivor;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{Comparison, Mismatch};
-pub use load::OpenPart;
+pub use compare::{ComparisonTotals, Mismatch};
+pub use load::OpenSnapshot;
 pub use survivor::{Survivor, running_replicas};
 
 use crate::raft_types::Replica;
@@ -71,7 +71,7 @@ pub enum RestoreError {
         "the replica was still catching up: its copy of group {0} is inconsistent with the other \
          groups. Restore a backup instead"
     )]
-    Behind(MetaGroupId),
+    SurvivorLagging(MetaGroupId),
     /// An error in the old or new log store.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -82,17 +82,17 @@ pub enum RestoreError {
 }
 
 /// The source of the restored state.
-pub enum RestoreFrom<'a> {
+pub enum RestoreSource<'a> {
     Backup {
         /// The backup and those that it builds on.
         chain: &'a Chain,
         /// Opens a group's snapshot within a backup.
-        open: &'a mut OpenPart<'a>,
+        open_snapshot: &'a mut OpenSnapshot<'a>,
     },
     Replica(&'a Survivor),
 }
 
-impl RestoreFrom<'_> {
+impl RestoreSource<'_> {
     fn cluster(&self) -> ClusterId {
         match self {
             Self::Backup { chain, .. } => chain.newest().catalogue.cluster,
@@ -102,10 +102,10 @@ impl RestoreFrom<'_> {
 
     /// Returns the number of metadata groups, not counting group 0. For a surviving replica, this
     /// is the number at bootstrap; groups created by later splits are found in its group 0.
-    fn index_groups(&self) -> u16 {
+    fn index_group_count(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => {
-                chain.newest().catalogue.parts.len().saturating_sub(1) as u16
+                chain.newest().catalogue.snapshots.len().saturating_sub(1) as u16
             }
             Self::Replica(survivor) => survivor.index_groups(),
         }
@@ -114,11 +114,11 @@ impl RestoreFrom<'_> {
 
 /// The inputs of a restore.
 pub struct RestoreInput<'a, 's> {
-    pub state: RestoreFrom<'s>,
+    pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
-    pub others: &'a BTreeMap<u64, HostPort>,
+    pub other_replicas: &'a BTreeMap<u64, HostPort>,
     /// The ids that were in use when the cluster stopped.
-    pub in_use: &'a UsedIds,
+    pub used_ids: &'a UsedIds,
     /// All shards on the disks, in stripe order. `None` skips the comparison.
     pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
     /// Called for each stripe on which the restored table and the disks disagree.
@@ -128,12 +128,12 @@ pub struct RestoreInput<'a, 's> {
 /// Complete replicas in their staging directories.
 #[must_use]
 #[derive(Debug)]
-pub struct Restored {
+pub struct StagedRestore {
     locations: BTreeMap<u64, ReplicaLocation>,
     marker: String,
 }
 
-impl Restored {
+impl StagedRestore {
     /// Whether the source was a surviving replica rather than a backup.
     pub fn is_from_replica(&self) -> bool {
         self.marker.contains(FROM_REPLICA_SUFFIX)
@@ -142,55 +142,55 @@ impl Restored {
     /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas
     /// lack anything that the cluster has done since.
     pub fn completed_ms(&self) -> Result<u64, RestoreError> {
-        let unpublished = self.unpublished()?;
-        unpublished.first().map_or(Ok(0), |location| {
+        let locations = self.uninstalled_locations()?;
+        locations.first().map_or(Ok(0), |location| {
             marker_time_ms(&staging_dir(&location.dir))
         })
     }
 
     /// Returns the destination directories whose contents must be moved away first.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
-        let mut occupied = Vec::new();
-        for ReplicaLocation { dir, .. } in self.unpublished()? {
+        let mut dirs = Vec::new();
+        for ReplicaLocation { dir, .. } in self.uninstalled_locations()? {
             if ReplicaDir::new(dir).is_occupied()? {
-                occupied.push(&**dir);
+                dirs.push(&**dir);
             }
         }
-        Ok(occupied)
+        Ok(dirs)
     }
 
     /// Moves the contents of `dir` aside under a name that includes `timestamp_s`, and returns the
     /// new path.
-    pub fn move_aside(&self, dir: &Path, seconds: u64) -> Result<PathBuf, RestoreError> {
-        ReplicaDir::new(dir).move_aside(seconds)
+    pub fn move_aside(&self, dir: &Path, timestamp_s: u64) -> Result<PathBuf, RestoreError> {
+        ReplicaDir::new(dir).move_aside(timestamp_s)
     }
 
     /// Installs the staged replicas one at a time.
-    pub fn publish(self) -> Result<(), RestoreError> {
-        self.unpublished()?
+    pub fn install(self) -> Result<(), RestoreError> {
+        self.uninstalled_locations()?
             .into_iter()
             .try_for_each(|location| ReplicaDir::new(&location.dir).install())
     }
 
     /// Returns the locations whose replicas are not installed yet.
-    fn unpublished(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
-        let mut unpublished = Vec::new();
+    fn uninstalled_locations(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
+        let mut locations = Vec::new();
         for location in self.locations.values() {
             if read_marker(&staging_dir(&location.dir))?.as_ref() == Some(&self.marker) {
-                unpublished.push(location);
+                locations.push(location);
             } else if read_marker(&location.dir)?.as_ref() != Some(&self.marker) {
                 return Err(dir_error(&location.dir, io::Error::other(STAGING_MISSING)));
             }
         }
-        Ok(unpublished)
+        Ok(locations)
     }
 }
 
 /// Returns a restore that was interrupted after staging had completed, if there is one.
-pub fn resume(
+pub fn find_interrupted(
     locations: &BTreeMap<u64, ReplicaLocation>,
-) -> Result<Option<Restored>, RestoreError> {
-    Ok(unfinished_marker(locations)?.map(|marker| Restored {
+) -> Result<Option<StagedRestore>, RestoreError> {
+    Ok(unfinished_marker(locations)?.map(|marker| StagedRestore {
         locations: locations.clone(),
         marker,
     }))
@@ -200,31 +200,31 @@ pub fn resume(
 /// runtime.
 pub fn restore(
     locations: &BTreeMap<u64, ReplicaLocation>,
-    source: RestoreInput<'_, '_>,
-) -> Result<(Restored, Comparison), RestoreError> {
+    input: RestoreInput<'_, '_>,
+) -> Result<(StagedRestore, ComparisonTotals), RestoreError> {
     let RestoreInput {
-        mut state,
-        others,
-        in_use,
+        mut source,
+        other_replicas,
+        used_ids,
         shards,
         on_mismatch,
-    } = source;
+    } = input;
     // Resolve the staging directories once, in case mounts change meanwhile.
     let staging_dirs: Vec<PathBuf> = locations
         .values()
         .map(|location| staging_dir(&location.dir))
         .collect();
-    for (ReplicaLocation { dir, .. }, staged) in locations.values().zip(&staging_dirs) {
-        remove_dir_if_exists(staged)?;
-        let parent = staged.parent().unwrap_or(dir);
+    for (ReplicaLocation { dir, .. }, staging_path) in locations.values().zip(&staging_dirs) {
+        remove_dir_if_exists(staging_path)?;
+        let parent = staging_path.parent().unwrap_or(dir);
         tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
     }
-    let rebuilt = locations
+    let rebuilt_addresses = locations
         .iter()
         .map(|(id, location)| (id, &location.address));
-    let members: BTreeMap<u64, Replica> = others
+    let members: BTreeMap<u64, Replica> = other_replicas
         .iter()
-        .chain(rebuilt)
+        .chain(rebuilt_addresses)
         .map(|(id, address)| {
             // Replicas that are not rebuilt get a new incarnation too, which marks their stores as
             // lost.
@@ -236,32 +236,35 @@ pub fn restore(
         })
         .collect();
     let (mut first_replica, mut comparison, mut shards): (Option<StagedReplica>, _, _) =
-        (None, Comparison::default(), shards);
+        (None, ComparisonTotals::default(), shards);
     for (id, dir) in locations.keys().zip(&staging_dirs) {
-        let mut staged = StagedReplica::create(dir, *id, &members, &state)?;
+        let mut staged_replica = StagedReplica::create(dir, *id, &members, &source)?;
         match &first_replica {
             None => {
-                staged.load(&mut state)?;
-                staged.prepare_state(&state, in_use, locations, &members)?;
-                comparison = staged.compare(shards.take(), on_mismatch)?;
+                staged_replica.load(&mut source)?;
+                staged_replica.prepare_state(&source, used_ids, locations, &members)?;
+                comparison = staged_replica.compare(shards.take(), on_mismatch)?;
             }
-            Some(first_replica) => staged.copy_from(first_replica)?,
+            Some(first_replica) => staged_replica.copy_from(first_replica)?,
         }
-        staged.init_logs()?;
-        first_replica.get_or_insert(staged);
+        staged_replica.init_logs()?;
+        first_replica.get_or_insert(staged_replica);
     }
     drop(first_replica);
-    let origin = if matches!(state, RestoreFrom::Replica(_)) {
+    let origin_suffix = if matches!(source, RestoreSource::Replica(_)) {
         FROM_REPLICA_SUFFIX
     } else {
         ""
     };
-    let marker = format!("restoration {:032x}{origin}\n", rand::random::<u128>());
-    for staged in &staging_dirs {
-        write_marker(staged, &marker)?;
+    let marker = format!(
+        "restoration {:032x}{origin_suffix}\n",
+        rand::random::<u128>()
+    );
+    for staging_path in &staging_dirs {
+        write_marker(staging_path, &marker)?;
     }
     Ok((
-        Restored {
+        StagedRestore {
             locations: locations.clone(),
             marker,
         },
@@ -273,11 +276,11 @@ pub fn restore(
 fn unfinished_marker(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<String>, RestoreError> {
-    let (mut markers, mut has_unpublished) = (Vec::new(), false);
+    let (mut markers, mut has_uninstalled) = (Vec::new(), false);
     for location in locations.values() {
-        let unpublished = read_marker(&staging_dir(&location.dir))?;
-        has_unpublished |= unpublished.is_some();
-        match unpublished {
+        let staged_marker = read_marker(&staging_dir(&location.dir))?;
+        has_uninstalled |= staged_marker.is_some();
+        match staged_marker {
             Some(marker) => markers.push(marker),
             None => markers.extend(read_marker(&location.dir)?),
         }
@@ -286,7 +289,7 @@ fn unfinished_marker(
         && markers
             .windows(2)
             .all(|pair| matches!(pair, [a, b] if a == b));
-    Ok(markers.pop().filter(|_| has_unpublished && all_match))
+    Ok(markers.pop().filter(|_| has_uninstalled && all_match))
 }
 
 fn staging_dir(dir: &Path) -> PathBuf {
@@ -306,11 +309,12 @@ pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
 /// Whether `dir` is vacant, or holds a store in which no group ever started. Replicas that start
 /// after all stores were lost leave such stores behind. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
-    let log = dir.join("log");
-    let Some(identity) = Identity::peek(dir).filter(|_| log.join("db").exists()) else {
+    let log_dir = dir.join("log");
+    let Some(identity) = Identity::read_unchecked(dir).filter(|_| log_dir.join("db").exists())
+    else {
         return is_vacant(dir);
     };
-    let database = Database::open(&log)?;
+    let database = Database::open(&log_dir)?;
     // A damaged store may look unused.
     identity.check_store(dir, &database)?;
     Ok(database.is_unused()?)

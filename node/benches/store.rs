@@ -13,14 +13,12 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, RealDisk};
 use tenfour_node::store::{
-    FetchRange, ShardKey, StoreOutcome, Target, TargetSettings, Verified, fetch_buffer_bytes,
+    DiskSettings, DiskStore, FetchRange, ShardKey, StoreOutcome, VerifiedRecord, fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
-use tenfour_types::{
-    ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
-};
+use tenfour_types::{ClusterId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId};
 
-const TARGET: TargetId = TargetId(1);
+const DISK_ID: DiskId = DiskId(1);
 
 fn main() {
     let dir = std::env::args()
@@ -32,7 +30,7 @@ fn main() {
         "{:>9} {:>6} {:>11} {:>9} {:>10} {:>9} {:>12} {:>10}",
         "payload", "depth", "appends/s", "MB/s", "per flush", "us/op", "CPU us/op", "CPU s/GiB"
     );
-    for (payload_bytes, count, depth) in [
+    for (payload_bytes, count, queue_depth) in [
         (3904, 5_000, 1),
         (3904, 40_000, 16),
         (3904, 60_000, 64),
@@ -41,25 +39,25 @@ fn main() {
         (1 << 20, 1_000, 16),
     ] {
         let temp_dir = tempfile::tempdir_in(&dir).unwrap();
-        let settings = TargetSettings {
+        let settings = DiskSettings {
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
-            target: TARGET,
+            disk_id: DISK_ID,
             capacity_bytes: 8 << 30,
             segment_bytes: 64 << 20,
         };
         let disk = RealDisk::open(temp_dir.path()).unwrap();
-        let target: Target<AlignedBuffer> =
-            Target::create(disk, settings, Arc::new(|_| {})).unwrap();
+        let store: DiskStore<AlignedBuffer> =
+            DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
         std::thread::sleep(Duration::from_millis(300));
-        let keys = bench_appends(&target, payload_bytes, count, depth);
-        if depth > 1 {
-            bench_reads(&target, &keys, payload_bytes, depth);
+        let keys = bench_appends(&store, payload_bytes, count, queue_depth);
+        if queue_depth > 1 {
+            bench_reads(&store, &keys, payload_bytes, queue_depth);
         }
-        if payload_bytes < 10_000 && depth == 64 {
+        if payload_bytes < 10_000 && queue_depth == 64 {
             println!(
                 "disk {:?}, resident {} MiB",
-                target.disk_kind(),
+                store.io_mode(),
                 resident_bytes() >> 20
             );
         }
@@ -67,10 +65,10 @@ fn main() {
 }
 
 fn bench_appends(
-    target: &Target<AlignedBuffer>,
+    store: &DiskStore<AlignedBuffer>,
     payload_bytes: usize,
     count: u64,
-    depth: usize,
+    queue_depth: usize,
 ) -> Vec<ShardKey> {
     let payload: Vec<u8> = (0..payload_bytes)
         .map(|index| (index * 31 % 251) as u8)
@@ -78,17 +76,17 @@ fn bench_appends(
     let checksums = block_sums(&payload);
     let mut keys = Vec::new();
     let (completion_sender, completion_receiver) = channel();
-    for _ in 0..depth {
+    for _ in 0..queue_depth {
         let mut memory = AlignedBuffer::zeroed(record_bytes(payload_bytes));
         memory[header_bytes(payload_bytes)..header_bytes(payload_bytes) + payload_bytes]
             .copy_from_slice(&payload);
         completion_sender.send(FreeBuffer(memory)).unwrap();
     }
-    let (flushes, cpu, start) = (target.status().flushes, cpu_time(), Instant::now());
+    let (flushes_before, cpu_before, start) = (store.status().flushes, cpu_time(), Instant::now());
     for number in 0..count {
         let FreeBuffer(memory) = completion_receiver.recv().unwrap();
         keys.push(append(
-            target,
+            store,
             memory,
             number,
             &checksums,
@@ -96,18 +94,18 @@ fn bench_appends(
             &completion_sender,
         ));
     }
-    for _ in 0..depth {
+    for _ in 0..queue_depth {
         completion_receiver.recv().unwrap();
     }
-    let flushes = target.status().flushes - flushes;
+    let flushes = store.status().flushes - flushes_before;
     report(
         "",
         payload_bytes,
-        depth,
+        queue_depth,
         count,
         Some(flushes),
         start.elapsed(),
-        cpu_time() - cpu,
+        cpu_time() - cpu_before,
     );
     keys
 }
@@ -116,7 +114,7 @@ fn bench_appends(
 struct FreeBuffer(AlignedBuffer);
 
 fn append(
-    target: &Target<AlignedBuffer>,
+    store: &DiskStore<AlignedBuffer>,
     mut memory: AlignedBuffer,
     number: u64,
     checksums: &[u64],
@@ -135,15 +133,15 @@ fn append(
         index,
         payload_bytes: bytes as u32,
         epoch: Epoch(1),
-        target: TARGET,
+        disk: DISK_ID,
         digest,
     };
     assert!(header.write(checksums, crc64, &mut memory[..header_bytes(bytes)]));
-    let Ok(record) = Verified::verify(memory, header_bytes(bytes) + bytes) else {
+    let Ok(record) = VerifiedRecord::verify(memory, header_bytes(bytes) + bytes) else {
         panic!("the record failed verification")
     };
     let completion_sender = completion_sender.clone();
-    target.store(
+    store.store(
         record,
         Box::new(move |StoreOutcome { memory, result }| {
             result.unwrap();
@@ -153,21 +151,26 @@ fn append(
     ShardKey::from(&header)
 }
 
-fn bench_reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth: usize) {
+fn bench_reads(
+    store: &DiskStore<AlignedBuffer>,
+    keys: &[ShardKey],
+    bytes: usize,
+    queue_depth: usize,
+) {
     let (completion_sender, completion_receiver) = channel();
-    for _ in 0..depth {
+    for _ in 0..queue_depth {
         completion_sender
             .send(AlignedBuffer::zeroed(fetch_buffer_bytes(bytes)))
             .unwrap();
     }
     let count = keys.len().min(20_000) as u64;
-    let (cpu, start) = (cpu_time(), Instant::now());
+    let (cpu_before, start) = (cpu_time(), Instant::now());
     for number in 0..count {
         let memory = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
         // Use a stride coprime to every count, so that reads are not in write order.
         let key = keys[(number as usize * 7919) % keys.len()];
-        target.fetch(
+        store.fetch(
             FetchRange {
                 key,
                 offset: 0,
@@ -182,41 +185,41 @@ fn bench_reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, 
             }),
         );
     }
-    for _ in 0..depth {
+    for _ in 0..queue_depth {
         completion_receiver.recv().unwrap();
     }
     report(
         "read",
         bytes,
-        depth,
+        queue_depth,
         count,
         None,
         start.elapsed(),
-        cpu_time() - cpu,
+        cpu_time() - cpu_before,
     );
 }
 
 fn report(
     label: &str,
     bytes: usize,
-    depth: usize,
+    queue_depth: usize,
     count: u64,
     flushes: Option<u64>,
     elapsed: Duration,
-    cpu: Duration,
+    cpu_elapsed: Duration,
 ) {
     let (seconds, ops) = (elapsed.as_secs_f64(), count as f64);
-    let total = ops * bytes as f64;
+    let total_bytes = ops * bytes as f64;
     let per_flush = flushes.map_or(label.to_owned(), |flushes| {
         format!("{:.1}", ops / flushes as f64)
     });
     println!(
-        "{bytes:>9} {depth:>6} {:>11.0} {:>9.1} {per_flush:>10} {:>9.1} {:>12.1} {:>10.2}",
+        "{bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {per_flush:>10} {:>9.1} {:>12.1} {:>10.2}",
         ops / seconds,
-        total / seconds / 1e6,
+        total_bytes / seconds / 1e6,
         seconds * 1e6 / ops,
-        cpu.as_secs_f64() * 1e6 / ops,
-        cpu.as_secs_f64() * (1u64 << 30) as f64 / total
+        cpu_elapsed.as_secs_f64() * 1e6 / ops,
+        cpu_elapsed.as_secs_f64() * (1u64 << 30) as f64 / total_bytes
     );
 }
 
@@ -234,8 +237,8 @@ fn cpu_time() -> Duration {
 }
 
 fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-    pages
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+    statm
         .split_whitespace()
         .nth(1)
         .unwrap()

@@ -7,8 +7,8 @@ use tokio::task::{JoinError, JoinHandle};
 pub(crate) struct BackgroundTask<T = ()>(JoinHandle<T>);
 
 impl<T: Send + 'static> BackgroundTask<T> {
-    pub(crate) fn spawn(work: impl Future<Output = T> + Send + 'static) -> Self {
-        Self(tokio::spawn(work))
+    pub(crate) fn spawn(future: impl Future<Output = T> + Send + 'static) -> Self {
+        Self(tokio::spawn(future))
     }
 
     /// Waits for the task's result. Must not be called again once it has returned.

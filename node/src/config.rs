@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{ClusterKey, ListenEndpoint, Tunables};
 use tenfour_types::limits::{NODE_OUT_AFTER_MS, SLOTS_PER_PEER};
-use tenfour_types::{ClusterId, NodeId, TargetId};
+use tenfour_types::{ClusterId, DiskId, NodeId};
 
 /// Default size of a node's staging memory.
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
@@ -22,7 +22,7 @@ const REPAIR_BYTES_AUTO_MAX: usize = 512 << 20;
 /// Default read rate of repair; 0 uses the spare bandwidth of disks and links.
 pub const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 0;
 /// Default read rate for moving shards that are not lost.
-pub const MOVING_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
+pub const REBALANCE_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 
 /// Resource limits of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ pub struct RepairConfig {
     /// Read rate from other nodes; 0 uses the spare bandwidth of disks and links.
     pub bytes_per_second: u64,
     /// Read rate for moving shards that are not lost, unless an operator sets a cluster-wide pace.
-    pub moving_bytes_per_second: u64,
+    pub rebalance_bytes_per_second: u64,
 }
 
 impl Default for RepairConfig {
@@ -41,19 +41,19 @@ impl Default for RepairConfig {
         Self {
             memory_bytes: REPAIR_BYTES_DEFAULT,
             bytes_per_second: REPAIR_BYTES_PER_SECOND_DEFAULT,
-            moving_bytes_per_second: MOVING_BYTES_PER_SECOND_DEFAULT,
+            rebalance_bytes_per_second: REBALANCE_BYTES_PER_SECOND_DEFAULT,
         }
     }
 }
 
 impl RepairConfig {
     /// Returns the repair memory of a node with this many disks.
-    pub fn memory_for(&self, disks: usize) -> usize {
+    pub fn memory_bytes_for_disks(&self, disk_count: usize) -> usize {
         match self.memory_bytes {
-            0 => disks
+            0 => disk_count
                 .saturating_mul(REPAIR_BYTES_MIN)
                 .clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
-            configured => configured,
+            bytes => bytes,
         }
     }
 }
@@ -62,7 +62,7 @@ impl RepairConfig {
 pub const COLLECT_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
 
 /// Default compaction rate per disk.
-pub const MOVED_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
+pub const COMPACTION_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 /// Default pause between garbage collection rounds.
 pub const COLLECT_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 
@@ -72,7 +72,7 @@ pub struct GcConfig {
     /// Copies checked against the metadata per second, over all disks; 0 for unlimited.
     pub copies_per_second: u64,
     /// Compaction rate per disk while it is not nearly full; 0 for unlimited.
-    pub moved_bytes_per_second: u64,
+    pub compaction_bytes_per_second: u64,
     /// Pause between rounds, and between checks whether a round is needed.
     pub pause: Duration,
 }
@@ -81,7 +81,7 @@ impl Default for GcConfig {
     fn default() -> Self {
         Self {
             copies_per_second: COLLECT_COPIES_PER_SECOND_DEFAULT,
-            moved_bytes_per_second: MOVED_BYTES_PER_SECOND_DEFAULT,
+            compaction_bytes_per_second: COMPACTION_BYTES_PER_SECOND_DEFAULT,
             pause: COLLECT_PAUSE_DEFAULT,
         }
     }
@@ -111,7 +111,7 @@ impl Default for ScrubConfig {
 }
 
 /// Default for [`NodeConfig::hung_disk_timeout`].
-pub const HUNG_AFTER_DEFAULT: Duration = Duration::from_secs(3600);
+pub const HUNG_DISK_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// A node's identity, endpoints, disks and limits.
 #[derive(Clone, Debug)]
@@ -124,7 +124,7 @@ pub struct NodeConfig {
     /// Where the shard service listens, in order of preference; connections of every provider share
     /// the registered memory.
     pub fabric: Vec<ListenEndpoint>,
-    pub targets: Vec<TargetConfig>,
+    pub disks: Vec<DiskConfig>,
     /// The newest known map, applied before the first peer is served. [`crate::Node::set_map`]
     /// supplies later ones.
     pub map: Arc<ClusterMap>,
@@ -139,21 +139,21 @@ pub struct NodeConfig {
     pub missing_disk_timeout: Duration,
     /// How long a disk may be unresponsive while being opened before it is marked lost. A disk that
     /// makes progress has no time limit.
-    pub hung_after: Duration,
+    pub hung_disk_timeout: Duration,
     /// Serve only metadata backups, for a restore while the metadata service is down
     /// ([`crate::offline_recovery`]).
     pub backups_only: bool,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
     pub repair: RepairConfig,
-    pub collect: GcConfig,
+    pub gc: GcConfig,
     pub scrub: ScrubConfig,
 }
 
 /// The configuration of one disk.
 #[derive(Clone, Debug)]
-pub struct TargetConfig {
-    pub id: TargetId,
+pub struct DiskConfig {
+    pub id: DiskId,
     /// The disk's directory, which must exist.
     pub dir: PathBuf,
     /// Maximum total size of its segments.
@@ -161,7 +161,7 @@ pub struct TargetConfig {
     /// Set if the id was never used, so that an empty directory may be initialised as this disk.
     /// Otherwise an empty directory is rejected, since it could be a wiped or unmounted disk. A
     /// directory that already holds this disk id is always opened.
-    pub create: bool,
+    pub may_create: bool,
 }
 
 impl NodeConfig {
@@ -172,17 +172,17 @@ impl NodeConfig {
             cluster_key,
             node,
             fabric: Vec::new(),
-            targets: Vec::new(),
+            disks: Vec::new(),
             map: Arc::default(),
             staging_bytes: STAGING_BYTES_DEFAULT,
             slots_per_peer: SLOTS_PER_PEER,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             missing_disk_timeout: Duration::from_millis(NODE_OUT_AFTER_MS),
-            hung_after: HUNG_AFTER_DEFAULT,
+            hung_disk_timeout: HUNG_DISK_TIMEOUT_DEFAULT,
             backups_only: false,
             tunables: Tunables::default(),
             repair: RepairConfig::default(),
-            collect: GcConfig::default(),
+            gc: GcConfig::default(),
             scrub: ScrubConfig::default(),
         }
     }

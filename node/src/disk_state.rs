@@ -4,11 +4,11 @@
 use crate::store::Progress;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 
 /// The state of a configured disk that is not open. The reasons omit the disk's name.
 #[derive(Clone, Debug)]
-pub(crate) enum DiskState {
+pub(crate) enum DiskOpenState {
     /// Opening is in progress.
     Opening(Arc<Progress>),
     /// Still opening, but unresponsive for so long that the disk counts as lost.
@@ -16,10 +16,10 @@ pub(crate) enum DiskState {
     /// The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
     /// The directory holds a different disk, of this node or another.
-    Misplaced(TargetId, String),
+    Misplaced(DiskId, String),
 }
 
-impl DiskState {
+impl DiskOpenState {
     /// Returns whether the disk may still open without intervention.
     pub(crate) fn is_opening(&self) -> bool {
         matches!(self, Self::Opening(_) | Self::Hung)
@@ -27,4 +27,4 @@ impl DiskState {
 }
 
 /// The disks that are not open.
-pub(crate) type DiskStates = BTreeMap<TargetId, DiskState>;
+pub(crate) type DiskOpenStates = BTreeMap<DiskId, DiskOpenState>;

@@ -6,12 +6,12 @@
 //! disk that appears in time is never reported as lost, since a lost disk is never trusted again.
 
 use crate::StartError;
-use crate::config::{NodeConfig, TargetConfig};
+use crate::config::{DiskConfig, NodeConfig};
 use crate::disk::Disk;
-use crate::disk_state::{DiskState, DiskStates};
+use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::missing::{is_missing, wait_for_any_disk};
 use crate::service::NodeState;
-use crate::store::{OnPoison, OpenError, Progress, SUPERBLOCK, Target, TargetSettings};
+use crate::store::{DiskSettings, DiskStore, OnPoison, OpenError, Progress, SUPERBLOCK};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_rdma::Buffer;
-use tenfour_types::{Scaled, TargetId};
+use tenfour_types::{DiskId, Scaled};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -47,35 +47,40 @@ const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of a disk's reason in a heartbeat.
 const REASON_CHARS_MAX: usize = 300;
 
-type OpenFn = dyn Fn(&TargetConfig, &Progress) -> Result<Target<Buffer>, OpenError> + Send + Sync;
+type OpenFn = dyn Fn(&DiskConfig, &Progress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
 
 /// Returns the configured disks that are not fully in service, with the reasons.
 pub(crate) fn offline_disks(config: &NodeConfig, node_state: &NodeState) -> Vec<OfflineDisk> {
-    let (targets, disk_states) = (
-        node_state.targets(),
+    let (open_disks, disk_states) = (
+        node_state.open_disks(),
         node_state.disk_states.borrow().clone(),
     );
-    let describe_closed = |target: &TargetConfig| {
-        let (is_opening, reason) = match (targets.get(&target.id), disk_states.get(&target.id)?) {
-            (None, DiskState::Opening(progress)) => (true, describe_progress("opening", progress)),
-            (None, DiskState::Hung) => (false, "the disk is not responding".to_owned()),
-            (None, DiskState::OpenFailed(reason) | DiskState::Misplaced(_, reason)) => {
+    let describe_unopened = |disk_config: &DiskConfig| {
+        let (is_opening, reason) = match (
+            open_disks.get(&disk_config.id),
+            disk_states.get(&disk_config.id)?,
+        ) {
+            (None, DiskOpenState::Opening(progress)) => {
+                (true, describe_progress("opening", progress))
+            }
+            (None, DiskOpenState::Hung) => (false, "the disk is not responding".to_owned()),
+            (None, DiskOpenState::OpenFailed(reason) | DiskOpenState::Misplaced(_, reason)) => {
                 (false, reason.clone())
             }
             _ => return None,
         };
-        Some(offline_disk(target, is_opening, reason))
+        Some(offline_disk(disk_config, is_opening, reason))
     };
-    let closed = config.targets.iter().filter_map(describe_closed);
-    let open = config.targets.iter().filter_map(|target| {
-        let open = targets.get(&target.id)?;
-        match (open.poison_reason(), open.rebuild_progress()) {
-            (Some(reason), _) => Some(offline_disk(target, false, reason.to_owned())),
+    let unopened_disks = config.disks.iter().filter_map(describe_unopened);
+    let degraded_disks = config.disks.iter().filter_map(|disk_config| {
+        let store = open_disks.get(&disk_config.id)?;
+        match (store.poison_reason(), store.rebuild_progress()) {
+            (Some(reason), _) => Some(offline_disk(disk_config, false, reason.to_owned())),
             (None, Some(progress)) => {
                 let activity =
                     "rebuilding its index, and serving only some of its shards meanwhile";
                 Some(offline_disk(
-                    target,
+                    disk_config,
                     true,
                     describe_progress(activity, progress),
                 ))
@@ -83,40 +88,40 @@ pub(crate) fn offline_disks(config: &NodeConfig, node_state: &NodeState) -> Vec<
             (None, None) => None,
         }
     });
-    closed.chain(open).collect()
+    unopened_disks.chain(degraded_disks).collect()
 }
 
-fn offline_disk(target: &TargetConfig, is_opening: bool, reason: String) -> OfflineDisk {
-    let dir = target.dir.display().to_string();
+fn offline_disk(disk_config: &DiskConfig, is_opening: bool, reason: String) -> OfflineDisk {
+    let dir = disk_config.dir.display().to_string();
     OfflineDisk {
-        target: target.id,
-        folder: dir,
-        is_late: is_opening,
-        why: reason.chars().take(REASON_CHARS_MAX).collect(),
+        disk: disk_config.id,
+        dir,
+        is_opening,
+        reason: reason.chars().take(REASON_CHARS_MAX).collect(),
     }
 }
 
 fn describe_progress(activity: &str, progress: &Progress) -> String {
     match progress.segments() {
         (_, 0) => activity.to_owned(),
-        (read, total) => format!("{activity}: {read} of {total} segments read"),
+        (segments_read, total) => format!("{activity}: {segments_read} of {total} segments read"),
     }
 }
 
 /// Opens a node's disks in the background, until dropped.
 pub(crate) struct DiskOpener {
     shared: Arc<Shared>,
-    tasks: JoinSet<()>,
+    open_tasks: JoinSet<()>,
 }
 
 struct Shared {
     node_state: Arc<NodeState>,
     /// Open errors by position in the configuration; reported if no disk opens.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
-    open: Box<OpenFn>,
+    open_disk: Box<OpenFn>,
     on_poison: OnPoison,
-    missing_for: Duration,
-    hung_after: Duration,
+    missing_disk_timeout: Duration,
+    hung_disk_timeout: Duration,
 }
 
 impl DiskOpener {
@@ -124,51 +129,63 @@ impl DiskOpener {
     pub(crate) fn open<D: Disk>(
         config: &NodeConfig,
         node_state: &Arc<NodeState>,
-        disk: impl Fn(&TargetConfig) -> io::Result<D> + Send + Sync + 'static,
+        open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
         on_poison: OnPoison,
     ) -> Self {
-        let (settings, poison) = (config.clone(), Arc::clone(&on_poison));
-        let open = move |target: &TargetConfig, progress: &Progress| {
-            open_one(&settings, target, &disk, &poison, progress)
+        let (node_config, on_poison_clone) = (config.clone(), Arc::clone(&on_poison));
+        let open_disk = move |disk_config: &DiskConfig, progress: &Progress| {
+            open_disk_with_retries(
+                &node_config,
+                disk_config,
+                &open_device,
+                &on_poison_clone,
+                progress,
+            )
         };
         let shared = Arc::new(Shared {
             node_state: Arc::clone(node_state),
             errors: parking_lot::Mutex::default(),
-            open: Box::new(open),
+            open_disk: Box::new(open_disk),
             on_poison,
-            missing_for: config.missing_disk_timeout.scaled(),
-            hung_after: config.hung_after.scaled(),
+            missing_disk_timeout: config.missing_disk_timeout.scaled(),
+            hung_disk_timeout: config.hung_disk_timeout.scaled(),
         });
         let mut tasks = JoinSet::new();
-        for (position, target) in config.targets.iter().cloned().enumerate() {
-            tasks.spawn(Arc::clone(&shared).open_with_retries(position, target));
+        for (position, disk_config) in config.disks.iter().cloned().enumerate() {
+            tasks.spawn(Arc::clone(&shared).open_with_retries(position, disk_config));
         }
-        Self { shared, tasks }
+        Self {
+            shared,
+            open_tasks: tasks,
+        }
     }
 
     /// Resolves when the node can serve: all disks have opened or failed, or one is open and the
     /// others are slow, or none is open after `first_disk_timeout`.
-    pub(crate) async fn ready(&self, first_disk_timeout: Duration) -> Result<(), StartError> {
-        let first_target_open = async {
-            self.shared.node_state.wait_for_any_target().await;
+    pub(crate) async fn wait_until_ready(
+        &self,
+        first_disk_timeout: Duration,
+    ) -> Result<(), StartError> {
+        let first_disk_open = async {
+            self.shared.node_state.wait_for_any_open_disk().await;
             sleep(STRAGGLER_TIMEOUT.scaled()).await;
         };
         tokio::select! {
             biased;
             () = self.shared.wait_until_settled() => self.shared.startup_error().map_or(Ok(()), Err),
-            () = first_target_open => {
-                tracing::warn!(disks = ?self.opening(), "some disks are slow to open; serving the others meanwhile");
+            () = first_disk_open => {
+                tracing::warn!(disks = ?self.opening_disks(), "some disks are slow to open; serving the others meanwhile");
                 Ok(())
             }
             () = sleep(first_disk_timeout) => {
-                tracing::warn!(disks = ?self.opening(), "no disk is open yet; each will be served once it opens");
+                tracing::warn!(disks = ?self.opening_disks(), "no disk is open yet; each will be served once it opens");
                 Ok(())
             }
         }
     }
 
     /// Resolves if no disk can be opened.
-    pub(crate) async fn all_failed(&self) -> StartError {
+    pub(crate) async fn wait_until_all_failed(&self) -> StartError {
         self.shared.wait_until_settled().await;
         match self.shared.startup_error() {
             Some(error) => error,
@@ -176,35 +193,35 @@ impl DiskOpener {
         }
     }
 
-    fn opening(&self) -> Vec<TargetId> {
+    fn opening_disks(&self) -> Vec<DiskId> {
         let disk_states = self.shared.node_state.disk_states.borrow();
-        let opening = disk_states.iter().filter(|(_, state)| state.is_opening());
-        opening.map(|(id, _)| *id).collect()
+        let opening_disks = disk_states.iter().filter(|(_, state)| state.is_opening());
+        opening_disks.map(|(id, _)| *id).collect()
     }
 
     /// Stops opening disks.
     pub(crate) async fn stop(mut self) {
-        self.tasks.shutdown().await;
+        self.open_tasks.shutdown().await;
     }
 }
 
 impl Shared {
     /// Returns the error to report if no disk is open.
     fn startup_error(&self) -> Option<StartError> {
-        if !self.node_state.targets().is_empty() {
+        if !self.node_state.open_disks().is_empty() {
             return None;
         }
         let mut errors = self.errors.lock();
-        let first = errors
+        let first_error = errors
             .iter()
             .min_by_key(|(position, error)| (error.is_missing(), **position));
-        let first = first.map(|(position, _)| *position);
-        first.and_then(|position| errors.remove(&position))
+        let first_position = first_error.map(|(position, _)| *position);
+        first_position.and_then(|position| errors.remove(&position))
     }
 
     /// Resolves when no disk is being opened.
     async fn wait_until_settled(&self) {
-        let is_settled = |states: &DiskStates| !states.values().any(DiskState::is_opening);
+        let is_settled = |states: &DiskOpenStates| !states.values().any(DiskOpenState::is_opening);
         // Cannot fail: `self` holds the sender.
         let _ = self
             .node_state
@@ -215,81 +232,86 @@ impl Shared {
     }
 
     /// Opens a disk, retrying while it is missing, read-only or in use.
-    async fn open_with_retries(self: Arc<Self>, position: usize, target: TargetConfig) {
+    async fn open_with_retries(self: Arc<Self>, position: usize, disk_config: DiskConfig) {
         let (mut read_only_since, mut is_transient) = (None, false);
         loop {
-            let error = match self.open_in_thread(&target, is_transient).await {
-                Ok(opened) => {
-                    return self.node_state.add_target(opened);
+            let error = match self.open_in_thread(&disk_config, is_transient).await {
+                Ok(store) => {
+                    return self.node_state.add_disk(store);
                 }
                 Err(error) => error,
             };
-            let is_missing = !target.create && error.is_missing();
+            let is_missing = !disk_config.may_create && error.is_missing();
             // A read-only disk may merely be mounted wrongly, so it gets the same grace period as a
             // missing one.
-            let is_fixable = error.is_read_only()
-                && read_only_since.get_or_insert_with(Instant::now).elapsed() < self.missing_for;
-            is_transient = is_fixable || error.is_retryable();
-            let is_lost = !target.create && !is_missing && !is_transient && error.is_loss();
+            let is_in_grace_period = error.is_read_only()
+                && read_only_since.get_or_insert_with(Instant::now).elapsed()
+                    < self.missing_disk_timeout;
+            is_transient = is_in_grace_period || error.is_retryable();
+            let is_lost =
+                !disk_config.may_create && !is_missing && !is_transient && error.is_loss();
             tracing::error!(
-                target_id = %target.id,
+                target_id = %disk_config.id,
                 %error,
                 missing = is_missing,
                 lost = is_lost,
                 "failed to open a disk"
             );
             let state = match &error {
-                StartError::Target {
-                    source: source @ OpenError::WrongTarget { found, .. },
+                StartError::Disk {
+                    source: source @ OpenError::WrongDisk { found, .. },
                     ..
-                } => DiskState::Misplaced(found.1, source.to_string()),
-                StartError::Target { source, .. } => DiskState::OpenFailed(source.to_string()),
-                _ => DiskState::OpenFailed(error.to_string()),
+                } => DiskOpenState::Misplaced(found.1, source.to_string()),
+                StartError::Disk { source, .. } => DiskOpenState::OpenFailed(source.to_string()),
+                _ => DiskOpenState::OpenFailed(error.to_string()),
             };
             self.errors.lock().insert(position, error);
-            self.set_state(&target, state);
+            self.set_state(&disk_config, state);
             if is_lost {
-                self.mark_lost(&target).await;
+                self.mark_lost(&disk_config).await;
             }
             if is_transient {
                 sleep(REOPEN_INTERVAL.scaled()).await;
                 continue;
             }
-            if !is_missing || !self.wait_for_disk(&target).await {
+            if !is_missing || !self.wait_for_disk(&disk_config).await {
                 return;
             }
             tracing::info!(
-                target_id = %target.id,
-                folder = %target.dir.display(),
+                target_id = %disk_config.id,
+                folder = %disk_config.dir.display(),
                 "a missing disk has appeared"
             );
         }
     }
 
-    fn set_state(&self, target: &TargetConfig, state: DiskState) {
+    fn set_state(&self, disk_config: &DiskConfig, state: DiskOpenState) {
         self.node_state
             .disk_states
-            .send_modify(|states| drop(states.insert(target.id, state)));
+            .send_modify(|states| drop(states.insert(disk_config.id, state)));
     }
 
     /// Returns whether a missing disk appears in time. If not, marks it as lost, unless it is in
     /// another disk's directory.
-    async fn wait_for_disk(&self, target: &TargetConfig) -> bool {
-        if timeout(self.missing_for, wait_for_any_disk(from_ref(target)))
-            .await
-            .is_ok()
+    async fn wait_for_disk(&self, disk_config: &DiskConfig) -> bool {
+        if timeout(
+            self.missing_disk_timeout,
+            wait_for_any_disk(from_ref(disk_config)),
+        )
+        .await
+        .is_ok()
         {
             return true;
         }
-        self.mark_lost(target).await;
+        self.mark_lost(disk_config).await;
         false
     }
 
     /// Marks a disk as lost, unless it is in another disk's directory. Waits briefly for the other
     /// disks to open, which reveals such a mix-up.
-    async fn mark_lost(&self, target: &TargetConfig) {
+    async fn mark_lost(&self, disk_config: &DiskConfig) {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
-        let is_misplaced = |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
+        let is_misplaced = |state: &DiskOpenState| matches!(state, DiskOpenState::Misplaced(found_disk, _) if *found_disk == disk_config.id);
         if !self
             .node_state
             .disk_states
@@ -298,11 +320,11 @@ impl Shared {
             .any(is_misplaced)
         {
             tracing::error!(
-                target_id = %target.id,
-                folder = %target.dir.display(),
+                target_id = %disk_config.id,
+                folder = %disk_config.dir.display(),
                 "marking a disk as lost: it is still missing"
             );
-            (self.on_poison)(target.id);
+            (self.on_poison)(disk_config.id);
         }
     }
 
@@ -311,26 +333,27 @@ impl Shared {
     /// good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
-        target: &TargetConfig,
+        disk_config: &DiskConfig,
         was_in_use: bool,
-    ) -> Result<Target<Buffer>, StartError> {
+    ) -> Result<DiskStore<Buffer>, StartError> {
         let progress = Arc::<Progress>::default();
         let _cancel_guard = CancelOnDrop(Arc::clone(&progress));
         let (sender, mut receiver) = oneshot::channel();
         let (this, target_config, thread_progress) =
-            (Arc::clone(self), target.clone(), Arc::clone(&progress));
-        let open = move || drop(sender.send((this.open)(&target_config, &thread_progress)));
+            (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
+        let open_task =
+            move || drop(sender.send((this.open_disk)(&target_config, &thread_progress)));
         let start_error = |source: OpenError| {
-            let (target, dir) = (target.id, target.dir.clone());
-            StartError::Target {
-                target,
+            let (disk_id, dir) = (disk_config.id, disk_config.dir.clone());
+            StartError::Disk {
+                disk: disk_id,
                 dir,
                 source,
             }
         };
         std::thread::Builder::new()
-            .name(format!("open-{}", target.id))
-            .spawn(open)
+            .name(format!("open-{}", disk_config.id))
+            .spawn(open_task)
             .map_err(|error| start_error(error.into()))?;
         // A disk that was in use stays reported as out of service, not as opening, until it
         // responds. Otherwise each retry would reset the alert.
@@ -341,33 +364,33 @@ impl Shared {
                 Duration::ZERO
             };
         while progress.steps() == 0 && Instant::now() < deadline {
-            if let Ok(opened) = timeout(RETRY_INTERVAL, &mut receiver).await {
-                return opened
+            if let Ok(result) = timeout(RETRY_INTERVAL, &mut receiver).await {
+                return result
                     .map_err(|_| StartError::Panicked)?
                     .map_err(start_error);
             }
         }
-        self.set_state(target, DiskState::Opening(Arc::clone(&progress)));
-        let (mut steps, mut is_lost) = (progress.steps(), false);
+        self.set_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
+        let (mut last_step_count, mut is_lost) = (progress.steps(), false);
         loop {
-            match timeout(self.hung_after, &mut receiver).await {
-                Ok(opened) => {
-                    return opened
+            match timeout(self.hung_disk_timeout, &mut receiver).await {
+                Ok(result) => {
+                    return result
                         .map_err(|_| StartError::Panicked)?
                         .map_err(start_error);
                 }
-                Err(_) if !is_lost && progress.steps() == steps => {
+                Err(_) if !is_lost && progress.steps() == last_step_count => {
                     tracing::error!(
-                        target_id = %target.id,
-                        folder = %target.dir.display(),
-                        silent_for = ?self.hung_after,
+                        target_id = %disk_config.id,
+                        folder = %disk_config.dir.display(),
+                        silent_for = ?self.hung_disk_timeout,
                         "marking a disk as lost: it stopped responding while being opened"
                     );
                     is_lost = true;
-                    self.set_state(target, DiskState::Hung);
-                    (self.on_poison)(target.id);
+                    self.set_state(disk_config, DiskOpenState::Hung);
+                    (self.on_poison)(disk_config.id);
                 }
-                Err(_) => steps = progress.steps(),
+                Err(_) => last_step_count = progress.steps(),
             }
         }
     }
@@ -382,47 +405,48 @@ impl Drop for CancelOnDrop {
     }
 }
 
-fn open_one<D: Disk>(
+fn open_disk_with_retries<D: Disk>(
     config: &NodeConfig,
-    target: &TargetConfig,
-    disk: &impl Fn(&TargetConfig) -> io::Result<D>,
+    disk_config: &DiskConfig,
+    open_device: &impl Fn(&DiskConfig) -> io::Result<D>,
     on_poison: &OnPoison,
     progress: &Progress,
-) -> Result<Target<Buffer>, OpenError> {
+) -> Result<DiskStore<Buffer>, OpenError> {
     let started = Instant::now();
     loop {
-        match try_open(config, target, disk, on_poison, progress) {
+        match try_open(config, disk_config, open_device, on_poison, progress) {
             Err(error) if error.is_retryable() && started.elapsed() < IN_USE_TIMEOUT.scaled() => {
                 std::thread::sleep(RETRY_INTERVAL);
             }
-            opened => return opened,
+            result => return result,
         }
     }
 }
 
 fn try_open<D: Disk>(
     config: &NodeConfig,
-    target: &TargetConfig,
-    disk: &impl Fn(&TargetConfig) -> io::Result<D>,
+    disk_config: &DiskConfig,
+    open_device: &impl Fn(&DiskConfig) -> io::Result<D>,
     on_poison: &OnPoison,
     progress: &Progress,
-) -> Result<Target<Buffer>, OpenError> {
-    let settings = TargetSettings {
+) -> Result<DiskStore<Buffer>, OpenError> {
+    let settings = DiskSettings {
         cluster: config.cluster,
         node: config.node,
-        target: target.id,
-        capacity_bytes: target.capacity_bytes,
+        disk_id: disk_config.id,
+        capacity_bytes: disk_config.capacity_bytes,
         segment_bytes: config.segment_bytes,
     };
-    let disk =
-        disk(target).map_err(|error| match !target.create && is_missing(target, &error) {
+    let disk = open_device(disk_config).map_err(|error| {
+        match !disk_config.may_create && is_missing(disk_config, &error) {
             true => OpenError::Missing,
             false => error.into(),
-        })?;
+        }
+    })?;
     let has_superblock = disk.list()?.iter().any(|name| name == SUPERBLOCK);
-    let opened = match target.create && !has_superblock {
-        true => Target::create(disk, settings, Arc::clone(on_poison)),
-        false => Target::open_with_progress(
+    let store = match disk_config.may_create && !has_superblock {
+        true => DiskStore::create(disk, settings, Arc::clone(on_poison)),
+        false => DiskStore::open_with_progress(
             disk,
             settings,
             Arc::clone(on_poison),
@@ -430,8 +454,8 @@ fn try_open<D: Disk>(
             FOREGROUND_REPLAY_SEGMENTS_MAX,
         ),
     }?;
-    opened.set_compaction_rate(config.collect.moved_bytes_per_second);
-    Ok(opened)
+    store.set_compaction_rate(config.gc.compaction_bytes_per_second);
+    Ok(store)
 }
 
 #[cfg(test)]
@@ -450,30 +474,33 @@ mod tests {
             ClusterKey::from_bytes([3; 32]),
             NodeId(1),
         );
-        let (id, path) = (TargetId(1), dir.path().to_owned());
-        config.targets = vec![TargetConfig {
+        let (id, path) = (DiskId(1), dir.path().to_owned());
+        config.disks = vec![DiskConfig {
             id,
             dir: path,
             capacity_bytes: 256 << 20,
-            create: true,
+            may_create: true,
         }];
         let node_state = Arc::new(NodeState::new(&config));
-        let (open, gate) = mpsc::channel::<()>();
+        let (gate_sender, gate) = mpsc::channel::<()>();
         let gate = parking_lot::Mutex::new(gate);
-        let disk = move |target: &TargetConfig| {
+        let open_device = move |disk_config: &DiskConfig| {
             gate.lock().recv().map_err(io::Error::other)?;
-            RealDisk::open(&target.dir)
+            RealDisk::open(&disk_config.dir)
         };
-        let disks = DiskOpener::open(&config, &node_state, disk, Arc::new(|_| {}));
-        disks.ready(Duration::from_millis(50)).await.unwrap();
-        let offline = offline_disks(&config, &node_state);
+        let opener = DiskOpener::open(&config, &node_state, open_device, Arc::new(|_| {}));
+        opener
+            .wait_until_ready(Duration::from_millis(50))
+            .await
+            .unwrap();
+        let offline_list = offline_disks(&config, &node_state);
         assert!(
-            offline.len() == 1 && offline[0].is_late && offline[0].target == id,
-            "{offline:?}"
+            offline_list.len() == 1 && offline_list[0].is_opening && offline_list[0].disk == id,
+            "{offline_list:?}"
         );
-        open.send(()).unwrap();
-        node_state.wait_for_any_target().await;
+        gate_sender.send(()).unwrap();
+        node_state.wait_for_any_open_disk().await;
         assert_eq!(offline_disks(&config, &node_state), []);
-        disks.stop().await;
+        opener.stop().await;
     }
 }

@@ -31,7 +31,7 @@ mod topology;
 
 pub use backups::BackupRetention;
 pub use collect::Collector;
-pub use config::{GcConfig, NodeConfig, RepairConfig, ScrubConfig, TargetConfig};
+pub use config::{DiskConfig, GcConfig, NodeConfig, RepairConfig, ScrubConfig};
 pub use missing::wait_for_any_disk;
 pub use repair::Repair;
 pub use scrub::Scrub;
@@ -39,7 +39,7 @@ pub use service::STAGING_BYTES_MIN;
 pub use topology::TopologyRecorder;
 
 use disk::{Disk, RealDisk};
-use disk_state::DiskState;
+use disk_state::DiskOpenState;
 use disks::{DiskOpener, FIRST_DISK_TIMEOUT};
 use futures::future::BoxFuture;
 use service::{Listeners, NodeState};
@@ -47,22 +47,22 @@ use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use store::{OnPoison, OpenError, Target};
+use store::{DiskStore, OnPoison, OpenError};
 use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Buffer, Endpoint};
 use tenfour_types::metrics::DiskMetrics;
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{Level, Scaled, TargetId};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{DiskId, Level, Scaled};
 use tokio::sync::watch;
 
 /// A running node.
 pub struct Node {
     state: Arc<NodeState>,
     listeners: Listeners,
-    disks: DiskOpener,
-    poisoned: watch::Receiver<Vec<TargetId>>,
+    disk_opener: DiskOpener,
+    poisoned_disks: watch::Receiver<Vec<DiskId>>,
     config: NodeConfig,
 }
 
@@ -70,28 +70,32 @@ impl Node {
     /// Opens the disks and starts serving, on the current runtime. A failed, slow or missing disk
     /// does not block the others, and is served once it opens. Fails if no disk can be opened.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_on(config, |target| RealDisk::open(&target.dir)))
+        Box::pin(Self::start_with_disks(config, |disk_config| {
+            RealDisk::open(&disk_config.dir)
+        }))
     }
 
     /// Like [`Node::start`], with disks supplied by the caller.
-    pub async fn start_on<D: Disk>(
+    pub async fn start_with_disks<D: Disk>(
         config: NodeConfig,
-        disk: impl Fn(&TargetConfig) -> io::Result<D> + Send + Sync + 'static,
+        open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
-        service::check(&config)?;
-        let (report, poisoned) = watch::channel(Vec::new());
+        service::validate_config(&config)?;
+        let (poisoned_sender, poisoned_disks) = watch::channel(Vec::new());
         let on_poison: OnPoison =
-            Arc::new(move |target| report.send_modify(|targets| targets.push(target)));
-        let inner = Arc::new(NodeState::new(&config));
-        inner.epoch_check.set_map(&config.map);
-        let disks = DiskOpener::open(&config, &inner, disk, on_poison);
-        disks.ready(FIRST_DISK_TIMEOUT.scaled()).await?;
-        let listeners = Listeners::start(&config, &inner).await?;
+            Arc::new(move |disk_id| poisoned_sender.send_modify(|disk_ids| disk_ids.push(disk_id)));
+        let state = Arc::new(NodeState::new(&config));
+        state.epoch_check.set_map(&config.map);
+        let disk_opener = DiskOpener::open(&config, &state, open_device, on_poison);
+        disk_opener
+            .wait_until_ready(FIRST_DISK_TIMEOUT.scaled())
+            .await?;
+        let listeners = Listeners::start(&config, &state).await?;
         Ok(Self {
-            state: inner,
+            state,
             listeners,
-            disks,
-            poisoned,
+            disk_opener,
+            poisoned_disks,
             config,
         })
     }
@@ -102,7 +106,7 @@ impl Node {
     }
 
     /// Returns the status of the node's disks.
-    pub fn targets(&self) -> Vec<TargetStatus> {
+    pub fn disk_statuses(&self) -> Vec<DiskStatus> {
         self.state.statuses()
     }
 
@@ -110,22 +114,22 @@ impl Node {
     pub fn metrics(&self) -> Vec<DiskMetrics> {
         let mut metrics: Vec<_> = self
             .state
-            .targets()
+            .open_disks()
             .values()
-            .map(|target| target.metrics())
+            .map(|store| store.metrics())
             .collect();
-        metrics.sort_unstable_by_key(|disk| disk.target);
+        metrics.sort_unstable_by_key(|disk_metrics| disk_metrics.disk);
         metrics
     }
 
     /// Returns why a disk is out of service, or `None` if it is in service.
-    pub fn poison_reason(&self, target: TargetId) -> Option<String> {
-        match self.state.target(target) {
-            Some(open) => open.poison_reason().map(str::to_owned),
+    pub fn poison_reason(&self, disk_id: DiskId) -> Option<String> {
+        match self.state.disk(disk_id) {
+            Some(store) => store.poison_reason().map(str::to_owned),
             None => self
-                .unopened_targets()
+                .unopened_disks()
                 .into_iter()
-                .find(|(id, _)| *id == target)
+                .find(|(id, _)| *id == disk_id)
                 .map(|(_, reason)| reason),
         }
     }
@@ -133,31 +137,31 @@ impl Node {
     /// Returns the disks that failed to open, with the reasons. Those whose shards are lost are
     /// also in [`Node::watch_poisoned_disks`]; the others wait to be mounted, or for a corrected
     /// configuration and a restart.
-    pub fn unopened_targets(&self) -> Vec<(TargetId, String)> {
-        let unopened_targets = self
+    pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
+        let failed_disks = self
             .offline_disks()
             .into_iter()
-            .filter(|disk| !disk.is_late);
-        let closed = unopened_targets.filter(|disk| self.state.target(disk.target).is_none());
+            .filter(|disk| !disk.is_opening);
+        let unopened_disks = failed_disks.filter(|disk| self.state.disk(disk.disk).is_none());
         let describe =
             |OfflineDisk {
-                 target,
-                 folder: dir,
-                 why: reason,
+                 disk: target,
+                 dir,
+                 reason,
                  ..
              }| { (target, format!("disk {target} in {dir}: {reason}")) };
-        closed.map(describe).collect()
+        unopened_disks.map(describe).collect()
     }
 
     /// Returns disks found in directories that are configured for other disks. They are neither
     /// served nor lost.
-    pub fn misplaced(&self) -> Vec<TargetId> {
+    pub fn misplaced_disks(&self) -> Vec<DiskId> {
         let disk_states = self.state.disk_states.borrow();
-        let misplaced = disk_states.values().filter_map(|state| match state {
-            DiskState::Misplaced(found, _) => Some(*found),
+        let disk_ids = disk_states.values().filter_map(|state| match state {
+            DiskOpenState::Misplaced(disk_id, _) => Some(*disk_id),
             _ => None,
         });
-        misplaced.collect()
+        disk_ids.collect()
     }
 
     /// Returns the configured disks that are not served, with their directories and the reasons.
@@ -170,26 +174,26 @@ impl Node {
     pub fn is_opening(&self) -> bool {
         let is_any_served = self
             .state
-            .targets()
+            .open_disks()
             .values()
-            .any(|target| target.is_available());
-        !is_any_served && self.offline_disks().iter().any(|disk| disk.is_late)
+            .any(|store| store.is_available());
+        !is_any_served && self.offline_disks().iter().any(|disk| disk.is_opening)
     }
 
     /// Resolves if, after startup, none of the disks can be opened.
     pub async fn all_disks_failed(&self) -> StartError {
-        self.disks.all_failed().await
+        self.disk_opener.wait_until_all_failed().await
     }
 
     /// Watches the set of open disks.
-    pub fn open_targets(&self) -> watch::Receiver<HashMap<TargetId, Arc<Target<Buffer>>>> {
-        self.state.watch_targets()
+    pub fn watch_open_disks(&self) -> watch::Receiver<HashMap<DiskId, Arc<DiskStore<Buffer>>>> {
+        self.state.watch_open_disks()
     }
 
     /// Watches the disks that were lost at startup or poisoned since. A missing disk counts as lost
     /// only after [`NodeConfig::missing_disk_timeout`].
-    pub fn poisoned(&self) -> watch::Receiver<Vec<TargetId>> {
-        self.poisoned.clone()
+    pub fn watch_poisoned_disks(&self) -> watch::Receiver<Vec<DiskId>> {
+        self.poisoned_disks.clone()
     }
 
     /// Applies a newer map; older maps are ignored. Requests based on older maps are then rejected
@@ -199,56 +203,56 @@ impl Node {
     }
 
     /// Sets the cluster feature level, which allows that level's storage formats from now on.
-    pub fn set_level(&self, level: Level) {
+    pub fn set_feature_level(&self, feature_level: Level) {
         self.state
-            .targets()
+            .open_disks()
             .values()
-            .for_each(|target| target.set_level(level));
+            .for_each(|store| store.set_feature_level(feature_level));
     }
 
     /// Returns a disk that served this cluster before, but is unknown to a metadata service that
     /// was reinitialized. If there is such a disk, the node must not join that service or keep
     /// running with it.
-    pub async fn unknown_to_metadata(
+    pub async fn find_disk_unknown_to_metadata(
         &self,
         metadata: &Metadata,
-    ) -> Result<Option<TargetId>, MetadataError> {
-        collect::unknown_to_metadata(&self.state.targets(), metadata).await
+    ) -> Result<Option<DiskId>, MetadataError> {
+        collect::find_disk_unknown_to_metadata(&self.state.open_disks(), metadata).await
     }
 
     /// Returns an open disk, for scrub, repair and garbage collection.
-    pub fn target(&self, id: TargetId) -> Option<Arc<Target<Buffer>>> {
-        self.state.target(id)
+    pub fn disk(&self, id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
+        self.state.disk(id)
     }
 
     /// Starts repairing this node's shards, and reconstructing shards for other nodes, until the
     /// result is dropped.
-    pub fn repair(&self, metadata: Metadata) -> Repair {
-        let repair = Repair::start(&self.config, self.state.watch_targets(), metadata);
+    pub fn start_repair(&self, metadata: Metadata) -> Repair {
+        let repair = Repair::start(&self.config, self.state.watch_open_disks(), metadata);
         self.state.set_helper(repair.helper());
         repair
     }
 
     /// Runs garbage collection until the result is dropped.
-    pub fn collect(&self, metadata: Metadata) -> Collector {
-        Collector::start(&self.config, self.state.watch_targets(), metadata)
+    pub fn start_gc(&self, metadata: Metadata) -> Collector {
+        Collector::start(&self.config, self.state.watch_open_disks(), metadata)
     }
 
     /// Removes old metadata backups from the node's disks, until the result is dropped.
-    pub fn retain_backups(&self, metadata: Metadata) -> BackupRetention {
-        BackupRetention::start(self.state.watch_targets(), metadata)
+    pub fn start_backup_retention(&self, metadata: Metadata) -> BackupRetention {
+        BackupRetention::start(self.state.watch_open_disks(), metadata)
     }
 
     /// Records the addresses of all nodes and metadata replicas on the node's disks, until the
     /// result is dropped.
-    pub fn record_topology(&self, metadata: Metadata) -> TopologyRecorder {
+    pub fn start_topology_recorder(&self, metadata: Metadata) -> TopologyRecorder {
         TopologyRecorder::start(Arc::clone(&self.state), metadata)
     }
 
     /// Periodically verifies all shards, until the result is dropped. [`Node::start_repair`]
     /// rebuilds the bad ones.
-    pub fn scrub(&self, metadata: &Metadata) -> Scrub {
-        Scrub::start(&self.config, self.state.watch_targets(), metadata)
+    pub fn start_scrub(&self, metadata: &Metadata) -> Scrub {
+        Scrub::start(&self.config, self.state.watch_open_disks(), metadata)
     }
 
     /// Stops listening, closes the connections, commits pending writes, and closes the disks.
@@ -257,13 +261,13 @@ impl Node {
     }
 
     async fn stop(self) {
-        self.disks.stop().await;
+        self.disk_opener.stop().await;
         self.listeners.stop().await;
-        let inner = self.state;
-        let closed = tokio::task::spawn_blocking(move || {
-            inner.targets().values().for_each(|target| target.close());
+        let state = self.state;
+        let close_task = tokio::task::spawn_blocking(move || {
+            state.open_disks().values().for_each(|store| store.close());
         });
-        if closed.await.is_err() {
+        if close_task.await.is_err() {
             tracing::error!("panicked while closing the disks");
         }
     }
@@ -274,9 +278,9 @@ impl Node {
 pub enum StartError {
     /// No disk can be opened. This is the first error, preferring disks that are not merely
     /// missing.
-    #[error("failed to open disk {target} in {}: {source}", dir.display())]
-    Target {
-        target: TargetId,
+    #[error("failed to open disk {disk} in {}: {source}", dir.display())]
+    Disk {
+        disk: DiskId,
         dir: PathBuf,
         source: OpenError,
     },
@@ -300,15 +304,15 @@ pub enum StartError {
 impl StartError {
     /// Returns whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Target { source, .. } if source.is_retryable())
+        matches!(self, Self::Disk { source, .. } if source.is_retryable())
     }
 
     fn is_loss(&self) -> bool {
-        matches!(self, Self::Target { source, .. } if source.is_loss())
+        matches!(self, Self::Disk { source, .. } if source.is_loss())
     }
 
     fn is_read_only(&self) -> bool {
-        matches!(self, Self::Target { source, .. } if source.is_read_only())
+        matches!(self, Self::Disk { source, .. } if source.is_read_only())
     }
 
     /// Returns whether all disks are merely missing, as when they are not mounted yet.
@@ -316,7 +320,7 @@ impl StartError {
     pub fn is_missing(&self) -> bool {
         matches!(
             self,
-            Self::Target {
+            Self::Disk {
                 source: OpenError::Missing,
                 ..
             }
@@ -325,4 +329,4 @@ impl StartError {
 }
 
 /// The open disks of a node.
-pub(crate) type Targets = HashMap<TargetId, Arc<Target<Buffer>>>;
+pub(crate) type OpenDisks = HashMap<DiskId, Arc<DiskStore<Buffer>>>;

@@ -1,7 +1,7 @@
 //! Waits for disks that are missing at startup: after a power cut, a node may start before its
 //! disks are mounted.
 
-use crate::config::TargetConfig;
+use crate::config::DiskConfig;
 use crate::store::SUPERBLOCK;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -11,27 +11,27 @@ use tokio::time::sleep;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Resolves when any of these disks is present.
-pub async fn wait_for_any_disk(targets: &[TargetConfig]) {
-    while !is_any_present(targets.to_vec()).await {
+pub async fn wait_for_any_disk(disks: &[DiskConfig]) {
+    while !is_any_present(disks.to_vec()).await {
         sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
 /// Writes nothing, since the directory may be a mount point that is about to be mounted over.
-async fn is_any_present(targets: Vec<TargetConfig>) -> bool {
-    let is_present = |target: &TargetConfig| target.dir.join(SUPERBLOCK).exists();
-    tokio::task::spawn_blocking(move || targets.iter().any(is_present))
+async fn is_any_present(disks: Vec<DiskConfig>) -> bool {
+    let is_present = |disk: &DiskConfig| disk.dir.join(SUPERBLOCK).exists();
+    tokio::task::spawn_blocking(move || disks.iter().any(is_present))
         .await
         .unwrap_or(false)
 }
 
 /// Returns whether an error means that the disk is absent: the directory does not exist, or is an
 /// empty, write-protected mount point.
-pub(crate) fn is_missing(target: &TargetConfig, error: &io::Error) -> bool {
+pub(crate) fn is_missing(disk: &DiskConfig, error: &io::Error) -> bool {
     match error.kind() {
         ErrorKind::NotFound => true,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-            matches!(target.dir.join(SUPERBLOCK).try_exists(), Ok(false))
+            matches!(disk.dir.join(SUPERBLOCK).try_exists(), Ok(false))
         }
         _ => false,
     }

@@ -8,11 +8,11 @@
 mod discovery;
 mod nodes;
 
-pub use discovery::{Discovered, discover};
+pub use discovery::{DiscoveredCluster, discover};
 pub use nodes::NodeAddress;
 
 use crate::peer::FetchError;
-use crate::store::{OfflineTarget, OpenError, Page, ShardKey, StoredCopy};
+use crate::store::{OfflineDiskStore, OpenError, Page, ShardKey, StoredCopy};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -24,7 +24,7 @@ use tenfour_metadata_client::backup::{
 use tenfour_rdma::ClusterKey;
 use tenfour_types::limits::{DATA_SHARDS, DIGEST_BYTES, TOTAL_SHARDS};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{ClusterId, Digest, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId, Wire};
+use tenfour_types::{ClusterId, Digest, DiskId, MetaGroupId, NodeId, ShardIndex, StripeId, Wire};
 use thiserror::Error;
 
 /// Page size for long listings of copies.
@@ -32,7 +32,7 @@ const BATCH_COPIES: usize = 4096;
 
 /// Why a local or remote disk cannot be read.
 #[derive(Debug, thiserror::Error)]
-enum TargetError {
+enum RecoverySourceError {
     #[error(transparent)]
     Index(fjall::Error),
     #[error(transparent)]
@@ -43,22 +43,22 @@ enum TargetError {
 
 /// A disk that can be read without metadata. All methods block.
 trait RecoverySource: Send + Sync {
-    fn id(&self) -> (NodeId, TargetId);
+    fn id(&self) -> (NodeId, DiskId);
     /// Returns about `limit` copies after the key `after`, in order.
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError>;
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError>;
     /// Reads and verifies a shard's payload.
-    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError>;
+    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError>;
 }
 
-impl RecoverySource for OfflineTarget {
-    fn id(&self) -> (NodeId, TargetId) {
-        (self.superblock().node, self.superblock().target)
+impl RecoverySource for OfflineDiskStore {
+    fn id(&self) -> (NodeId, DiskId) {
+        (self.superblock().node, self.superblock().disk_id)
     }
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError> {
-        Self::copies(self, after, limit).map_err(TargetError::Index)
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
+        Self::copies(self, after, limit).map_err(RecoverySourceError::Index)
     }
-    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError> {
-        Self::read(self, &copy.key).map_err(TargetError::Shard)
+    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
+        Self::read(self, &copy.key).map_err(RecoverySourceError::Shard)
     }
 }
 
@@ -66,15 +66,15 @@ impl RecoverySource for OfflineTarget {
 pub struct RecoveryDisks {
     cluster: ClusterId,
     key: ClusterKey,
-    targets: Vec<Box<dyn RecoverySource>>,
+    sources: Vec<Box<dyn RecoverySource>>,
 }
 
 /// Why a stripe cannot be read.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
     /// Fewer than ten shards are readable.
-    #[error("only {found} of its 14 shards are readable; 10 are required")]
-    TooFewShards { found: usize },
+    #[error("only {readable_shards} of its 14 shards are readable; 10 are required")]
+    TooFewShards { readable_shards: usize },
     /// Decryption or authentication failed.
     #[error(transparent)]
     Seal(#[from] SealError),
@@ -113,109 +113,115 @@ impl RecoveryDisks {
         key: ClusterKey,
         dirs: &[PathBuf],
     ) -> (Self, Vec<(PathBuf, OpenError)>) {
-        let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
+        let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         for dir in dirs {
-            match OfflineTarget::open(dir, cluster) {
-                Ok(target) => targets.push(Box::new(target)),
-                Err(error) => failed.push((dir.clone(), error)),
+            match OfflineDiskStore::open(dir, cluster) {
+                Ok(source) => sources.push(Box::new(source)),
+                Err(error) => failures.push((dir.clone(), error)),
             }
         }
         (
             Self {
                 cluster,
                 key,
-                targets,
+                sources,
             },
-            failed,
+            failures,
         )
     }
 
     /// Returns the number of open disks.
-    pub fn count(&self) -> usize {
-        self.targets.len()
+    pub fn disk_count(&self) -> usize {
+        self.sources.len()
     }
 
     /// Returns all backups, newest first. Blocks.
-    pub fn backups(&self) -> Vec<FoundBackup> {
+    pub fn list_backups(&self) -> Vec<FoundBackup> {
         let mut shard_masks: BTreeMap<StripeId, u16> = BTreeMap::new();
-        for target in &self.targets {
+        for source in &self.sources {
             for StoredCopy { key, .. } in
-                copies_from(&**target, chunk_stripe_id(0, 0), BATCH_COPIES)
+                copies_from(&**source, chunk_stripe_id(0, 0), BATCH_COPIES)
             {
                 *shard_masks.entry(key.stripe).or_default() |= 1 << key.index.get();
             }
         }
-        let mut numbers: Vec<u64> = shard_masks.keys().map(|stripe| stripe.lease.0).collect();
-        numbers.dedup();
-        let found = numbers.into_iter().rev().map(|number| {
-            let backup = self.backup(number, &shard_masks);
+        let mut backup_numbers: Vec<u64> =
+            shard_masks.keys().map(|stripe| stripe.lease.0).collect();
+        backup_numbers.dedup();
+        let backups = backup_numbers.into_iter().rev().map(|number| {
+            let backup = self.load_backup(number, &shard_masks);
             FoundBackup { number, backup }
         });
-        found.collect()
+        backups.collect()
     }
 
-    fn backup(
+    fn load_backup(
         &self,
         number: u64,
         shard_masks: &BTreeMap<StripeId, u16>,
     ) -> Result<Backup, IncompleteBackup> {
-        let first = chunk_stripe_id(number, 0);
-        if !shard_masks.contains_key(&first) {
+        let catalogue_stripe = chunk_stripe_id(number, 0);
+        if !shard_masks.contains_key(&catalogue_stripe) {
             return Err(IncompleteBackup::Unfinished);
         }
-        let backup =
-            Backup::from_bytes(&self.read_chunk(first)?).map_err(|_| SealError::UnknownFormat);
+        let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe)?)
+            .map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
         let is_lost = |stripe: &StripeId| {
             shard_masks
                 .get(stripe)
-                .is_none_or(|shards| (shards.count_ones() as usize) < DATA_SHARDS)
+                .is_none_or(|shard_mask| (shard_mask.count_ones() as usize) < DATA_SHARDS)
         };
-        match backup.catalogue.chunks().filter(is_lost).count() {
+        match backup.catalogue.chunk_stripe_ids().filter(is_lost).count() {
             0 => Ok(backup),
             chunks => Err(IncompleteBackup::Missing { chunks }),
         }
     }
 
     /// Returns a reader for one group's snapshot.
-    pub fn snapshot(self: &Arc<Self>, backup: u64, part: &GroupSnapshot) -> Box<dyn Read + Send> {
-        let chunks = part.first_chunk..part.first_chunk.saturating_add(part.chunks);
+    pub fn snapshot_reader(
+        self: &Arc<Self>,
+        backup_number: u64,
+        snapshot: &GroupSnapshot,
+    ) -> Box<dyn Read + Send> {
+        let chunks =
+            snapshot.first_chunk..snapshot.first_chunk.saturating_add(snapshot.chunk_count);
         Box::new(SnapshotReader {
             disks: Arc::clone(self),
-            backup,
+            backup_number,
             chunks,
-            current: io::Cursor::default(),
+            current_chunk: io::Cursor::default(),
         })
     }
 
     /// Returns the ids that these disks show to have been used. Blocks.
     pub fn used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
-        for target in &self.targets {
-            used_ids.targets.push(target.id());
-            let mut next = Some(StripeId::from_bytes([0; StripeId::BYTES]));
+        for source in &self.sources {
+            used_ids.disks.push(source.id());
+            let mut next_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
             // Skip from lease to lease, and from backup to backup, since each may have millions of
             // stripes.
-            while let Some(from) = next.take()
+            while let Some(start) = next_stripe.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
                     ..
-                }) = copies_from(&**target, from, 1).next()
+                }) = copies_from(&**source, start, 1).next()
             {
                 match stripe.meta_group {
                     MetaGroupId::BACKUPS => used_ids.backup = used_ids.backup.max(stripe.lease.0),
                     _ => used_ids.lease = used_ids.lease.max(stripe.lease),
                 }
-                let last = u128::from_be_bytes(
+                let last_id_of_lease = u128::from_be_bytes(
                     StripeId {
                         counter: u64::MAX,
                         ..stripe
                     }
                     .to_bytes(),
                 );
-                next = last
+                next_stripe = last_id_of_lease
                     .checked_add(1)
-                    .map(|first| StripeId::from_bytes(first.to_be_bytes()));
+                    .map(|next_id| StripeId::from_bytes(next_id.to_be_bytes()));
             }
         }
         used_ids
@@ -225,18 +231,18 @@ impl RecoveryDisks {
     /// skipped.
     pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
         let mut iterators: Vec<_> = self
-            .targets
+            .sources
             .iter()
-            .map(|target| copy(&**target).peekable())
+            .map(|source| object_shards(&**source).peekable())
             .collect();
         std::iter::from_fn(move || {
-            let first = iterators
+            let lowest_stripe = iterators
                 .iter_mut()
-                .filter_map(|list| list.peek().map(|shard| shard.stripe))
+                .filter_map(|disk_shards| disk_shards.peek().map(|shard| shard.stripe))
                 .min()?;
             iterators
                 .iter_mut()
-                .find_map(|list| list.next_if(|shard| shard.stripe == first))
+                .find_map(|disk_shards| disk_shards.next_if(|shard| shard.stripe == lowest_stripe))
         })
     }
 
@@ -253,22 +259,22 @@ impl RecoveryDisks {
     /// Reads a stripe's data, including padding, from any ten readable shards.
     fn read_stripe(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
         let mut shards: [Option<Vec<u8>>; TOTAL_SHARDS] = [const { None }; TOTAL_SHARDS];
-        let mut found = 0;
-        for target in &self.targets {
-            for copy in copies_from(&**target, stripe, TOTAL_SHARDS) {
-                if copy.key.stripe != stripe || found == DATA_SHARDS {
+        let mut readable_shards = 0;
+        for source in &self.sources {
+            for copy in copies_from(&**source, stripe, TOTAL_SHARDS) {
+                if copy.key.stripe != stripe || readable_shards == DATA_SHARDS {
                     break;
                 }
                 let Some(slot @ None) = shards.get_mut(copy.key.index.get()) else {
                     continue;
                 };
-                match target.read(&copy) {
+                match source.read(&copy) {
                     Ok(payload) => {
                         *slot = Some(payload);
-                        found += 1;
+                        readable_shards += 1;
                     }
                     Err(error) => {
-                        let (index, target_id) = (copy.key.index, target.id().1);
+                        let (index, target_id) = (copy.key.index, source.id().1);
                         tracing::warn!(
                             %stripe,
                             %index,
@@ -280,8 +286,8 @@ impl RecoveryDisks {
                 }
             }
         }
-        if found < DATA_SHARDS {
-            return Err(RecoveryError::TooFewShards { found });
+        if readable_shards < DATA_SHARDS {
+            return Err(RecoveryError::TooFewShards { readable_shards });
         }
         decode_data(&shards).ok_or(RecoveryError::InconsistentShards)
     }
@@ -290,16 +296,16 @@ impl RecoveryDisks {
 /// Iterates over a disk's copies from stripe `start` on, `batch_size` at a time. An index error is
 /// logged and ends the iteration. Blocks.
 fn copies_from(
-    target: &dyn RecoverySource,
-    from: StripeId,
+    source: &dyn RecoverySource,
+    start: StripeId,
     batch_size: usize,
 ) -> impl Iterator<Item = StoredCopy> + '_ {
-    let before = |index| ShardKey {
-        stripe: from,
+    let lowest_key = |index| ShardKey {
+        stripe: start,
         index,
         digest: Digest([0; DIGEST_BYTES]),
     };
-    let (mut after, mut is_last) = (ShardIndex::new(0).map(before), false);
+    let (mut cursor, mut is_last) = (ShardIndex::new(0).map(lowest_key), false);
     let mut page = Vec::new().into_iter();
     std::iter::from_fn(move || {
         loop {
@@ -309,28 +315,28 @@ fn copies_from(
             if is_last {
                 return None;
             }
-            let Page { copies, next } = target.copies(after, batch_size).unwrap_or_else(|error| {
+            let Page { copies, next } = source.copies(cursor, batch_size).unwrap_or_else(|error| {
                 tracing::error!(
-                    target_id = %target.id().1,
+                    target_id = %source.id().1,
                     %error,
                     "failed to list a disk's shards; skipping the rest of the disk"
                 );
                 Page::default()
             });
-            (page, after, is_last) = (copies.into_iter(), next, next.is_none());
+            (page, cursor, is_last) = (copies.into_iter(), next, next.is_none());
         }
     })
 }
 
 /// Iterates over a disk's object shards, in stripe order.
-fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
-    let (_, id) = target.id();
+fn object_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
+    let (_, disk_id) = source.id();
     let copies = copies_from(
-        target,
+        source,
         StripeId::from_bytes([0; StripeId::BYTES]),
         BATCH_COPIES,
     );
-    let stored = copies.map(
+    let shards = copies.map(
         move |StoredCopy {
                   key:
                       ShardKey {
@@ -345,31 +351,35 @@ fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
                 stripe,
                 index,
                 digest,
-                target: id,
+                disk: disk_id,
                 bytes: record_bytes as u32,
             }
         },
     );
-    stored.take_while(|shard| !shard.stripe.is_backup())
+    shards.take_while(|shard| !shard.stripe.is_backup())
 }
 
 /// Concatenates the data shards, reconstructing any that are missing.
 fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
-    let bytes = shards.iter().flatten().map(Vec::len).max()?;
-    if shards.iter().flatten().any(|shard| shard.len() != bytes) {
+    let shard_bytes = shards.iter().flatten().map(Vec::len).max()?;
+    if shards
+        .iter()
+        .flatten()
+        .any(|shard| shard.len() != shard_bytes)
+    {
         return None;
     }
-    let mut data = vec![0; bytes * DATA_SHARDS];
-    let mut missing = Vec::new();
-    for (index, slot) in ShardIndex::all().zip(data.chunks_mut(bytes)) {
+    let mut data = vec![0; shard_bytes * DATA_SHARDS];
+    let mut missing_shards = Vec::new();
+    for (index, slot) in ShardIndex::all().zip(data.chunks_mut(shard_bytes)) {
         match shards.get(index.get()).and_then(Option::as_ref) {
             Some(shard) => slot.copy_from_slice(shard),
-            None => missing.push((index.get(), slot)),
+            None => missing_shards.push((index.get(), slot)),
         }
     }
-    let present = shards.each_ref().map(Option::as_deref);
+    let present_shards = shards.each_ref().map(Option::as_deref);
     tenfour_erasure::best()
-        .reconstruct(&present, &mut missing)
+        .reconstruct(&present_shards, &mut missing_shards)
         .ok()?;
     Some(data)
 }
@@ -377,28 +387,31 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
 /// Reads a snapshot's chunks sequentially, keeping one in memory.
 struct SnapshotReader {
     disks: Arc<RecoveryDisks>,
-    backup: u64,
+    backup_number: u64,
     chunks: Range<u64>,
-    current: io::Cursor<Vec<u8>>,
+    current_chunk: io::Cursor<Vec<u8>>,
 }
 
 impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
-            let read = self.current.read(out)?;
-            if read > 0 || out.is_empty() {
-                return Ok(read);
+            let bytes_read = self.current_chunk.read(out)?;
+            if bytes_read > 0 || out.is_empty() {
+                return Ok(bytes_read);
             }
-            let Some(number) = self.chunks.next() else {
+            let Some(chunk_number) = self.chunks.next() else {
                 return Ok(0);
             };
             let content = self
                 .disks
-                .read_chunk(chunk_stripe_id(self.backup, number))
+                .read_chunk(chunk_stripe_id(self.backup_number, chunk_number))
                 .map_err(|error| {
-                    io::Error::other(format!("chunk {number} of backup {}: {error}", self.backup))
+                    io::Error::other(format!(
+                        "chunk {chunk_number} of backup {}: {error}",
+                        self.backup_number
+                    ))
                 })?;
-            self.current = io::Cursor::new(content);
+            self.current_chunk = io::Cursor::new(content);
         }
     }
 }

@@ -61,7 +61,7 @@ pub(crate) struct Peer {
 struct PendingRequests {
     last_id: u32,
     /// `None` once the connection has ended.
-    responses: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
+    response_senders: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
 }
 
 impl Peer {
@@ -73,7 +73,7 @@ impl Peer {
     ) -> Result<Self, PeerError> {
         let options = ConnectOptions {
             private_data: hello.to_bytes(),
-            deadline: CONNECT_TIMEOUT,
+            timeout: CONNECT_TIMEOUT,
         };
         let connection = domain.connect(endpoint, options).await?;
         let is_expected = |response: &Hello| {
@@ -91,7 +91,7 @@ impl Peer {
         }
         let pending = Arc::new(Mutex::new(PendingRequests {
             last_id: 0,
-            responses: Some(HashMap::new()),
+            response_senders: Some(HashMap::new()),
         }));
         let receiver_task =
             tokio::spawn(receive_responses(connection.clone(), Arc::clone(&pending)));
@@ -108,7 +108,7 @@ impl Peer {
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.pending.lock().responses.is_some()
+        self.pending.lock().response_senders.is_some()
     }
 
     /// Fetches a shard's whole payload into `range` of `buffer`. `make_request` builds the request
@@ -118,7 +118,7 @@ impl Peer {
         buffer: Buffer,
         range: Range<usize>,
         max_wait: Duration,
-        message: impl FnOnce(u32, Remote) -> ToNode,
+        make_request: impl FnOnce(u32, Remote) -> ToNode,
     ) -> Result<(Buffer, ShardTable), FetchError> {
         let grant = self
             .connection
@@ -126,7 +126,7 @@ impl Peer {
         let grant = grant.map_err(|_| FetchError::ConnectionLost)?;
         let destination = grant.remote();
         match self
-            .request(max_wait, |request| message(request, destination))
+            .request(max_wait, |request| make_request(request, destination))
             .await?
         {
             FromNode::Fetched { result, .. } => Ok((grant.seal().await.into_buffer(), result?)),
@@ -139,37 +139,40 @@ impl Peer {
     pub(crate) async fn request(
         &self,
         max_wait: Duration,
-        message: impl FnOnce(u32) -> ToNode,
+        make_request: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
         let (sender, receiver) = oneshot::channel();
-        let request = self.register(sender).ok_or(FetchError::ConnectionLost)?;
+        let request_id = self.register(sender).ok_or(FetchError::ConnectionLost)?;
         let exchange = async {
-            let sent = self
+            let post_result = self
                 .connection
-                .post_send(Bytes::from(message(request).to_bytes()))
+                .post_send(Bytes::from(make_request(request_id).to_bytes()))
                 .await;
-            drop(sent.map_err(|_| FetchError::ConnectionLost)?);
+            drop(post_result.map_err(|_| FetchError::ConnectionLost)?);
             receiver.await.map_err(|_| FetchError::ConnectionLost)
         };
         timeout(max_wait.scaled(), exchange)
             .await
             .unwrap_or_else(|_| {
-                self.pending.lock().responses = None;
+                self.pending.lock().response_senders = None;
                 Err(FetchError::ConnectionLost)
             })
     }
 
-    fn register(&self, response: oneshot::Sender<FromNode>) -> Option<u32> {
+    fn register(&self, response_sender: oneshot::Sender<FromNode>) -> Option<u32> {
         let mut pending = self.pending.lock();
         pending.last_id = pending.last_id.wrapping_add(1);
-        let request = pending.last_id;
-        pending.responses.as_mut()?.insert(request, response);
-        Some(request)
+        let request_id = pending.last_id;
+        pending
+            .response_senders
+            .as_mut()?
+            .insert(request_id, response_sender);
+        Some(request_id)
     }
 
     /// Closes the connection, failing all pending requests.
     pub(crate) async fn close(&self) {
-        self.pending.lock().responses = None;
+        self.pending.lock().response_senders = None;
         self.connection.close().await;
     }
 }
@@ -186,16 +189,16 @@ async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingReq
         let Ok(response) = FromNode::from_bytes(&message) else {
             break;
         };
-        let Some(request) = response.request() else {
+        let Some(request_id) = response.request_id() else {
             break;
         };
         let sender = pending
             .lock()
-            .responses
+            .response_senders
             .as_mut()
-            .and_then(|responses| responses.remove(&request));
+            .and_then(|responses| responses.remove(&request_id));
         // The caller may have been cancelled.
         sender.map(|sender| sender.send(response));
     }
-    pending.lock().responses = None;
+    pending.lock().response_senders = None;
 }

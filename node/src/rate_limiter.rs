@@ -32,7 +32,7 @@ impl RateLimiter {
     }
 
     /// Returns whether `count` more units would finish in time, given the current reservations.
-    pub(crate) fn can_finish_within(&self, count: usize, within: Duration) -> bool {
+    pub(crate) fn can_finish_within(&self, count: usize, time_limit: Duration) -> bool {
         let rate = self.per_second.load(Ordering::Relaxed);
         let nanoseconds = (count as u64)
             .saturating_mul(1_000_000_000)
@@ -41,7 +41,8 @@ impl RateLimiter {
             .next_start
             .lock()
             .saturating_duration_since(Instant::now());
-        nanoseconds.is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= within)
+        nanoseconds
+            .is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= time_limit)
     }
 
     /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers
@@ -51,9 +52,9 @@ impl RateLimiter {
         let nanoseconds = (count as u64)
             .saturating_mul(1_000_000_000)
             .checked_div(rate)?;
-        let mut next = self.next_start.lock();
-        let start = (*next).max(now);
-        *next = start + Duration::from_nanos(nanoseconds);
+        let mut next_start = self.next_start.lock();
+        let start = (*next_start).max(now);
+        *next_start = start + Duration::from_nanos(nanoseconds);
         Some(start)
     }
 }
@@ -65,24 +66,24 @@ mod tests {
     #[test]
     fn rate_is_enforced_and_idle_time_is_not_banked() {
         let limiter = RateLimiter::new(1000);
-        let (started, half) = (Instant::now(), Duration::from_millis(500));
+        let (started, half_second) = (Instant::now(), Duration::from_millis(500));
         let start_times: Vec<_> = (0..5)
             .filter_map(|_| limiter.reserve(500, started))
             .collect();
         assert_eq!(
             start_times,
             (0..5)
-                .map(|position| started + half * position)
+                .map(|position| started + half_second * position)
                 .collect::<Vec<_>>()
         );
-        let later = started + Duration::from_secs(60);
+        let later_time = started + Duration::from_secs(60);
         let start_times: Vec<_> = (0..3)
-            .filter_map(|_| limiter.reserve(1000, later))
+            .filter_map(|_| limiter.reserve(1000, later_time))
             .collect();
         assert_eq!(
             start_times,
             (0..3)
-                .map(|position| later + 2 * half * position)
+                .map(|position| later_time + 2 * half_second * position)
                 .collect::<Vec<_>>()
         );
         assert_eq!(RateLimiter::new(0).reserve(usize::MAX, started), None);

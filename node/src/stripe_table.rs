@@ -32,7 +32,7 @@ pub(crate) async fn fetch_row(
     stripe: StripeId,
 ) -> Result<Option<StripeRow>, RowsError> {
     // The row may be in a group that was split from the stripe's original group.
-    for group in metadata.groups_of_stripes(stripe.meta_group) {
+    for group in metadata.groups_with_stripes_of(stripe.meta_group) {
         let query = IndexQuery::Stripes {
             after: predecessor(stripe),
             limit: 1,
@@ -49,18 +49,18 @@ pub(crate) async fn fetch_row(
 
 /// Whether a full scan is cheaper for the metadata service. Each page by selector reads every
 /// selected placement group, and would discard thousands of entries.
-fn prefers_full_scan(selectors: &[StripeSelector], groups: usize) -> bool {
+fn prefers_full_scan(selectors: &[StripeSelector], total_groups: usize) -> bool {
     let selected_groups = selectors
         .iter()
         .filter(|selector| matches!(selector, StripeSelector::Group(_)))
         .count();
-    selected_groups > SELECTOR_GROUPS_CHEAP && 8 * selected_groups > groups
+    selected_groups > SELECTOR_GROUPS_CHEAP && 8 * selected_groups > total_groups
 }
 
 /// The rows to scan when querying by selector is not possible. The result then includes unselected
 /// rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fallback {
+pub(crate) enum ScanFallback {
     All,
     /// Rows with overrides.
     Overridden,
@@ -71,18 +71,18 @@ pub(crate) enum Fallback {
 pub(crate) struct RowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
-    fallback: Fallback,
+    fallback: ScanFallback,
     /// Metadata groups that remain to be scanned.
-    groups: Vec<MetaGroupId>,
+    remaining_groups: Vec<MetaGroupId>,
     known_groups: Vec<MetaGroupId>,
-    after: Option<StripeId>,
+    cursor: Option<StripeId>,
 }
 
 impl RowScan {
     pub(crate) fn new(
         metadata: &Metadata,
         selectors: Vec<StripeSelector>,
-        fallback: Fallback,
+        fallback: ScanFallback,
     ) -> Self {
         let all_groups = if selectors.is_empty() {
             Vec::new()
@@ -94,23 +94,23 @@ impl RowScan {
             metadata: metadata.clone(),
             selectors,
             fallback,
-            groups,
+            remaining_groups: groups,
             known_groups: all_groups,
-            after: None,
+            cursor: None,
         }
     }
 
     /// Returns the next page, from a single metadata group, or `None` at the end. After an error,
     /// the next call resumes at the same position.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<StripeRow>>, RowsError> {
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StripeRow>>, RowsError> {
         while let Some(group) = self.next_group() {
-            let page = match self.by_selectors(group).await? {
+            let page = match self.scan_by_selectors(group).await? {
                 Some(page) => page,
                 None => self.scan_fallback(group).await?,
             };
-            self.after = page.up_to;
+            self.cursor = page.up_to;
             if page.up_to.is_none() {
-                self.groups.pop();
+                self.remaining_groups.pop();
             }
             if !page.items.is_empty() {
                 return Ok(Some(page.items));
@@ -122,19 +122,21 @@ impl RowScan {
     /// Restarts the scan if a group was split during it, since rows may have been missed in both
     /// halves.
     fn next_group(&mut self) -> Option<MetaGroupId> {
-        if self.groups.is_empty() && !self.selectors.is_empty() {
-            let current = self.metadata.index_groups();
-            if current != self.known_groups {
-                (self.groups, self.known_groups) =
-                    (current.iter().rev().copied().collect(), current);
+        if self.remaining_groups.is_empty() && !self.selectors.is_empty() {
+            let current_groups = self.metadata.index_groups();
+            if current_groups != self.known_groups {
+                (self.remaining_groups, self.known_groups) = (
+                    current_groups.iter().rev().copied().collect(),
+                    current_groups,
+                );
             }
         }
-        self.groups.last().copied()
+        self.remaining_groups.last().copied()
     }
 
     /// Returns `None` if the cluster feature level has no secondary index, if the index is
     /// incomplete, or if too many placement groups are selected.
-    async fn by_selectors(
+    async fn scan_by_selectors(
         &self,
         group: MetaGroupId,
     ) -> Result<Option<StripePage<StripeRow>>, RowsError> {
@@ -143,7 +145,7 @@ impl RowScan {
         {
             return Ok(None);
         }
-        let (selectors, after, limit) = (self.selectors.clone(), self.after, PAGE_ROWS);
+        let (selectors, after, limit) = (self.selectors.clone(), self.cursor, PAGE_ROWS);
         match self
             .metadata
             .query(
@@ -163,10 +165,10 @@ impl RowScan {
     }
 
     async fn scan_fallback(&self, group: MetaGroupId) -> Result<StripePage<StripeRow>, RowsError> {
-        let (after, limit) = (self.after, PAGE_ROWS);
+        let (after, limit) = (self.cursor, PAGE_ROWS);
         let query = match self.fallback {
-            Fallback::All => IndexQuery::Stripes { after, limit },
-            Fallback::Overridden => IndexQuery::StripesWithOverrides { after, limit },
+            ScanFallback::All => IndexQuery::Stripes { after, limit },
+            ScanFallback::Overridden => IndexQuery::StripesWithOverrides { after, limit },
         };
         let IndexResponse::Stripes(rows) = self.metadata.query(group, query).await?.response else {
             return Err(RowsError::UnexpectedResponse);
@@ -185,20 +187,20 @@ mod tests {
     use std::time::{Duration, Instant};
     use tenfour_metadata::{MetadataServer, MetadataServerConfig};
     use tenfour_metadata_client::MetadataConfig;
-    use tenfour_metadata_client::api::cluster::ClusterDone;
+    use tenfour_metadata_client::api::cluster::ClusterSuccess;
     use tenfour_metadata_client::api::{
         ClusterCommand, Envelope, IndexCommand, Precondition, User,
     };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::{
-        Body, BucketName, ClusterId, Digest, ETag, Epoch, Extent, GroupId, Headers, Manifest,
-        ObjectKey, Override, ShardIndex, TargetId,
+        Body, BucketName, ClusterId, Digest, DiskId, ETag, Epoch, Extent, Headers, Manifest,
+        ObjectKey, Override, PlacementGroupId, ShardIndex,
     };
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     async fn start_metadata(dir: &std::path::Path) -> (MetadataServer, Metadata) {
-        let listen = std::net::TcpListener::bind("127.0.0.1:0")
+        let listen_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
@@ -210,9 +212,15 @@ mod tests {
             enabled: true,
             root: true,
         };
-        let replicas = [(1, listen)].into();
-        let config =
-            MetadataServerConfig::new(1, cluster, key.clone(), replicas, listen, dir.to_owned());
+        let replicas = [(1, listen_address)].into();
+        let config = MetadataServerConfig::new(
+            1,
+            cluster,
+            key.clone(),
+            replicas,
+            listen_address,
+            dir.to_owned(),
+        );
         let config = MetadataServerConfig {
             bootstrap: true,
             root_user: Some(root),
@@ -220,7 +228,13 @@ mod tests {
         };
         let (server, started) = (MetadataServer::start(config).await.unwrap(), Instant::now());
         loop {
-            match Metadata::connect(MetadataConfig::new(cluster, key.clone(), vec![listen])).await {
+            match Metadata::connect(MetadataConfig::new(
+                cluster,
+                key.clone(),
+                vec![listen_address],
+            ))
+            .await
+            {
                 Ok(metadata) if !metadata.index_groups().is_empty() => return (server, metadata),
                 other => assert!(started.elapsed() < TIMEOUT, "{:?}", other.err()),
             }
@@ -230,29 +244,32 @@ mod tests {
 
     /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on
     /// disk 77.
-    async fn put_object_per_group(metadata: &Metadata, groups: u32) {
+    async fn put_object_per_group(metadata: &Metadata, group_count: u32) {
         let name = BucketName::new("bucket").unwrap();
-        let create = ClusterCommand::CreateBucket {
+        let create_bucket = ClusterCommand::CreateBucket {
             name,
             owner: "root".to_owned(),
             created_ms: 1,
         };
-        let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create).await.unwrap() else {
+        let Ok(ClusterSuccess::Bucket(bucket)) =
+            metadata.cluster_command(create_bucket).await.unwrap()
+        else {
             panic!()
         };
-        let config = metadata.refresh_config().await.unwrap().version;
-        let lease = metadata.lease("test").await.unwrap();
-        for group in 0..groups {
+        let config_version = metadata.refresh_config().await.unwrap().version;
+        let lease = metadata.acquire_lease("test").await.unwrap();
+        for group in 0..group_count {
             let key = ObjectKey::new(&format!("object-{group}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
-            let (mut ticket, command) = (lease.stripe(meta_group), lease.command());
+            let (mut ticket, command) =
+                (lease.allocate_stripe(meta_group), lease.allocate_command());
             let shard_override = Override {
                 index: ShardIndex::new(3).unwrap(),
-                target: TargetId(77),
+                disk: DiskId(77),
             };
             let row = StripeRow {
                 id: ticket.id(),
-                group: GroupId(group),
+                group: PlacementGroupId(group),
                 epoch: Epoch(0),
                 data_bytes: 5,
                 live_bytes: 0,
@@ -290,7 +307,7 @@ mod tests {
             ticket.mark_commit_sent();
             let envelope = Envelope {
                 id: command.id(),
-                config,
+                config: config_version,
                 command: put,
             };
             metadata
@@ -308,52 +325,52 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (server, metadata) = start_metadata(dir.path()).await;
         put_object_per_group(&metadata, 40).await;
-        let groups_at = async |selectors: &[StripeSelector]| {
-            let mut rows = RowScan::new(&metadata, selectors.to_vec(), Fallback::All);
+        let scanned_groups = async |selectors: &[StripeSelector]| {
+            let mut rows = RowScan::new(&metadata, selectors.to_vec(), ScanFallback::All);
             let mut groups = Vec::new();
-            while let Some(page) = rows.next().await.unwrap() {
+            while let Some(page) = rows.next_page().await.unwrap() {
                 groups.extend(page.iter().map(|row| row.group.0));
             }
             groups.sort_unstable();
             groups
         };
-        let [three, five] = [3, 5].map(|index| ShardIndex::new(index).unwrap());
-        let shard_override = [
-            StripeSelector::OverrideFrom(GroupId(8), three),
-            StripeSelector::OverrideFrom(GroupId(8), five),
+        let [shard_3, shard_5] = [3, 5].map(|index| ShardIndex::new(index).unwrap());
+        let override_selectors = [
+            StripeSelector::OverrideFrom(PlacementGroupId(8), shard_3),
+            StripeSelector::OverrideFrom(PlacementGroupId(8), shard_5),
         ];
         let started = Instant::now();
         // Until the secondary index is complete, the scan returns all rows.
-        while groups_at(&shard_override).await != [8] {
+        while scanned_groups(&override_selectors).await != [8] {
             assert!(started.elapsed() < TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
-            groups_at(&[
-                StripeSelector::Group(GroupId(7)),
-                StripeSelector::Group(GroupId(30))
+            scanned_groups(&[
+                StripeSelector::Group(PlacementGroupId(7)),
+                StripeSelector::Group(PlacementGroupId(30))
             ])
             .await,
             [7, 30]
         );
         assert_eq!(
-            groups_at(&[StripeSelector::OverrideOn(TargetId(77))]).await,
+            scanned_groups(&[StripeSelector::OverrideOn(DiskId(77))]).await,
             (0..40).step_by(2).collect::<Vec<_>>()
         );
-        assert_eq!(groups_at(&[]).await, []);
+        assert_eq!(scanned_groups(&[]).await, []);
         // The map has no groups yet, so any count is a large share of them.
-        let from_seven = |count: u32| {
+        let selectors_from_group_7 = |count: u32| {
             (7..7 + count)
-                .map(GroupId)
+                .map(PlacementGroupId)
                 .map(StripeSelector::Group)
                 .collect::<Vec<_>>()
         };
         assert_eq!(
-            groups_at(&from_seven(256)).await,
+            scanned_groups(&selectors_from_group_7(256)).await,
             (7..40).collect::<Vec<_>>()
         );
         assert_eq!(
-            groups_at(&from_seven(257)).await,
+            scanned_groups(&selectors_from_group_7(257)).await,
             (0..40).collect::<Vec<_>>(),
             "expected a full scan"
         );
@@ -364,7 +381,7 @@ mod tests {
     fn wiped_node_of_small_cluster_uses_full_scan() {
         let groups = |count| {
             (0..count)
-                .map(GroupId)
+                .map(PlacementGroupId)
                 .map(StripeSelector::Group)
                 .collect::<Vec<_>>()
         };
@@ -378,11 +395,11 @@ mod tests {
         );
         assert!(!prefers_full_scan(&groups(573), 8192), "200 nodes");
         let index = ShardIndex::new(3).unwrap();
-        let shard_override: Vec<StripeSelector> = (0..1433)
-            .map(|group| StripeSelector::OverrideFrom(GroupId(group), index))
+        let override_selectors: Vec<StripeSelector> = (0..1433)
+            .map(|group| StripeSelector::OverrideFrom(PlacementGroupId(group), index))
             .collect();
         assert!(
-            !prefers_full_scan(&shard_override, 2048),
+            !prefers_full_scan(&override_selectors, 2048),
             "nearly all of these are empty"
         );
     }

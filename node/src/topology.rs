@@ -3,7 +3,7 @@
 
 use crate::background::BackgroundTask;
 use crate::service::NodeState;
-use crate::store::Target;
+use crate::store::DiskStore;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -25,19 +25,20 @@ pub struct TopologyRecorder {
 }
 
 impl TopologyRecorder {
-    pub(crate) fn start(node: Arc<NodeState>, metadata: Metadata) -> Self {
+    pub(crate) fn start(node_state: Arc<NodeState>, metadata: Metadata) -> Self {
         let _task = BackgroundTask::spawn(async move {
             // One task per disk, so that a hung disk does not delay the others.
-            let mut writes: HashMap<_, BackgroundTask> = HashMap::new();
+            let mut write_tasks: HashMap<_, BackgroundTask> = HashMap::new();
             loop {
-                let current = current(&metadata, node.topology());
-                node.set_topology(Arc::clone(&current));
-                writes.retain(|_, write| !write.is_finished());
-                for (id, target) in node.targets() {
-                    let is_stale = target.topology().as_ref() != Some(&current);
+                let topology = current_topology(&metadata, node_state.topology());
+                node_state.set_topology(Arc::clone(&topology));
+                write_tasks.retain(|_, write| !write.is_finished());
+                for (id, target) in node_state.open_disks() {
+                    let is_stale = target.topology().as_ref() != Some(&topology);
                     if is_stale && !target.is_poisoned() && metadata.level() >= STORED_TOPOLOGY {
-                        let start = || BackgroundTask::spawn(store(target, Arc::clone(&current)));
-                        writes.entry(id).or_insert_with(start);
+                        let start_write =
+                            || BackgroundTask::spawn(write_topology(target, Arc::clone(&topology)));
+                        write_tasks.entry(id).or_insert_with(start_write);
                     }
                 }
 
@@ -49,7 +50,7 @@ impl TopologyRecorder {
 }
 
 /// Returns the topology from the metadata client's caches, or `previous` if it is unchanged.
-fn current(metadata: &Metadata, previous: Option<Arc<Topology>>) -> Arc<Topology> {
+fn current_topology(metadata: &Metadata, previous: Option<Arc<Topology>>) -> Arc<Topology> {
     let previous = previous.unwrap_or_default();
     let nodes: BTreeMap<_, _> = metadata
         .map()
@@ -76,13 +77,13 @@ fn current(metadata: &Metadata, previous: Option<Arc<Topology>>) -> Arc<Topology
     })
 }
 
-async fn store(target: Arc<Target<Buffer>>, topology: Arc<Topology>) {
-    if let Ok(Err(error)) = target
-        .run_blocking(move |target| target.store_topology(topology))
+async fn write_topology(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) {
+    if let Ok(Err(error)) = store
+        .run_blocking(move |store| store.store_topology(topology))
         .await
     {
         tracing::warn!(
-            target_id = %target.id(),
+            target_id = %store.id(),
             %error,
             "failed to store the cluster topology; will retry"
         );

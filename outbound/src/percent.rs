@@ -45,7 +45,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_decodes(text in ".*") {
+        fn percent_encoding_round_trips(text in ".*") {
             prop_assert_eq!(percent_decode(&percent_encode(&text), true), Some(text.clone()));
             prop_assert_eq!(percent_decode(&percent_encode(&text), false), Some(text));
         }
@@ -53,8 +53,12 @@ mod tests {
 
     #[test]
     fn malformed_escapes_are_rejected() {
-        for bad in ["%", "%4", "%zz", "%+1", "%ff"] {
-            assert_eq!(percent_decode(bad, false), None, "{bad}");
+        for malformed_text in ["%", "%4", "%zz", "%+1", "%ff"] {
+            assert_eq!(
+                percent_decode(malformed_text, false),
+                None,
+                "{malformed_text}"
+            );
         }
     }
 }

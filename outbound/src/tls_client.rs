@@ -39,15 +39,15 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
 }
 
 fn read_roots(file: &Path) -> Result<RootCertStore, TlsClientError> {
-    let unusable = || TlsClientError::Certificates(file.display().to_string());
-    let certificates = CertificateDer::pem_file_iter(file).map_err(|_| unusable())?;
+    let certificate_error = || TlsClientError::Certificates(file.display().to_string());
+    let certificates = CertificateDer::pem_file_iter(file).map_err(|_| certificate_error())?;
     let certificates: Vec<_> = certificates
         .collect::<Result<_, _>>()
-        .map_err(|_| unusable())?;
+        .map_err(|_| certificate_error())?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {
-        Err(unusable())
+        Err(certificate_error())
     } else {
         Ok(roots)
     }

@@ -20,58 +20,63 @@ pub struct FreeCapacity {
 }
 
 /// Returns the usable capacity, given the free bytes of each node, including full ones.
-pub fn free_capacity(free: &[u64]) -> FreeCapacity {
+pub fn free_capacity(free_bytes: &[u64]) -> FreeCapacity {
     capacity_for_tolerances(
-        free,
-        tolerance_with_even_spread(free.len()),
-        min_node_tolerance(free.len()),
+        free_bytes,
+        tolerance_with_even_spread(free_bytes.len()),
+        min_node_tolerance(free_bytes.len()),
     )
 }
 
 /// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few
 /// full disks can stop writes although every node has free space, because stripes must also meet
 /// the [minimum disk failure tolerance](Tolerance::floor).
-pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
-    let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
-    let by_nodes = free_capacity(&free.iter().map(sum).collect::<Vec<_>>());
-    let max_tolerance = Tolerance::for_layout(&free.iter().map(Vec::len).collect::<Vec<_>>());
+pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>]) -> FreeCapacity {
+    let total_free = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
+    let node_estimate = free_capacity(&free_bytes.iter().map(total_free).collect::<Vec<_>>());
+    let max_tolerance = Tolerance::for_layout(&free_bytes.iter().map(Vec::len).collect::<Vec<_>>());
     if max_tolerance.disks == max_tolerance.nodes {
-        return by_nodes;
+        return node_estimate;
     }
     let floor = max_tolerance.floor();
-    let by_disks = capacity_for_tolerances(&free.concat(), max_tolerance.disks, floor.disks);
+    let disk_estimate =
+        capacity_for_tolerances(&free_bytes.concat(), max_tolerance.disks, floor.disks);
     // Each estimate ignores the other's limit, and the disks with free space may all be in one
     // node.
     let fits = |shard_bytes: u64| {
-        let limit = |shards: usize| shard_bytes.saturating_mul(shards as u64);
-        let on_node = |disks: &Vec<u64>| {
-            let on_disks = disks
+        let bytes_for = |shards: usize| shard_bytes.saturating_mul(shards as u64);
+        let usable_on_node = |disks: &Vec<u64>| {
+            let usable_per_disk = disks
                 .iter()
-                .map(|free| limit(floor.shards_per_disk()).min(*free));
-            on_disks
+                .map(|free_bytes| bytes_for(floor.max_shards_per_disk()).min(*free_bytes));
+            usable_per_disk
                 .fold(0, u64::saturating_add)
-                .min(limit(floor.shards_per_node()))
+                .min(bytes_for(floor.max_shards_per_node()))
         };
-        free.iter().map(on_node).fold(0, u64::saturating_add) >= limit(TOTAL_SHARDS)
+        free_bytes
+            .iter()
+            .map(usable_on_node)
+            .fold(0, u64::saturating_add)
+            >= bytes_for(TOTAL_SHARDS)
     };
-    let estimate = by_nodes.shard_bytes.min(by_disks.shard_bytes);
+    let estimate = node_estimate.shard_bytes.min(disk_estimate.shard_bytes);
     let shard_bytes = max_satisfying(estimate / TOTAL_SHARDS as u64, fits) * TOTAL_SHARDS as u64;
     FreeCapacity {
         shard_bytes,
         full_tolerance_bytes: shard_bytes
-            .min(by_nodes.full_tolerance_bytes)
-            .min(by_disks.full_tolerance_bytes),
+            .min(node_estimate.full_tolerance_bytes)
+            .min(disk_estimate.full_tolerance_bytes),
     }
 }
 
 /// Given the free bytes per failure domain (node or disk), returns how much fits at the maximum and
 /// at the minimum tolerance.
 fn capacity_for_tolerances(
-    free: &[u64],
+    free_bytes: &[u64],
     max_tolerance: usize,
     min_tolerance: usize,
 ) -> FreeCapacity {
-    let mut remaining = free.to_vec();
+    let mut remaining = free_bytes.to_vec();
     remaining.sort_unstable_by(|a, b| b.cmp(a));
     let mut free_capacity = FreeCapacity::default();
     while !remaining.is_empty() && tolerance_with_even_spread(remaining.len()) >= min_tolerance {
@@ -89,46 +94,52 @@ fn capacity_for_tolerances(
 }
 
 /// Returns the number of shards of a stripe that each node gets, and how many nodes get one more.
-fn shards_per_node(nodes: usize) -> (u64, u64) {
-    ((TOTAL_SHARDS / nodes) as u64, (TOTAL_SHARDS % nodes) as u64)
+fn shards_per_node(node_count: usize) -> (u64, u64) {
+    (
+        (TOTAL_SHARDS / node_count) as u64,
+        (TOTAL_SHARDS % node_count) as u64,
+    )
 }
 
 /// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
 /// used. `remaining` holds each node's free bytes, sorted in descending order before and after.
 fn fill(remaining: &mut [u64]) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining.len());
-    let (max, min) = (
+    let (max_free, min_free) = (
         remaining.first().copied().unwrap_or(0),
         remaining.last().copied().unwrap_or(0),
     );
     let total = remaining
         .iter()
-        .fold(0, |sum: u64, free| sum.saturating_add(*free));
+        .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
     // A node's space beyond its base share, capped at one extra shard per stripe.
-    let excess = |free: u64, bytes_per_shard: u64, level: u64| {
+    let excess = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
         u128::from(
-            free.saturating_sub(bytes_per_shard.saturating_mul(base_shards))
-                .saturating_sub(level)
+            free_bytes
+                .saturating_sub(bytes_per_shard.saturating_mul(base_shards))
+                .saturating_sub(water_level)
                 .min(bytes_per_shard),
         )
     };
-    let fits = |bytes_per_shard: u64, level: u64| {
+    let fits = |bytes_per_shard: u64, water_level: u64| {
         remaining
             .iter()
-            .map(|free| excess(*free, bytes_per_shard, level))
+            .map(|free_bytes| excess(*free_bytes, bytes_per_shard, water_level))
             .sum::<u128>()
             >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
     };
-    let stripes_max =
-        (total / TOTAL_SHARDS as u64).min(min.checked_div(base_shards).unwrap_or(u64::MAX));
-    let bytes_per_shard = max_satisfying(stripes_max, |bytes_per_shard| fits(bytes_per_shard, 0));
+    let bytes_per_shard_max =
+        (total / TOTAL_SHARDS as u64).min(min_free.checked_div(base_shards).unwrap_or(u64::MAX));
+    let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
+        fits(bytes_per_shard, 0)
+    });
     // The extra shards go to the emptiest nodes, which levels their free space.
-    let level = max_satisfying(max, |level| fits(bytes_per_shard, level));
-    for free in remaining.iter_mut() {
+    let water_level = max_satisfying(max_free, |water_level| fits(bytes_per_shard, water_level));
+    for free_bytes in remaining.iter_mut() {
         let used = bytes_per_shard
             .saturating_mul(base_shards)
-            .saturating_add(excess(*free, bytes_per_shard, level) as u64);
-        *free = free.saturating_sub(used);
+            .saturating_add(excess(*free_bytes, bytes_per_shard, water_level) as u64);
+        *free_bytes = free_bytes.saturating_sub(used);
     }
     remaining.sort_unstable_by(|a, b| b.cmp(a));
     bytes_per_shard.saturating_mul(TOTAL_SHARDS as u64)
@@ -156,9 +167,10 @@ mod tests {
 
     #[test]
     fn small_disks_limit_usable_capacity() {
-        let nodes = |small: usize, large: usize| [vec![640; small], vec![3072; large]].concat();
+        let free_per_node =
+            |small: usize, large: usize| [vec![640; small], vec![3072; large]].concat();
         assert_eq!(
-            free_capacity(&nodes(11, 3)),
+            free_capacity(&free_per_node(11, 3)),
             FreeCapacity {
                 shard_bytes: 640 * 14,
                 full_tolerance_bytes: 640 * 14
@@ -168,11 +180,14 @@ mod tests {
             free_capacity(&[vec![0; 11], vec![3072; 3]].concat()),
             FreeCapacity::default()
         );
-        assert_eq!(free_capacity(&nodes(14, 0)).full_tolerance_bytes, 640 * 14);
-        // Once the small nodes are full, the seven large ones take two shards of each stripe.
-        let half = free_capacity(&nodes(7, 7));
         assert_eq!(
-            half,
+            free_capacity(&free_per_node(14, 0)).full_tolerance_bytes,
+            640 * 14
+        );
+        // Once the small nodes are full, the seven large ones take two shards of each stripe.
+        let half_small_capacity = free_capacity(&free_per_node(7, 7));
+        assert_eq!(
+            half_small_capacity,
             FreeCapacity {
                 shard_bytes: 640 * 14 + (3072 - 640) * 7,
                 full_tolerance_bytes: 640 * 14
@@ -180,7 +195,7 @@ mod tests {
         );
         // With more than fourteen nodes, some stripes skip the small ones.
         assert_eq!(
-            free_capacity(&nodes(13, 3)).full_tolerance_bytes,
+            free_capacity(&free_per_node(13, 3)).full_tolerance_bytes,
             13 * 640 / 11 * 14
         );
         // Small clusters have a lower minimum tolerance.
@@ -193,9 +208,14 @@ mod tests {
 
     #[test]
     fn full_disks_limit_capacity_although_every_node_has_free_space() {
-        let capacity = |free: &[&[u64]]| {
-            free_capacity_by_disk(&free.iter().map(|disks| disks.to_vec()).collect::<Vec<_>>())
-                .shard_bytes
+        let capacity = |free_bytes: &[&[u64]]| {
+            free_capacity_by_disk(
+                &free_bytes
+                    .iter()
+                    .map(|disks| disks.to_vec())
+                    .collect::<Vec<_>>(),
+            )
+            .shard_bytes
         };
         assert_eq!(capacity(&[&[700; 4]]), 2800);
         assert_eq!(
@@ -214,16 +234,21 @@ mod tests {
 
     /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their
     /// number.
-    fn simulate_fill(free: &[u64]) -> u64 {
-        let (mut remaining, mut stripes) = (free.to_vec(), 0);
+    fn simulate_fill(free_bytes: &[u64]) -> u64 {
+        let (mut remaining, mut stripes) = (free_bytes.to_vec(), 0);
         loop {
             remaining.sort_unstable_by(|a, b| b.cmp(a));
-            let nodes = remaining.iter().filter(|free| **free > 0).count();
-            if nodes == 0 || tolerance_with_even_spread(nodes) < min_node_tolerance(free.len()) {
+            let node_count = remaining
+                .iter()
+                .filter(|free_bytes| **free_bytes > 0)
+                .count();
+            if node_count == 0
+                || tolerance_with_even_spread(node_count) < min_node_tolerance(free_bytes.len())
+            {
                 return stripes;
             }
             (0..TOTAL_SHARDS).for_each(|shard| {
-                remaining[shard % nodes] = remaining[shard % nodes].saturating_sub(1);
+                remaining[shard % node_count] = remaining[shard % node_count].saturating_sub(1);
             });
             stripes += 1;
         }
@@ -233,9 +258,9 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(200) })]
 
         #[test]
-        fn what_is_said_to_have_room_has_it(free in prop::collection::vec(200u64..2000, 1..30)) {
-            let (told, stored) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
-            prop_assert!(told.abs_diff(stored) <= 20 + stored / 50, "{} stripes estimated, {} stored", told, stored);
+        fn estimate_matches_simulated_fill(free in prop::collection::vec(200u64..2000, 1..30)) {
+            let (estimated, stored_stripes) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
+            prop_assert!(estimated.abs_diff(stored_stripes) <= 20 + stored_stripes / 50, "{} stripes estimated, {} stored", estimated, stored_stripes);
         }
     }
 }

@@ -4,12 +4,12 @@
 //! checksum detects a different base map with the same epoch, as can occur after a metadata
 //! restore.
 
-use crate::map::{ClusterMap, Node, PlacementGroup, Slot, Target};
+use crate::map::{ClusterMap, Disk, Node, PlacementGroup, Slot};
 use crate::mix;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{Epoch, GroupId, NodeId, ShardIndex, TargetId, Wire};
+use tenfour_types::{DiskId, Epoch, NodeId, PlacementGroupId, ShardIndex, Wire};
 
 /// The changes from one map to a later one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct MapDelta {
     /// Added or changed nodes; `None` for removed ones.
     nodes: BTreeMap<NodeId, Option<Node>>,
     /// Added or changed disks; `None` for removed disks.
-    targets: BTreeMap<TargetId, Option<Target>>,
+    disks: BTreeMap<DiskId, Option<Disk>>,
     /// Number of placement groups in the later map.
     group_count: u32,
     /// Slots that are new or changed, in order.
@@ -31,7 +31,7 @@ pub struct MapDelta {
 /// A slot's value in the later map.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ChangedSlot {
-    group: GroupId,
+    group: PlacementGroupId,
     index: ShardIndex,
     slot: Slot,
 }
@@ -49,16 +49,16 @@ impl MapDelta {
     /// Computes the delta from `old` to `new`.
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
-        for (position, row) in new.groups.iter().enumerate() {
-            let old_row: Option<&PlacementGroup> = old.groups.get(position);
-            if old_row == Some(row) {
+        for (position, group_slots) in new.groups.iter().enumerate() {
+            let old_group_slots: Option<&PlacementGroup> = old.groups.get(position);
+            if old_group_slots == Some(group_slots) {
                 continue;
             }
             for index in ShardIndex::all() {
-                let slot: &Slot = row.slot(index);
-                if old_row.map(|row| row.slot(index)) != Some(slot) {
+                let slot: &Slot = group_slots.slot(index);
+                if old_group_slots.map(|group_slots| group_slots.slot(index)) != Some(slot) {
                     slots.push(ChangedSlot {
-                        group: GroupId(position as u32),
+                        group: PlacementGroupId(position as u32),
                         index,
                         slot: slot.clone(),
                     });
@@ -69,7 +69,7 @@ impl MapDelta {
             from_epoch: old.epoch,
             to_epoch: new.epoch,
             nodes: diff_entries(&old.nodes, &new.nodes),
-            targets: diff_entries(&old.targets, &new.targets),
+            disks: diff_entries(&old.disks, &new.disks),
             group_count: new.groups.len() as u32,
             slots,
             checksum: checksum(new),
@@ -97,13 +97,15 @@ impl MapDelta {
         deltas: impl IntoIterator<Item = &'a Self>,
         old: &ClusterMap,
     ) -> Result<ClusterMap, DeltaError> {
-        let (mut map, mut expected): (ClusterMap, Option<u64>) = (old.clone(), None);
+        let (mut map, mut expected_checksum): (ClusterMap, Option<u64>) = (old.clone(), None);
         for delta in deltas {
             delta.apply_changes(&mut map)?;
-            expected = Some(delta.checksum);
+            expected_checksum = Some(delta.checksum);
         }
-        match expected {
-            Some(expected) if checksum(&map) != expected => Err(DeltaError::ChecksumMismatch),
+        match expected_checksum {
+            Some(expected_checksum) if checksum(&map) != expected_checksum => {
+                Err(DeltaError::ChecksumMismatch)
+            }
             _ => Ok(map),
         }
     }
@@ -114,23 +116,23 @@ impl MapDelta {
         }
         // A delta lists every slot of a new group, so a bogus count alone cannot cause a large
         // allocation.
-        let groups: usize = self.group_count as usize;
-        if groups.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
+        let group_count: usize = self.group_count as usize;
+        if group_count.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
         }
-        let vacant = || Slot {
-            target: TargetId(0),
+        let vacant_slot = || Slot {
+            disk: DiskId(0),
             sources: Vec::new(),
         };
-        map.groups.resize_with(groups, || PlacementGroup {
-            slots: std::array::from_fn(|_| vacant()),
+        map.groups.resize_with(group_count, || PlacementGroup {
+            slots: std::array::from_fn(|_| vacant_slot()),
         });
         for ChangedSlot { group, index, slot } in &self.slots {
-            let row: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
-            row.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()].clone_from(slot);
+            let group_slots: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
+            group_slots.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()].clone_from(slot);
         }
         apply_changes(&mut map.nodes, &self.nodes);
-        apply_changes(&mut map.targets, &self.targets);
+        apply_changes(&mut map.disks, &self.disks);
         map.epoch = self.to_epoch;
         Ok(())
     }
@@ -140,15 +142,15 @@ fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
     old: &BTreeMap<K, V>,
     new: &BTreeMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
-    let removed = old
+    let removed_entries = old
         .keys()
         .filter(|key| !new.contains_key(key))
         .map(|key| (*key, None));
-    let changed = new
+    let changed_entries = new
         .iter()
         .filter(|(key, value)| old.get(key) != Some(value));
-    removed
-        .chain(changed.map(|(key, value)| (*key, Some(value.clone()))))
+    removed_entries
+        .chain(changed_entries.map(|(key, value)| (*key, Some(value.clone()))))
         .collect()
 }
 
@@ -168,10 +170,10 @@ fn apply_changes<K: Ord + Copy, V: Clone>(
 fn checksum(map: &ClusterMap) -> u64 {
     let bytes: Vec<u8> = map.to_bytes();
     let (words, rest) = bytes.as_chunks::<8>();
-    let last: [u8; 8] = std::array::from_fn(|index| rest.get(index).copied().unwrap_or(0));
+    let last_word: [u8; 8] = std::array::from_fn(|index| rest.get(index).copied().unwrap_or(0));
     let words = words
         .iter()
-        .chain([&last])
+        .chain([&last_word])
         .map(|word| u64::from_le_bytes(*word));
     words.fold(bytes.len() as u64, |sum, word| mix(&[sum, word]))
 }
@@ -179,7 +181,7 @@ fn checksum(map: &ClusterMap) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{NodeState, TargetState, plan};
+    use crate::{DiskState, NodeState, plan};
 
     fn cluster(nodes: u32) -> ClusterMap {
         let node = |id: u32| {
@@ -193,24 +195,24 @@ mod tests {
                 },
             )
         };
-        let target = |id: u32| {
+        let disk = |id: u32| {
             (
-                TargetId(id),
-                Target {
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 9,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             )
         };
-        let (nodes, targets) = (
+        let (nodes, disks) = (
             (1..=nodes).map(node).collect(),
-            (1..=nodes).map(target).collect(),
+            (1..=nodes).map(disk).collect(),
         );
         let mut map = ClusterMap {
             epoch: Epoch(5),
             nodes,
-            targets,
+            disks,
             groups: Vec::new(),
         };
         map.groups = plan(&map, 64);
@@ -227,19 +229,25 @@ mod tests {
         new.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
         let delta = MapDelta::between(&old, &new);
         assert_eq!(delta.apply(&old).as_ref(), Ok(&new));
-        assert!(delta.slots.is_empty() && delta.targets.is_empty() && delta.nodes.len() == 1);
-        let mut later = ClusterMap {
+        assert!(delta.slots.is_empty() && delta.disks.is_empty() && delta.nodes.len() == 1);
+        let mut later_map = ClusterMap {
             epoch: Epoch(9),
             ..new.clone()
         };
-        later.groups[3].slots[2] = Slot {
-            target: TargetId(9),
-            sources: vec![TargetId(1)],
+        later_map.groups[3].slots[2] = Slot {
+            disk: DiskId(9),
+            sources: vec![DiskId(1)],
         };
-        let next = MapDelta::between(&new, &later);
-        assert_eq!(next.slots.len(), 1);
-        assert_eq!(MapDelta::apply_all([&delta, &next], &old), Ok(later));
-        assert_eq!((next.from_epoch(), next.to_epoch()), (Epoch(6), Epoch(9)));
+        let next_delta = MapDelta::between(&new, &later_map);
+        assert_eq!(next_delta.slots.len(), 1);
+        assert_eq!(
+            MapDelta::apply_all([&delta, &next_delta], &old),
+            Ok(later_map)
+        );
+        assert_eq!(
+            (next_delta.from_epoch(), next_delta.to_epoch()),
+            (Epoch(6), Epoch(9))
+        );
     }
 
     #[test]
@@ -252,16 +260,25 @@ mod tests {
         new.nodes.remove(&NodeId(3));
         let delta = MapDelta::between(&old, &new);
         assert_eq!(delta.apply(&new), Err(DeltaError::EpochMismatch));
-        let mut other = old.clone();
-        other.targets.get_mut(&TargetId(4)).unwrap().weight += 1;
-        assert_eq!(delta.apply(&other), Err(DeltaError::ChecksumMismatch));
-        let mut other = old.clone();
-        other.groups.truncate(10);
-        assert_eq!(delta.apply(&other), Err(DeltaError::ChecksumMismatch));
-        let oversized = MapDelta {
+        let mut different_base = old.clone();
+        different_base.disks.get_mut(&DiskId(4)).unwrap().weight += 1;
+        assert_eq!(
+            delta.apply(&different_base),
+            Err(DeltaError::ChecksumMismatch)
+        );
+        let mut different_base = old.clone();
+        different_base.groups.truncate(10);
+        assert_eq!(
+            delta.apply(&different_base),
+            Err(DeltaError::ChecksumMismatch)
+        );
+        let oversized_delta = MapDelta {
             group_count: u32::MAX,
             ..delta
         };
-        assert_eq!(oversized.apply(&old), Err(DeltaError::ChecksumMismatch));
+        assert_eq!(
+            oversized_delta.apply(&old),
+            Err(DeltaError::ChecksumMismatch)
+        );
     }
 }

@@ -6,12 +6,12 @@
 
 use crate::{ClusterMap, PlacementGroup, rebalance};
 use tenfour_types::{
-    Digest, GroupId, LeaseId, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, Wire,
+    Digest, LeaseId, MetaGroupId, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow, Wire,
 };
 
 /// Above these limits, planning is too slow for millions of runs.
-const ROWS_MAX: usize = 8;
-const TARGETS_MAX: usize = 32;
+const GROUPS_MAX: usize = 8;
+const DISKS_MAX: usize = 32;
 
 /// Checks a cluster map in its wire encoding.
 pub fn map(bytes: &[u8]) -> bool {
@@ -25,7 +25,7 @@ pub fn map(bytes: &[u8]) -> bool {
     );
     assert_eq!(ClusterMap::from_bytes(&encoded).as_ref(), Ok(&map));
     exercise_queries(&map, bytes.len() as u64);
-    if map.groups.len() <= ROWS_MAX && map.targets.len() <= TARGETS_MAX {
+    if map.groups.len() <= GROUPS_MAX && map.disks.len() <= DISKS_MAX {
         check_replan(&map);
     }
     true
@@ -36,47 +36,51 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
     let Some(group) = map.choose_group(seed) else {
         return assert!(map.groups.is_empty());
     };
-    assert!(map.row(group).is_some());
-    let all: Vec<ShardIndex> = ShardIndex::all().collect();
-    let others: Vec<_> = map
-        .row(group)
+    assert!(map.placement_group(group).is_some());
+    let all_shards: Vec<ShardIndex> = ShardIndex::all().collect();
+    let group_disks: Vec<_> = map
+        .placement_group(group)
         .into_iter()
         .flat_map(|row| &row.slots)
-        .map(|slot| slot.target)
+        .map(|slot| slot.disk)
         .collect();
-    for absent in [&all[..1], &all[3..7], &all[..]] {
-        for (index, target) in map
-            .substitutes(&others, absent, |_| 1, seed)
+    for absent_shards in [&all_shards[..1], &all_shards[3..7], &all_shards[..]] {
+        for (index, disk) in map
+            .substitutes(&group_disks, absent_shards, |_| 1, seed)
             .into_iter()
             .flatten()
         {
-            assert!(absent.contains(&index) && map.is_usable(target));
+            assert!(absent_shards.contains(&index) && map.is_usable(disk));
         }
     }
-    for group in [group, GroupId(u32::MAX)] {
+    for group in [group, PlacementGroupId(u32::MAX)] {
         let row = stripe(map, group);
-        let overridden = map.holders(&row, all[13]).collect::<Vec<_>>();
-        assert_eq!(overridden, [row.overrides[0].target]);
-        let slot = map.row(group).map(|row| row.slot(all[0]));
-        let chain = slot
+        let override_holders = map.holders(&row, all_shards[13]).collect::<Vec<_>>();
+        assert_eq!(override_holders, [row.overrides[0].disk]);
+        let slot = map
+            .placement_group(group)
+            .map(|row| row.slot(all_shards[0]));
+        let slot_disks = slot
             .into_iter()
-            .flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
-        assert_eq!(map.holders(&row, all[0]).count(), chain.count());
+            .flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
+        assert_eq!(map.holders(&row, all_shards[0]).count(), slot_disks.count());
         let redundancy = map.redundancy(&row);
-        assert!(redundancy.missing <= all.len() && redundancy.misplaced == row.overrides.len());
+        assert!(
+            redundancy.missing <= all_shards.len() && redundancy.misplaced == row.overrides.len()
+        );
     }
 }
 
-fn stripe(map: &ClusterMap, group: GroupId) -> StripeRow {
+fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
     let id = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
         counter: 1,
     };
     let index = ShardIndex::all().last();
-    let target = map.targets.keys().next().copied().unwrap_or_default();
+    let disk = map.disks.keys().next().copied().unwrap_or_default();
     let overrides = index
-        .map(|index| Override { index, target })
+        .map(|index| Override { index, disk })
         .into_iter()
         .collect();
     let digests = [Digest([0; 16]); 14];
@@ -94,48 +98,55 @@ fn stripe(map: &ClusterMap, group: GroupId) -> StripeRow {
 /// Checks that rebalancing assigns every slot to an eligible disk, if there is one, and that
 /// refills and stepwise moves are consistent with it.
 fn check_replan(map: &ClusterMap) {
-    let rows = rebalance(&map.groups, map);
-    assert_eq!(rows.len(), map.groups.len());
-    let moved = crate::diff(&map.groups, &rows);
-    assert_eq!(count_changed_slots(map, &rows), moved.len());
-    let no_eligible_target = map.targets.values().all(|target| {
-        let node = map.nodes.get(&target.node);
-        target.state != crate::TargetState::Up
+    let groups = rebalance(&map.groups, map);
+    assert_eq!(groups.len(), map.groups.len());
+    let moves = crate::diff(&map.groups, &groups);
+    assert_eq!(count_changed_slots(map, &groups), moves.len());
+    let no_eligible_disk = map.disks.values().all(|disk| {
+        let node = map.nodes.get(&disk.node);
+        disk.state != crate::DiskState::Up
             || node.is_none_or(|node| node.state == crate::NodeState::Out)
     });
     let is_eligible = |id| {
-        map.targets
+        map.disks
             .get(id)
-            .is_some_and(|target| target.state == crate::TargetState::Up)
+            .is_some_and(|disk| disk.state == crate::DiskState::Up)
     };
-    let refilled = crate::diff(&map.groups, &crate::refill(&map.groups, map));
+    let refill_moves = crate::diff(&map.groups, &crate::refill(&map.groups, map));
     assert!(
-        refilled.iter().all(|step| is_eligible(&step.to)),
-        "{refilled:?}"
+        refill_moves
+            .iter()
+            .all(|slot_move| is_eligible(&slot_move.to)),
+        "{refill_moves:?}"
     );
     let pending = crate::next_moves(map, 5);
     assert!(
-        pending.remaining == moved.len() && pending.next.iter().all(|step| moved.contains(step))
+        pending.remaining == moves.len()
+            && pending
+                .next
+                .iter()
+                .all(|slot_move| moves.contains(slot_move))
     );
     assert!(
-        no_eligible_target
-            || rows
+        no_eligible_disk
+            || groups
                 .iter()
                 .flat_map(|row| &row.slots)
-                .all(|slot| is_eligible(&slot.target))
+                .all(|slot| is_eligible(&slot.disk))
     );
 }
 
-fn count_changed_slots(map: &ClusterMap, rows: &[PlacementGroup]) -> usize {
-    let slots = |rows: &[PlacementGroup]| {
-        rows.iter()
+fn count_changed_slots(map: &ClusterMap, groups: &[PlacementGroup]) -> usize {
+    let slot_disks = |groups: &[PlacementGroup]| {
+        groups
+            .iter()
             .flat_map(|row| &row.slots)
-            .map(|slot| slot.target)
+            .map(|slot| slot.disk)
             .collect::<Vec<_>>()
     };
-    slots(&map.groups)
+    slot_disks(&map.groups)
         .into_iter()
-        .zip(slots(rows))
+        .zip(slot_disks(groups))
         .filter(|(old, new)| old != new)
         .count()
 }
@@ -148,8 +159,8 @@ mod replay;
 mod tests {
     use super::replay::replay;
     use super::*;
-    use crate::{Node, NodeState, Target, TargetState, plan};
-    use tenfour_types::{Epoch, NodeId, TargetId};
+    use crate::{Disk, DiskState, Node, NodeState, plan};
+    use tenfour_types::{DiskId, Epoch, NodeId};
 
     fn cluster(nodes: u32, groups: usize) -> ClusterMap {
         let node = |id: u32| {
@@ -163,20 +174,20 @@ mod tests {
                 },
             )
         };
-        let target = |id: u32| {
+        let disk = |id: u32| {
             (
-                TargetId(id),
-                Target {
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 100 + id,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             )
         };
         let mut map = ClusterMap {
             epoch: Epoch(300),
             nodes: (0..nodes).map(node).collect(),
-            targets: (0..nodes).map(target).collect(),
+            disks: (0..nodes).map(disk).collect(),
             groups: Vec::new(),
         };
         map.groups = plan(&map, groups);
@@ -185,22 +196,22 @@ mod tests {
 
     #[test]
     fn maps_round_trip_and_can_be_planned() {
-        let mut moving = cluster(16, 4);
-        moving.targets.get_mut(&TargetId(3)).unwrap().state = TargetState::Poisoned;
-        moving.nodes.get_mut(&NodeId(5)).unwrap().state = NodeState::Out;
-        moving.groups = rebalance(&moving.groups, &moving);
-        moving.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let mut absurd = cluster(2, 1);
-        absurd.targets.get_mut(&TargetId(0)).unwrap().weight = u32::MAX;
-        absurd.targets.get_mut(&TargetId(1)).unwrap().weight = 0;
-        absurd.groups[0].slots[4].target = TargetId(u32::MAX);
-        absurd.groups[0].slots[5].sources = vec![TargetId(9); 5];
+        let mut moving_map = cluster(16, 4);
+        moving_map.disks.get_mut(&DiskId(3)).unwrap().state = DiskState::Poisoned;
+        moving_map.nodes.get_mut(&NodeId(5)).unwrap().state = NodeState::Out;
+        moving_map.groups = rebalance(&moving_map.groups, &moving_map);
+        moving_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
+        let mut absurd_map = cluster(2, 1);
+        absurd_map.disks.get_mut(&DiskId(0)).unwrap().weight = u32::MAX;
+        absurd_map.disks.get_mut(&DiskId(1)).unwrap().weight = 0;
+        absurd_map.groups[0].slots[4].disk = DiskId(u32::MAX);
+        absurd_map.groups[0].slots[5].sources = vec![DiskId(9); 5];
         let seeds = [
             ("empty", ClusterMap::default().to_bytes()),
             ("one-node", cluster(1, 1).to_bytes()),
             ("three-nodes", cluster(3, 2).to_bytes()),
-            ("moving", moving.to_bytes()),
-            ("absurd", absurd.to_bytes()),
+            ("moving", moving_map.to_bytes()),
+            ("absurd", absurd_map.to_bytes()),
         ];
         replay("placement_map", map, &seeds);
     }

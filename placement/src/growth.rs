@@ -11,14 +11,14 @@
 //! less widely during the change than before or after it. A slot does not move again until it is
 //! repaired, so that no data is copied twice. Nothing moves to a node that is down.
 
-use crate::map::{ClusterMap, NodeState, PlacementGroup, Slot, TargetState};
+use crate::map::{ClusterMap, DiskState, NodeState, PlacementGroup, Slot};
 use crate::moves::{Move, diff};
-use crate::plan::{rebalance, successor};
+use crate::plan::{rebalance, slot_after_move};
 use crate::redundancy::node_tolerance;
-use crate::spread::{Counts, Domains};
+use crate::spread::{FailureDomains, ShardCounts};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 
 /// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
@@ -66,69 +66,75 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
 /// disks or unreadable stripes. To bound their number, the extra moves go only to disks with fewer
 /// incoming slots than half of an equal share of `max_concurrent`.
 pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
-    let mut incoming_slots: BTreeMap<TargetId, usize> = BTreeMap::new();
-    let moving = map
+    let mut incoming_slots: BTreeMap<DiskId, usize> = BTreeMap::new();
+    let moving_slots = map
         .groups
         .iter()
         .flat_map(|row| &row.slots)
         .filter(|slot| !slot.sources.is_empty());
-    moving.for_each(|slot| *incoming_slots.entry(slot.target).or_default() += 1);
-    let share = max_concurrent / 2 / map.targets.len().max(1);
-    let is_idle = |target| {
+    moving_slots.for_each(|slot| *incoming_slots.entry(slot.disk).or_default() += 1);
+    let max_incoming = max_concurrent / 2 / map.disks.len().max(1);
+    let has_few_incoming = |disk| {
         incoming_slots
-            .get(&target)
-            .is_none_or(|slots| *slots < share)
+            .get(&disk)
+            .is_none_or(|slots| *slots < max_incoming)
     };
-    select_moves(map, max_concurrent / EXTRA_MOVES_DIVISOR, is_idle)
+    select_moves(map, max_concurrent / EXTRA_MOVES_DIVISOR, has_few_incoming)
 }
 
 fn select_moves(
     map: &ClusterMap,
     mut budget: usize,
-    accepts: impl Fn(TargetId) -> bool,
+    accepts_shards: impl Fn(DiskId) -> bool,
 ) -> PendingMoves {
     let moves = diff(&map.groups, &rebalance(&map.groups, map));
     let remaining = moves.len();
-    let mut rows: BTreeMap<_, Vec<Move>> = BTreeMap::new();
-    for step in moves {
-        rows.entry(step.group).or_default().push(step);
+    let mut moves_by_group: BTreeMap<_, Vec<Move>> = BTreeMap::new();
+    for slot_move in moves {
+        moves_by_group
+            .entry(slot_move.group)
+            .or_default()
+            .push(slot_move);
     }
-    let is_ready = |step: &Move| {
+    let is_ready = |slot_move: &Move| {
         let is_repaired = map
-            .row(step.group)
-            .is_some_and(|row| row.slot(step.index).sources.is_empty());
+            .placement_group(slot_move.group)
+            .is_some_and(|row| row.slot(slot_move.index).sources.is_empty());
         // Moving off an unusable disk means reading ten shards instead of one. That is worth it for
         // a drain, but not for balance.
         let is_leaving = map
-            .targets
-            .get(&step.from)
-            .is_none_or(|target| target.state != TargetState::Up);
+            .disks
+            .get(&slot_move.from)
+            .is_none_or(|disk| disk.state != DiskState::Up);
         is_repaired
-            && accepts(step.to)
-            && map.is_usable(step.to)
-            && (is_leaving || map.is_usable(step.from))
+            && accepts_shards(slot_move.to)
+            && map.is_usable(slot_move.to)
+            && (is_leaving || map.is_usable(slot_move.from))
     };
-    let mut ready: Vec<_> = rows
+    let mut ready_groups: Vec<_> = moves_by_group
         .into_iter()
         .filter(|(_, moves)| moves.iter().all(is_ready))
         .collect();
-    ready.sort_by_key(|(group, _)| {
-        let targets = map
-            .row(*group)
+    ready_groups.sort_by_key(|(group, _)| {
+        let disks = map
+            .placement_group(*group)
             .into_iter()
             .flat_map(|row| &row.slots)
-            .map(|slot| slot.target);
-        node_tolerance(targets.filter_map(|target| map.node_of(target)))
+            .map(|slot| slot.disk);
+        node_tolerance(disks.filter_map(|disk| map.node_of(disk)))
     });
-    let mut next = Vec::new();
-    for (_, moves) in ready {
+    let mut next_batch = Vec::new();
+    for (_, moves) in ready_groups {
         if budget == 0 {
             break;
         }
         budget = budget.saturating_sub(moves.len());
-        next.extend(moves);
+        next_batch.extend(moves);
     }
-    PendingMoves { remaining, next }
+    PendingMoves {
+        remaining,
+        next: next_batch,
+    }
 }
 
 /// Returns the placement groups after node `to` replaces node `from`. The slots of `from` are
@@ -136,16 +142,16 @@ fn select_moves(
 /// disk, the groups are unchanged.
 pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<PlacementGroup> {
     let replacements: Vec<_> = map
-        .targets
+        .disks
         .iter()
-        .filter(|(_, target)| target.node == to && target.state != TargetState::Poisoned)
+        .filter(|(_, disk)| disk.node == to && disk.state != DiskState::Poisoned)
         .collect();
     let mut loads = vec![0u64; replacements.len()];
-    let mut rows = map.groups.clone();
-    for row in &mut rows {
-        let mut assigned = vec![0u64; replacements.len()];
-        for slot in &mut row.slots {
-            if map.node_of(slot.target) != Some(from) {
+    let mut groups = map.groups.clone();
+    for group in &mut groups {
+        let mut assigned_counts = vec![0u64; replacements.len()];
+        for slot in &mut group.slots {
+            if map.node_of(slot.disk) != Some(from) {
                 continue;
             }
             // Prefer different disks for the shards of one stripe, then balance slots by weight.
@@ -153,10 +159,10 @@ pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<Placement
                 let weight = u64::from(
                     replacements
                         .get(replacement)
-                        .map_or(1, |(_, target)| target.weight.max(1)),
+                        .map_or(1, |(_, disk)| disk.weight.max(1)),
                 );
                 (
-                    assigned[replacement],
+                    assigned_counts[replacement],
                     (loads[replacement] + 1).saturating_mul(1 << 20) / weight,
                     replacement,
                 )
@@ -164,61 +170,66 @@ pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<Placement
             let Some(replacement) = (0..replacements.len()).min_by_key(by_load) else {
                 return map.groups.clone();
             };
-            (assigned[replacement], loads[replacement]) =
-                (assigned[replacement] + 1, loads[replacement] + 1);
-            *slot = successor(slot, *replacements[replacement].0, map);
+            (assigned_counts[replacement], loads[replacement]) =
+                (assigned_counts[replacement] + 1, loads[replacement] + 1);
+            *slot = slot_after_move(slot, *replacements[replacement].0, map);
         }
     }
-    rows
+    groups
 }
 
 /// Returns the placement groups after a node that was out comes back with its shards. Slots that
 /// left the node and are not yet repaired elsewhere return to it, unless that would spread a group
 /// over fewer failure domains.
 pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
-    let domains = Domains::for_eligible_targets(map);
+    let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {
-        map.targets
+        map.disks
             .get(id)
-            .is_some_and(|target| target.node == node && target.state == TargetState::Up)
+            .is_some_and(|disk| disk.node == node && disk.state == DiskState::Up)
     };
-    let mut rows = map.groups.clone();
+    let mut groups = map.groups.clone();
     if map
         .nodes
         .get(&node)
         .is_none_or(|node| node.state == NodeState::Out)
     {
-        return rows;
+        return groups;
     }
-    for row in &mut rows {
-        let mut counts = Counts::new(&domains);
-        row.slots
+    for group in &mut groups {
+        let mut counts = ShardCounts::new(&domains);
+        group
+            .slots
             .iter()
-            .filter_map(|slot| domains.find(slot.target))
-            .for_each(|number| counts.add(number));
-        for slot in &mut row.slots {
-            let Some(original) = slot.sources.iter().copied().find(is_on_node) else {
+            .filter_map(|slot| domains.find(slot.disk))
+            .for_each(|disk_index| counts.add(disk_index));
+        for slot in &mut group.slots {
+            let Some(original_disk) = slot.sources.iter().copied().find(is_on_node) else {
                 continue;
             };
-            let (Some(current), Some(previous)) =
-                (domains.find(slot.target), domains.find(original))
+            let (Some(current_index), Some(previous_index)) =
+                (domains.find(slot.disk), domains.find(original_disk))
             else {
                 continue;
             };
-            counts.remove(current);
-            let should_return = counts.crowding(previous) <= counts.crowding(current);
-            counts.add(if should_return { previous } else { current });
+            counts.remove(current_index);
+            let should_return = counts.crowding(previous_index) <= counts.crowding(current_index);
+            counts.add(if should_return {
+                previous_index
+            } else {
+                current_index
+            });
             if should_return {
-                *slot = successor(slot, original, map);
+                *slot = slot_after_move(slot, original_disk, map);
             }
         }
     }
-    rows
+    groups
 }
 
 impl Slot {
     /// Returns this slot after a move to `disk`.
-    pub fn moved_to(&self, target: TargetId, map: &ClusterMap) -> Self {
-        successor(self, target, map)
+    pub fn moved_to(&self, disk: DiskId, map: &ClusterMap) -> Self {
+        slot_after_move(self, disk, map)
     }
 }

@@ -38,7 +38,7 @@ pub use capacity::{FreeCapacity, free_capacity, free_capacity_by_disk};
 pub use count::{default_group_count, group_count_max, recommended_group_count};
 pub use difference::{DeltaError, MapDelta};
 pub use growth::{PendingMoves, extra_moves, next_moves, replace_node, return_slots};
-pub use map::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
+pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 pub use moves::{Move, diff};
 pub use plan::{plan, rebalance, refill};
 pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
@@ -55,8 +55,8 @@ pub(crate) fn mix(numbers: &[u64]) -> u64 {
 
 /// Mixes one more number into a hash. For a given `state`, different numbers give different
 /// results.
-pub(crate) fn mix_in(mixed: u64, number: u64) -> u64 {
-    let mut x = (mixed ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
+pub(crate) fn mix_in(state: u64, number: u64) -> u64 {
+    let mut x = (state ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)

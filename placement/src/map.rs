@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{Epoch, GroupId, NodeId, ShardIndex, StripeRow, TargetId, Wire};
+use tenfour_types::{DiskId, Epoch, NodeId, PlacementGroupId, ShardIndex, StripeRow, Wire};
 
 /// One version of the cluster's topology and shard placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct ClusterMap {
     /// Increases with every change.
     pub epoch: Epoch,
     pub nodes: BTreeMap<NodeId, Node>,
-    pub targets: BTreeMap<TargetId, Target>,
+    pub disks: BTreeMap<DiskId, Disk>,
     /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
 }
@@ -47,17 +47,17 @@ pub enum NodeState {
 
 /// One disk of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Target {
+pub struct Disk {
     pub node: NodeId,
     /// The disk's share of the data relative to other disks; at least 1. By convention, its
     /// capacity in GiB.
     pub weight: u32,
-    pub state: TargetState,
+    pub state: DiskState,
 }
 
 /// Service state of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TargetState {
+pub enum DiskState {
     /// In service.
     Up,
     /// A flush failed, or the disk's directory disappeared. The disk is never written again, and
@@ -72,7 +72,7 @@ pub enum TargetState {
     Held,
 }
 
-impl TargetState {
+impl DiskState {
     /// Whether the disk serves its shards. Includes draining and held disks.
     pub fn is_in_service(self) -> bool {
         matches!(self, Self::Up | Self::Draining | Self::Held)
@@ -96,106 +96,109 @@ impl PlacementGroup {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Slot {
     /// Where shards of this index are written, and looked for first.
-    pub target: TargetId,
+    pub disk: DiskId,
     /// The slot's previous disks, most recent first, including lost ones. Cleared once repair
     /// reports that all the slot's shards are on `disk`.
-    pub sources: Vec<TargetId>,
+    pub sources: Vec<DiskId>,
 }
 
 impl ClusterMap {
     /// Whether a disk can serve requests: it is in service (possibly draining), and its node is up.
-    pub fn is_usable(&self, target: TargetId) -> bool {
-        self.targets.get(&target).is_some_and(|target| {
-            target.state.is_in_service()
+    pub fn is_usable(&self, disk: DiskId) -> bool {
+        self.disks.get(&disk).is_some_and(|disk| {
+            disk.state.is_in_service()
                 && self
                     .nodes
-                    .get(&target.node)
+                    .get(&disk.node)
                     .is_some_and(|node| node.state == NodeState::Up)
         })
     }
 
     /// Whether a disk can take shards as a substitute for another.
-    pub fn accepts_shards(&self, target: TargetId) -> bool {
-        self.is_usable(target)
+    pub fn accepts_shards(&self, disk: DiskId) -> bool {
+        self.is_usable(disk)
             && self
-                .targets
-                .get(&target)
-                .is_some_and(|target| target.state == TargetState::Up)
+                .disks
+                .get(&disk)
+                .is_some_and(|disk| disk.state == DiskState::Up)
     }
 
     /// Counts the slots that have one of `disks` as their current disk or as a source.
-    pub fn slots_referencing(&self, targets: &[TargetId]) -> usize {
-        let references = |slot: &&Slot| {
-            std::iter::once(&slot.target)
+    pub fn slots_referencing(&self, disks: &[DiskId]) -> usize {
+        let references_disk = |slot: &&Slot| {
+            std::iter::once(&slot.disk)
                 .chain(&slot.sources)
-                .any(|id| targets.contains(id))
+                .any(|id| disks.contains(id))
         };
         self.groups
             .iter()
-            .flat_map(|row| &row.slots)
-            .filter(references)
+            .flat_map(|group| &group.slots)
+            .filter(references_disk)
             .count()
     }
 
     /// Returns the node that a disk belongs to.
-    pub fn node_of(&self, target: TargetId) -> Option<NodeId> {
-        self.targets.get(&target).map(|target| target.node)
+    pub fn node_of(&self, disk: DiskId) -> Option<NodeId> {
+        self.disks.get(&disk).map(|disk| disk.node)
     }
 
-    pub fn row(&self, group: GroupId) -> Option<&PlacementGroup> {
+    pub fn placement_group(&self, group: PlacementGroupId) -> Option<&PlacementGroup> {
         self.groups.get(group.0 as usize)
     }
 
     /// Returns the disks on which a shard may be found, best first: the stripe's override if there
     /// is one, otherwise the slot's disk followed by its sources. The disks may be unusable;
     /// poisoned disks come last.
-    pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = TargetId> {
-        let overridden = row.override_for(index);
-        let slot = if overridden.is_none() {
-            self.row(row.group).map(|row| row.slot(index))
+    pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = DiskId> {
+        let override_disk = row.override_for(index);
+        let slot = if override_disk.is_none() {
+            self.placement_group(row.group)
+                .map(|group| group.slot(index))
         } else {
             None
         };
-        let at_home = slot
+        let slot_disks = slot
             .into_iter()
-            .flat_map(|slot| std::iter::once(slot.target).chain(slot.sources.iter().copied()));
-        let candidates = overridden.into_iter().chain(at_home);
-        let lost = candidates.clone().filter(|target| self.is_lost(*target));
+            .flat_map(|slot| std::iter::once(slot.disk).chain(slot.sources.iter().copied()));
+        let candidates = override_disk.into_iter().chain(slot_disks);
+        let lost_disks = candidates.clone().filter(|disk| self.is_lost(*disk));
         candidates
-            .filter(|target| !self.is_lost(*target))
-            .chain(lost)
+            .filter(|disk| !self.is_lost(*disk))
+            .chain(lost_disks)
     }
 
     /// Returns a shard's home: the disk of its slot, ignoring overrides.
-    pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
-        self.row(row.group).map(|row| row.slot(index).target)
+    pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
+        self.placement_group(row.group)
+            .map(|group| group.slot(index).disk)
     }
 
     /// Whether a disk's shards count as lost. The disk may still be readable, and is tried as a
     /// last resort.
-    pub fn is_lost(&self, target: TargetId) -> bool {
-        self.targets
-            .get(&target)
-            .is_some_and(|target| target.state == TargetState::Poisoned)
+    pub fn is_lost(&self, disk: DiskId) -> bool {
+        self.disks
+            .get(&disk)
+            .is_some_and(|disk| disk.state == DiskState::Poisoned)
     }
 
     /// Returns a usable disk that holds a slot's shards, as far as the map can tell. While the slot
     /// is moving, new shards are only on its current disk and older ones may be on any source, so
     /// all of these must be usable.
-    pub fn guaranteed_holder(&self, slot: &Slot) -> Option<TargetId> {
-        let mut candidates = std::iter::once(&slot.target).chain(&slot.sources);
-        let first = slot.sources.first().unwrap_or(&slot.target);
+    pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
+        let mut candidates = std::iter::once(&slot.disk).chain(&slot.sources);
+        let holder = slot.sources.first().unwrap_or(&slot.disk);
         candidates
-            .all(|target| self.is_usable(*target))
-            .then_some(*first)
+            .all(|disk| self.is_usable(*disk))
+            .then_some(*holder)
     }
 
     /// Returns the number of groups with all 14 disks usable and no slot moving.
     pub fn groups_at_full_width(&self) -> usize {
-        let is_full_width = |row: &&PlacementGroup| {
-            row.slots
+        let is_full_width = |group: &&PlacementGroup| {
+            group
+                .slots
                 .iter()
-                .all(|slot| slot.sources.is_empty() && self.is_usable(slot.target))
+                .all(|slot| slot.sources.is_empty() && self.is_usable(slot.disk))
         };
         self.groups.iter().filter(is_full_width).count()
     }
@@ -218,24 +221,24 @@ mod tests {
                 },
             )
         };
-        let target = |id: u32| {
+        let disk = |id: u32| {
             (
-                TargetId(id),
-                Target {
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             )
         };
         let slot = |id: usize| Slot {
-            target: TargetId(id as u32),
+            disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         ClusterMap {
             epoch: Epoch(3),
             nodes: (0..15).map(node).collect(),
-            targets: (0..15).map(target).collect(),
+            disks: (0..15).map(disk).collect(),
             groups: vec![PlacementGroup {
                 slots: std::array::from_fn(slot),
             }],
@@ -251,7 +254,7 @@ mod tests {
         let digests = [Digest([0; 16]); TOTAL_SHARDS];
         StripeRow {
             id,
-            group: GroupId(0),
+            group: PlacementGroupId(0),
             epoch: Epoch(3),
             data_bytes: 1,
             live_bytes: 1,
@@ -263,11 +266,11 @@ mod tests {
     #[test]
     fn holders_are_override_or_home_then_sources() {
         let mut map = map();
-        map.groups[0].slots[2].sources = vec![TargetId(14), TargetId(9)];
+        map.groups[0].slots[2].sources = vec![DiskId(14), DiskId(9)];
         let shard_2 = ShardIndex::new(2).unwrap();
         let holders = |map: &ClusterMap, stripe: &StripeRow| {
             map.holders(stripe, shard_2)
-                .map(|target| target.0)
+                .map(|disk| disk.0)
                 .collect::<Vec<_>>()
         };
         assert_eq!(holders(&map, &stripe(Vec::new())), [2, 14, 9]);
@@ -276,7 +279,7 @@ mod tests {
                 &map,
                 &stripe(vec![Override {
                     index: shard_2,
-                    target: TargetId(7)
+                    disk: DiskId(7)
                 }])
             ),
             [7]
@@ -285,19 +288,19 @@ mod tests {
             holders(
                 &map,
                 &StripeRow {
-                    group: GroupId(99),
+                    group: PlacementGroupId(99),
                     ..stripe(Vec::new())
                 }
             ),
             [0u32; 0]
         );
-        map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
+        map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
         assert_eq!(
             holders(&map, &stripe(Vec::new())),
             [2, 9, 14],
             "a lost disk is tried last"
         );
-        map.targets.get_mut(&TargetId(2)).unwrap().state = TargetState::Poisoned;
+        map.disks.get_mut(&DiskId(2)).unwrap().state = DiskState::Poisoned;
         map.groups[0].slots[2].sources.clear();
         assert_eq!(
             holders(&map, &stripe(Vec::new())),
@@ -307,15 +310,14 @@ mod tests {
     }
 
     #[test]
-    fn moving_slot_needs_target_and_all_sources() {
+    fn moving_slot_needs_its_disk_and_all_sources() {
         let mut map = map();
         let slot = |sources: &[u32]| Slot {
-            target: TargetId(2),
-            sources: sources.iter().copied().map(TargetId).collect(),
+            disk: DiskId(2),
+            sources: sources.iter().copied().map(DiskId).collect(),
         };
-        let holder = |map: &ClusterMap, sources| {
-            map.guaranteed_holder(&slot(sources)).map(|target| target.0)
-        };
+        let holder =
+            |map: &ClusterMap, sources| map.guaranteed_holder(&slot(sources)).map(|disk| disk.0);
         assert_eq!(
             (holder(&map, &[]), holder(&map, &[14, 9])),
             (Some(2), Some(14))
@@ -334,21 +336,18 @@ mod tests {
     }
 
     #[test]
-    fn full_width_needs_usable_targets_and_no_moves() {
+    fn full_width_needs_usable_disks_and_no_moves() {
         let mut map = map();
         assert_eq!(map.groups_at_full_width(), 1);
-        map.groups[0].slots[0].sources = vec![TargetId(14)];
+        map.groups[0].slots[0].sources = vec![DiskId(14)];
         assert_eq!(map.groups_at_full_width(), 0);
         map.groups[0].slots[0].sources.clear();
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Down;
         assert_eq!(map.groups_at_full_width(), 0);
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
-        map.targets.get_mut(&TargetId(4)).unwrap().state = TargetState::Poisoned;
+        map.disks.get_mut(&DiskId(4)).unwrap().state = DiskState::Poisoned;
         assert_eq!(map.groups_at_full_width(), 0);
-        assert!(
-            !map.is_usable(TargetId(99)),
-            "an unknown disk is unusable"
-        );
+        assert!(!map.is_usable(DiskId(99)), "an unknown disk is unusable");
     }
 
     #[test]

@@ -4,21 +4,21 @@
 //! A shard returns to its slot's disk, its home, as soon as that disk has space. Until then, many
 //! shards of one stripe may be concentrated on a few nodes, and be lost together.
 
-use crate::map::{ClusterMap, NodeState, TargetState};
+use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::node_tolerance;
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 
 impl ClusterMap {
     /// Whether a misplaced shard should stay where it is: its current disk still accepts shards,
     /// and the stripe would tolerate fewer node losses with all shards at home. This can happen
     /// while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
-        let homes = ShardIndex::all().filter_map(|index| self.node_of(self.home(row, index)?));
+        let home_nodes = ShardIndex::all().filter_map(|index| self.node_of(self.home(row, index)?));
         row.override_for(index)
-            .is_some_and(|misplaced| self.accepts_shards(misplaced))
-            && node_tolerance(homes) < self.redundancy(row).survives
+            .is_some_and(|override_disk| self.accepts_shards(override_disk))
+            && node_tolerance(home_nodes) < self.redundancy(row).node_tolerance
     }
 
     /// Whether marking a moving slot as repaired now would reduce the number of node losses that
@@ -29,29 +29,30 @@ impl ClusterMap {
         &self,
         row: &StripeRow,
         index: ShardIndex,
-        accepts: impl Fn(TargetId) -> bool,
+        accepts_shards: impl Fn(DiskId) -> bool,
     ) -> bool {
-        let can_return_home = |misplaced: &Override| {
-            self.home(row, misplaced.index)
-                .is_some_and(|home| self.is_usable(home) && accepts(home))
-                && !self.should_stay_misplaced(row, misplaced.index)
+        let can_return_home = |shard_override: &Override| {
+            self.home(row, shard_override.index)
+                .is_some_and(|home| self.is_usable(home) && accepts_shards(home))
+                && !self.should_stay_misplaced(row, shard_override.index)
         };
         if row.override_for(index).is_some() || !row.overrides.iter().any(can_return_home) {
             return false;
         }
-        let survives = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
+        let tolerance_if = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
             let holder = |index| match row.override_for(index) {
                 None if is_repaired(index) => self.home(row, index),
-                Some(misplaced) => Some(misplaced),
-                None => self.guaranteed_holder(self.row(row.group)?.slot(index)),
+                Some(override_disk) => Some(override_disk),
+                None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
             };
             let holders = ShardIndex::all()
                 .filter_map(holder)
-                .filter(|target| self.is_usable(*target));
-            node_tolerance(holders.filter_map(|target| self.node_of(target)))
+                .filter(|disk| self.is_usable(*disk));
+            node_tolerance(holders.filter_map(|disk| self.node_of(disk)))
         };
         // The group's other slots may be marked repaired before or after this one.
-        survives(&|other| other == index).min(survives(&|_| true)) < survives(&|_| false)
+        tolerance_if(&|other| other == index).min(tolerance_if(&|_| true))
+            < tolerance_if(&|_| false)
     }
 
     /// Returns the moves that leave a stripe with fewer missing shards, or able to survive more
@@ -60,35 +61,37 @@ impl ClusterMap {
     pub fn respread_misplaced(
         &self,
         row: &StripeRow,
-        has_space: impl Fn(TargetId) -> bool,
-    ) -> Vec<(ShardIndex, TargetId)> {
-        let before = self.redundancy(row);
-        let is_movable = |misplaced: &&Override| {
+        has_space: impl Fn(DiskId) -> bool,
+    ) -> Vec<(ShardIndex, DiskId)> {
+        let redundancy_before = self.redundancy(row);
+        let is_movable = |shard_override: &&Override| {
             !self
-                .home(row, misplaced.index)
+                .home(row, shard_override.index)
                 .is_some_and(|home| self.accepts_shards(home) && has_space(home))
         };
-        let misplaced: Vec<ShardIndex> = row
+        let movable_shards: Vec<ShardIndex> = row
             .overrides
             .iter()
             .filter(is_movable)
-            .map(|misplaced| misplaced.index)
+            .map(|shard_override| shard_override.index)
             .collect();
         let mut row = row.clone();
         let mut moves = BTreeMap::new();
         for _ in 0..TOTAL_SHARDS {
-            let Some((index, destination)) = self.next_respread_move(&row, &misplaced, &has_space)
+            let Some((index, destination)) =
+                self.next_respread_move(&row, &movable_shards, &has_space)
             else {
                 break;
             };
             moves.insert(index, destination);
             row.overrides
                 .iter_mut()
-                .filter(|misplaced| misplaced.index == index)
-                .for_each(|misplaced| misplaced.target = destination);
+                .filter(|shard_override| shard_override.index == index)
+                .for_each(|shard_override| shard_override.disk = destination);
         }
-        let after = self.redundancy(&row);
-        let is_better = after.missing < before.missing || after.survives > before.survives;
+        let redundancy_after = self.redundancy(&row);
+        let is_better = redundancy_after.missing < redundancy_before.missing
+            || redundancy_after.node_tolerance > redundancy_before.node_tolerance;
         if is_better {
             moves.into_iter().collect()
         } else {
@@ -97,12 +100,12 @@ impl ClusterMap {
     }
 
     /// Whether a disk's shards must be rebuilt elsewhere. False while its node is only down.
-    fn needs_rebuild(&self, target: TargetId) -> bool {
-        self.targets.get(&target).is_none_or(|target| {
-            matches!(target.state, TargetState::Poisoned | TargetState::Out)
+    fn needs_rebuild(&self, disk: DiskId) -> bool {
+        self.disks.get(&disk).is_none_or(|disk| {
+            matches!(disk.state, DiskState::Poisoned | DiskState::Out)
                 || self
                     .nodes
-                    .get(&target.node)
+                    .get(&disk.node)
                     .is_none_or(|node| node.state == NodeState::Out)
         })
     }
@@ -112,43 +115,43 @@ impl ClusterMap {
     fn next_respread_move(
         &self,
         row: &StripeRow,
-        misplaced: &[ShardIndex],
-        has_space: impl Fn(TargetId) -> bool,
-    ) -> Option<(ShardIndex, TargetId)> {
+        movable_shards: &[ShardIndex],
+        has_space: impl Fn(DiskId) -> bool,
+    ) -> Option<(ShardIndex, DiskId)> {
         let holder = |index| {
             self.holders(row, index)
                 .next()
-                .filter(|target| !self.needs_rebuild(*target))
+                .filter(|disk| !self.needs_rebuild(*disk))
         };
         let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         let nodes = ShardIndex::all().filter_map(|index| self.node_of(holder(index)?));
         nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
         let colocated_shards = |index: ShardIndex| {
             holder(index)
-                .and_then(|target| self.node_of(target))
+                .and_then(|disk| self.node_of(disk))
                 .and_then(|node| shards_per_node.get(&node))
                 .copied()
         };
-        let index = misplaced
+        let index = movable_shards
             .iter()
             .copied()
             .max_by_key(|index| (holder(*index).is_none(), colocated_shards(*index), *index))?;
-        let others: Vec<TargetId> = ShardIndex::all()
+        let other_disks: Vec<DiskId> = ShardIndex::all()
             .filter(|other| *other != index)
             .filter_map(holder)
             .collect();
-        let space = |target| u64::from(has_space(target));
+        let free_fraction = |disk| u64::from(has_space(disk));
         let (_, destination) = self
-            .substitutes(&others, &[index], space, row.id.counter)?
+            .substitutes(&other_disks, &[index], free_fraction, row.id.counter)?
             .first()
             .copied()?;
-        let on_destination = self
+        let shards_on_destination = self
             .node_of(destination)
             .and_then(|node| shards_per_node.get(&node))
             .copied()
             .unwrap_or(0);
         colocated_shards(index)
-            .is_none_or(|colocated| on_destination + 1 < colocated)
+            .is_none_or(|colocated_count| shards_on_destination + 1 < colocated_count)
             .then_some((index, destination))
     }
 }
@@ -156,9 +159,9 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Node, NodeState, Target, TargetState};
+    use crate::map::{Disk, DiskState, Node, NodeState};
     use crate::{plan, rebalance};
-    use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, StripeId};
+    use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
     fn add_nodes(map: &mut ClusterMap, nodes: std::ops::RangeInclusive<u32>) {
         for id in nodes {
@@ -168,12 +171,12 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
@@ -186,7 +189,7 @@ mod tests {
             lease: LeaseId(1),
             counter: 7,
         };
-        let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
+        let (digests, group, epoch) = ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
         let mut row = StripeRow {
             id,
             group,
@@ -196,13 +199,15 @@ mod tests {
             digests,
             overrides: Vec::new(),
         };
-        let place = |index: ShardIndex| Override {
+        let make_override = |index: ShardIndex| Override {
             index,
-            target: TargetId(nodes[index.get() % nodes.len()]),
+            disk: DiskId(nodes[index.get() % nodes.len()]),
         };
         row.overrides = ShardIndex::all()
-            .map(place)
-            .filter(|misplaced| map.home(&row, misplaced.index) != Some(misplaced.target))
+            .map(make_override)
+            .filter(|shard_override| {
+                map.home(&row, shard_override.index) != Some(shard_override.disk)
+            })
             .collect();
         row
     }
@@ -212,35 +217,38 @@ mod tests {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=14);
         map.groups = plan(&map, 1);
-        let narrow = stripe(&map, &[12, 13, 14]);
-        assert_eq!(map.redundancy(&narrow).survives, Some(0));
-        let spread = |map: &ClusterMap, has_space: &dyn Fn(TargetId) -> bool| {
-            let mut row = narrow.clone();
+        let narrow_stripe = stripe(&map, &[12, 13, 14]);
+        assert_eq!(map.redundancy(&narrow_stripe).node_tolerance, Some(0));
+        let respread = |map: &ClusterMap, has_space: &dyn Fn(DiskId) -> bool| {
+            let mut row = narrow_stripe.clone();
             let moves = map.respread_misplaced(&row, has_space);
             for (index, destination) in &moves {
                 assert!(has_space(*destination));
-                let mut misplaced = row.overrides.iter_mut();
-                misplaced
-                    .find(|misplaced| misplaced.index == *index)
+                let mut overrides = row.overrides.iter_mut();
+                overrides
+                    .find(|shard_override| shard_override.index == *index)
                     .expect("only misplaced shards may move")
-                    .target = *destination;
+                    .disk = *destination;
             }
-            (moves.len(), map.redundancy(&row).survives)
+            (moves.len(), map.redundancy(&row).node_tolerance)
         };
         assert_eq!(
-            spread(&map, &|target| target.0 > 11),
+            respread(&map, &|target| target.0 > 11),
             (0, Some(0)),
             "no other disk has space"
         );
         assert_eq!(
-            spread(&map, &|_| true),
+            respread(&map, &|_| true),
             (0, Some(0)),
             "the shards can return home instead"
         );
         add_nodes(&mut map, 15..=18);
-        let (moves, survives) = spread(&map, &|target| target.0 > 11);
-        assert!(moves < 14 && survives == Some(2), "{moves} {survives:?}");
-        assert_eq!(spread(&map, &|target| target.0 == 15).1, Some(1));
+        let (move_count, tolerance) = respread(&map, &|disk| disk.0 > 11);
+        assert!(
+            move_count < 14 && tolerance == Some(2),
+            "{move_count} {tolerance:?}"
+        );
+        assert_eq!(respread(&map, &|target| target.0 == 15).1, Some(1));
     }
 
     #[test]
@@ -261,23 +269,23 @@ mod tests {
         let index = ShardIndex::new(3).unwrap();
         row.overrides = vec![Override {
             index,
-            target: TargetId(15),
+            disk: DiskId(15),
         }];
         let home = map.home(&row, index).unwrap();
-        let spread = |map: &ClusterMap| map.respread_misplaced(&row, |target| target != home);
-        assert_eq!(spread(&map), []);
+        let respread = |map: &ClusterMap| map.respread_misplaced(&row, |disk| disk != home);
+        assert_eq!(respread(&map), []);
         map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
         assert_eq!(
-            spread(&map),
+            respread(&map),
             [],
             "a node that is only down is expected back"
         );
-        for state in [TargetState::Poisoned, TargetState::Out] {
+        for state in [DiskState::Poisoned, DiskState::Out] {
             map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
-            map.targets.get_mut(&TargetId(15)).unwrap().state = state;
-            let moves = spread(&map);
+            map.disks.get_mut(&DiskId(15)).unwrap().state = state;
+            let moves = respread(&map);
             assert!(
-                matches!(moves[..], [(moved, TargetId(16 | 17))] if moved == index),
+                matches!(moves[..], [(moved_index, DiskId(16 | 17))] if moved_index == index),
                 "{moves:?}"
             );
             assert_eq!(
@@ -287,8 +295,8 @@ mod tests {
             );
             // The shard also moves when only one disk has space.
             assert_eq!(
-                map.respread_misplaced(&row, |target| target == TargetId(16)),
-                [(index, TargetId(16))]
+                map.respread_misplaced(&row, |target| target == DiskId(16)),
+                [(index, DiskId(16))]
             );
         }
     }
@@ -299,17 +307,14 @@ mod tests {
         add_nodes(&mut map, 1..=3);
         map.groups = plan(&map, 1);
         add_nodes(&mut map, 4..=14);
-        let wide = stripe(&map, &(1..=14).collect::<Vec<_>>());
-        let misplaced = wide.overrides[0].index;
-        assert!(map.should_stay_misplaced(&wide, misplaced));
+        let wide_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        let misplaced_index = wide_stripe.overrides[0].index;
+        assert!(map.should_stay_misplaced(&wide_stripe, misplaced_index));
         map.groups = plan(&map, 1);
-        let moved = stripe(&map, &(1..=14).collect::<Vec<_>>());
-        assert!(
-            moved
-                .overrides
-                .iter()
-                .all(|misplaced| !map.should_stay_misplaced(&moved, misplaced.index))
-        );
+        let replanned_stripe = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        assert!(replanned_stripe.overrides.iter().all(|shard_override| {
+            !map.should_stay_misplaced(&replanned_stripe, shard_override.index)
+        }));
     }
 
     /// A node died while stripes were being stored, and comes back in another zone, so each
@@ -318,25 +323,25 @@ mod tests {
     fn slot_move_is_incomplete_while_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=4);
-        let zone = |map: &mut ClusterMap, node: u32, zone: &str| {
+        let set_zone = |map: &mut ClusterMap, node: u32, zone: &str| {
             zone.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
         };
         [(1, "a"), (2, "b"), (3, "c"), (4, "a")]
             .iter()
-            .for_each(|(node, name)| zone(&mut map, *node, name));
+            .for_each(|(node, name)| set_zone(&mut map, *node, name));
         map.groups = plan(&map, 64);
-        let before = map.clone();
-        zone(&mut map, 1, "b");
+        let old_map = map.clone();
+        set_zone(&mut map, 1, "b");
         map.groups = rebalance(&map.groups, &map);
-        let mut narrowed = 0;
-        for group in (0..64).map(GroupId) {
+        let mut reduced_count = 0;
+        for group in (0..64).map(PlacementGroupId) {
             let id = StripeId {
                 meta_group: MetaGroupId(1),
                 lease: LeaseId(1),
                 counter: 7,
             };
             let (digests, epoch) = ([Digest([0; 16]); 14], Epoch(1));
-            let home = StripeRow {
+            let stripe_at_home = StripeRow {
                 id,
                 group,
                 epoch,
@@ -346,52 +351,54 @@ mod tests {
                 overrides: Vec::new(),
             };
             let is_on_node = |index: &ShardIndex| {
-                [&before, &map]
+                [&old_map, &map]
                     .iter()
-                    .all(|map| map.home(&home, *index) == Some(TargetId(1)))
+                    .all(|map| map.home(&stripe_at_home, *index) == Some(DiskId(1)))
             };
             let index = ShardIndex::all().find(is_on_node).unwrap();
             // The other shards were durable before the node died.
-            let others = ShardIndex::all().filter(|other| *other != index);
-            let others: Vec<TargetId> = others
-                .filter_map(|other| before.home(&home, other))
+            let other_disks = ShardIndex::all().filter(|other| *other != index);
+            let other_disks: Vec<DiskId> = other_disks
+                .filter_map(|other| old_map.home(&stripe_at_home, other))
                 .collect();
-            let space = |target| u64::from(target != TargetId(1));
-            let (_, target) = before.substitutes(&others, &[index], space, 7).unwrap()[0];
+            let free_fraction = |disk| u64::from(disk != DiskId(1));
+            let (_, disk) = old_map
+                .substitutes(&other_disks, &[index], free_fraction, 7)
+                .unwrap()[0];
             let row = StripeRow {
-                overrides: vec![Override { index, target }],
-                ..home.clone()
+                overrides: vec![Override { index, disk }],
+                ..stripe_at_home.clone()
             };
-            for moving in ShardIndex::all()
+            for moving_index in ShardIndex::all()
                 .filter(|index| !map.groups[group.0 as usize].slot(*index).sources.is_empty())
             {
-                if !map.move_reduces_tolerance(&row, moving, |_| true) {
+                if !map.move_reduces_tolerance(&row, moving_index, |_| true) {
                     continue;
                 }
-                narrowed += 1;
-                let mut repaired = map.clone();
-                repaired.groups[group.0 as usize].slots[moving.get()]
+                reduced_count += 1;
+                let mut repaired_map = map.clone();
+                repaired_map.groups[group.0 as usize].slots[moving_index.get()]
                     .sources
                     .clear();
                 assert_eq!(
                     (
-                        map.redundancy(&row).survives,
-                        repaired.redundancy(&row).survives
+                        map.redundancy(&row).node_tolerance,
+                        repaired_map.redundancy(&row).node_tolerance
                     ),
                     (Some(1), Some(0))
                 );
                 assert!(
-                    !map.move_reduces_tolerance(&home, moving, |_| true),
+                    !map.move_reduces_tolerance(&stripe_at_home, moving_index, |_| true),
                     "no shard is misplaced"
                 );
                 assert!(
-                    !map.move_reduces_tolerance(&row, moving, |_| false),
+                    !map.move_reduces_tolerance(&row, moving_index, |_| false),
                     "the misplaced shard's home is full"
                 );
             }
         }
         assert!(
-            narrowed > 0,
+            reduced_count > 0,
             "expected some reduced tolerance with only four nodes"
         );
     }

@@ -1,15 +1,15 @@
 //! Compares two tables of placement groups.
 
 use crate::map::PlacementGroup;
-use tenfour_types::{GroupId, ShardIndex, TargetId};
+use tenfour_types::{DiskId, PlacementGroupId, ShardIndex};
 
 /// A slot's move from one disk to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
-    pub group: GroupId,
+    pub group: PlacementGroupId,
     pub index: ShardIndex,
-    pub from: TargetId,
-    pub to: TargetId,
+    pub from: DiskId,
+    pub to: DiskId,
 }
 
 /// Returns the slots whose disk differs between two tables, in order. Placement groups present in
@@ -18,10 +18,10 @@ pub fn diff(old: &[PlacementGroup], new: &[PlacementGroup]) -> Vec<Move> {
     let mut moves = Vec::new();
     for (group, (old, new)) in old.iter().zip(new).enumerate() {
         for index in ShardIndex::all() {
-            let (from, to) = (old.slot(index).target, new.slot(index).target);
+            let (from, to) = (old.slot(index).disk, new.slot(index).disk);
             if from != to {
                 moves.push(Move {
-                    group: GroupId(group as u32),
+                    group: PlacementGroupId(group as u32),
                     index,
                     from,
                     to,

@@ -20,10 +20,10 @@
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::mix;
 use crate::ranking::Ranking;
-use crate::spread::{Counts, Crowding, Domains};
+use crate::spread::{Crowding, FailureDomains, ShardCounts};
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
 /// A slot with this many sources is no longer moved just for balance.
@@ -43,17 +43,17 @@ const VACANT: u32 = u32::MAX;
 /// For any number of nodes, every row is as wide as possible, and disks get slots in proportion to
 /// their weights as far as the width allows.
 pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
-    let domains = Domains::for_eligible_targets(map);
-    if domains.targets.is_empty() {
+    let domains = FailureDomains::for_eligible_disks(map);
+    if domains.disks.is_empty() {
         return Vec::new();
     }
-    let table = Table::settled(
+    let table = Table::solve(
         &domains,
         vec![[VACANT; TOTAL_SHARDS]; group_count],
         vec![[true; TOTAL_SHARDS]; group_count],
     );
-    let slot = |&number: &u32| Slot {
-        target: domains.targets[number as usize].id,
+    let slot = |&disk_index: &u32| Slot {
+        disk: domains.disks[disk_index as usize].id,
         sources: Vec::new(),
     };
     table
@@ -72,18 +72,18 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
 ///
 /// If there is no eligible disk, the rows are unchanged.
 pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
-    let domains = Domains::for_eligible_targets(map);
-    if domains.targets.is_empty() {
+    let domains = FailureDomains::for_eligible_disks(map);
+    if domains.disks.is_empty() {
         return old.to_vec();
     }
-    let number = |slot: &Slot| {
+    let index_of_slot_disk = |slot: &Slot| {
         domains
-            .find(slot.target)
-            .map_or(VACANT, |number| number as u32)
+            .find(slot.disk)
+            .map_or(VACANT, |disk_index| disk_index as u32)
     };
     let rows = old
         .iter()
-        .map(|row| row.slots.each_ref().map(number))
+        .map(|row| row.slots.each_ref().map(index_of_slot_disk))
         .collect();
     let movable: Vec<_> = old
         .iter()
@@ -93,7 +93,7 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
                 .map(|slot| slot.sources.len() < SOURCES_MAX)
         })
         .collect();
-    successors(old, &Table::settled(&domains, rows, movable), map)
+    apply_table(old, &Table::solve(&domains, rows, movable), map)
 }
 
 /// Returns the rows after disks were lost or nodes marked out. Only their slots move, all at once,
@@ -102,30 +102,30 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
 ///
 /// If there is no eligible disk, the rows are unchanged.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
-    let domains = Domains::for_holding_targets(map);
-    if !domains.targets.iter().any(|target| target.is_open) {
+    let domains = FailureDomains::for_in_service_disks(map);
+    if !domains.disks.iter().any(|disk| disk.is_open) {
         return old.to_vec();
     }
-    let number = |slot: &Slot| {
+    let index_of_slot_disk = |slot: &Slot| {
         domains
-            .find(slot.target)
-            .map_or(VACANT, |number| number as u32)
+            .find(slot.disk)
+            .map_or(VACANT, |disk_index| disk_index as u32)
     };
     let rows = old
         .iter()
-        .map(|row| row.slots.each_ref().map(number))
+        .map(|row| row.slots.each_ref().map(index_of_slot_disk))
         .collect();
     let mut table = Table::new(&domains, rows, Vec::new());
     table.fill();
-    successors(old, &table, map)
+    apply_table(old, &table, map)
 }
 
-fn successors(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Vec<PlacementGroup> {
-    let moved = |(old, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
+fn apply_table(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Vec<PlacementGroup> {
+    let updated_group = |(old, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
         let slot = |slot_position: usize| {
-            successor(
+            slot_after_move(
                 &old.slots[slot_position],
-                table.domains.targets[row[slot_position] as usize].id,
+                table.domains.disks[row[slot_position] as usize].id,
                 map,
             )
         };
@@ -133,27 +133,27 @@ fn successors(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Ve
             slots: std::array::from_fn(slot),
         }
     };
-    old.iter().zip(&table.rows).map(moved).collect()
+    old.iter().zip(&table.rows).map(updated_group).collect()
 }
 
 /// Returns the slot after a move to `disk`, with the old disk added to its sources. Lost disks stay
 /// in the sources, because an empty list would mean that the slot is repaired.
-pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot {
-    if old.target == target {
+pub(crate) fn slot_after_move(old: &Slot, disk: DiskId, map: &ClusterMap) -> Slot {
+    if old.disk == disk {
         return old.clone();
     }
-    let mut seen = BTreeSet::from([target]);
-    let chain = std::iter::once(old.target).chain(old.sources.iter().copied());
-    let known = chain.filter(|id| map.targets.contains_key(id));
+    let mut seen = BTreeSet::from([disk]);
+    let previous_disks = std::iter::once(old.disk).chain(old.sources.iter().copied());
+    let known_disks = previous_disks.filter(|id| map.disks.contains_key(id));
     Slot {
-        target,
-        sources: known.filter(|&id| seen.insert(id)).collect(),
+        disk,
+        sources: known_disks.filter(|&id| seen.insert(id)).collect(),
     }
 }
 
 /// A placement table under construction. Disks are dense indexes into `domains`.
 struct Table<'a> {
-    domains: &'a Domains,
+    domains: &'a FailureDomains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
     /// The initial rows. Reassigning a slot that is already moving costs nothing extra.
     initial_rows: Vec<[u32; TOTAL_SHARDS]>,
@@ -166,8 +166,8 @@ struct Table<'a> {
 type SlotPosition = (usize, usize);
 
 impl<'a> Table<'a> {
-    fn settled(
-        domains: &'a Domains,
+    fn solve(
+        domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
         movable: Vec<[bool; TOTAL_SHARDS]>,
     ) -> Self {
@@ -179,13 +179,17 @@ impl<'a> Table<'a> {
     }
 
     fn new(
-        domains: &'a Domains,
+        domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
         movable: Vec<[bool; TOTAL_SHARDS]>,
     ) -> Self {
-        let mut load = vec![0; domains.targets.len()];
-        for &number in rows.iter().flatten().filter(|&&number| number != VACANT) {
-            load[number as usize] += 1;
+        let mut load = vec![0; domains.disks.len()];
+        for &disk_index in rows
+            .iter()
+            .flatten()
+            .filter(|&&disk_index| disk_index != VACANT)
+        {
+            load[disk_index as usize] += 1;
         }
         Self {
             domains,
@@ -198,21 +202,21 @@ impl<'a> Table<'a> {
 
     fn fill(&mut self) {
         let mut ranking = Ranking::new(self.domains, &self.load);
-        let mut counts = Counts::new(self.domains);
+        let mut counts = ShardCounts::new(self.domains);
         for group in 0..self.rows.len() {
             if !self.rows[group].contains(&VACANT) {
                 continue;
             }
             self.add_row_counts(group, &mut counts);
-            ranking.draw(group);
+            ranking.draw_candidates(group);
             for position in 0..TOTAL_SHARDS {
                 if self.rows[group][position] == VACANT {
-                    let target = ranking
+                    let disk = ranking
                         .next(&counts)
-                        .unwrap_or_else(|| self.best_for(group, &counts));
-                    counts.add(target);
-                    self.assign((group, position), target);
-                    ranking.add_slot(target, self.load[target] - 1);
+                        .unwrap_or_else(|| self.best_disk_for(group, &counts));
+                    counts.add(disk);
+                    self.assign((group, position), disk);
+                    ranking.add_slot(disk, self.load[disk] - 1);
                 }
             }
             self.remove_row_counts(group, &mut counts);
@@ -220,35 +224,35 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the least crowded disk. Ties go to the least loaded, then to the lowest draw.
-    fn best_for(&self, group: usize, counts: &Counts<'_>) -> usize {
-        let drawn = |target: usize| {
+    fn best_disk_for(&self, group: usize, counts: &ShardCounts<'_>) -> usize {
+        let with_draw = |disk: usize| {
             (
-                target,
-                mix(&[group as u64, u64::from(self.domains.targets[target].id.0)]),
+                disk,
+                mix(&[group as u64, u64::from(self.domains.disks[disk].id.0)]),
             )
         };
-        let better = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
+        let by_load_then_draw = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
             self.cmp_load((a, self.load[a] + 1), (b, self.load[b] + 1))
                 .then(draw_a.cmp(&draw_b))
         };
-        let least = counts
+        let least_crowded_disks = counts
             .least_crowded()
             .into_iter()
-            .flat_map(|(_, targets)| targets);
-        least
-            .map(drawn)
-            .min_by(better)
-            .map_or(0, |(target, _)| target)
+            .flat_map(|(_, disks)| disks);
+        least_crowded_disks
+            .map(with_draw)
+            .min_by(by_load_then_draw)
+            .map_or(0, |(disk, _)| disk)
     }
 
     fn widen(&mut self) {
-        let mut counts = Counts::new(self.domains);
+        let mut counts = ShardCounts::new(self.domains);
         for group in 0..self.rows.len() {
             self.add_row_counts(group, &mut counts);
-            while let Some((position, target)) = self.best_widening_swap(group, &mut counts) {
+            while let Some((position, disk)) = self.best_widening_swap(group, &mut counts) {
                 counts.remove(self.rows[group][position] as usize);
-                counts.add(target);
-                self.assign((group, position), target);
+                counts.add(disk);
+                self.assign((group, position), disk);
             }
             self.remove_row_counts(group, &mut counts);
         }
@@ -256,27 +260,30 @@ impl<'a> Table<'a> {
 
     /// Returns the exchange that widens a row the most. Ties go to slots that are already moving,
     /// then to the most loaded disk.
-    fn best_widening_swap(&self, group: usize, counts: &mut Counts<'_>) -> Option<(usize, usize)> {
-        let exchange = |position: usize| {
+    fn best_widening_swap(
+        &self,
+        group: usize,
+        counts: &mut ShardCounts<'_>,
+    ) -> Option<(usize, usize)> {
+        let evaluate_swap = |position: usize| {
             let from = self.rows[group][position] as usize;
             counts.remove(from);
             let gain = counts
                 .min_crowding()
-                .map(|least| spread_gain(counts.crowding(from), least));
+                .map(|min_crowding| spread_gain(counts.crowding(from), min_crowding));
             counts.add(from);
             let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
             Some((position, from, (gain, self.is_moving((group, position)))))
         };
-        let (position, from, _) =
-            (0..TOTAL_SHARDS)
-                .filter_map(exchange)
-                .max_by(|(_, a, gain_a), (_, b, gain_b)| {
-                    gain_a
-                        .cmp(gain_b)
-                        .then_with(|| self.cmp_load((*a, self.load[*a]), (*b, self.load[*b])))
-                })?;
+        let (position, from, _) = (0..TOTAL_SHARDS).filter_map(evaluate_swap).max_by(
+            |(_, a, gain_a), (_, b, gain_b)| {
+                gain_a
+                    .cmp(gain_b)
+                    .then_with(|| self.cmp_load((*a, self.load[*a]), (*b, self.load[*b])))
+            },
+        )?;
         counts.remove(from);
-        let to = self.best_for(group, counts);
+        let to = self.best_disk_for(group, counts);
         counts.add(from);
         Some((position, to))
     }
@@ -286,31 +293,31 @@ impl<'a> Table<'a> {
         if !most_loaded.is_some_and(|source| self.can_unload(source)) {
             return;
         }
-        let mut slots_by_target = vec![BTreeSet::new(); self.load.len()];
+        let mut slots_by_disk = vec![BTreeSet::new(); self.load.len()];
         for (group, row) in self.rows.iter().enumerate() {
-            for (position, &number) in row.iter().enumerate() {
-                slots_by_target[number as usize].insert((group, position));
+            for (position, &disk_index) in row.iter().enumerate() {
+                slots_by_disk[disk_index as usize].insert((group, position));
             }
         }
         for _ in 0..BALANCE_ROUNDS_MAX {
             let mut stuck = vec![false; self.load.len()];
-            let mut moved = false;
+            let mut any_moved = false;
             while let Some(source) = self.most_loaded(&stuck) {
                 if !self.can_unload(source) {
                     // If this disk cannot be unloaded, no less loaded disk can be either.
                     stuck[source] = true;
                     break;
                 }
-                let path = self.find_unload_path(source, &slots_by_target);
+                let path = self.find_unload_path(source, &slots_by_disk);
                 stuck[source] = path.is_empty();
-                moved |= !path.is_empty();
+                any_moved |= !path.is_empty();
                 for (slot_position, to) in path {
                     let from = self.assign(slot_position, to);
-                    slots_by_target[from].remove(&slot_position);
-                    slots_by_target[to].insert(slot_position);
+                    slots_by_disk[from].remove(&slot_position);
+                    slots_by_disk[to].insert(slot_position);
                 }
             }
-            if !moved || !stuck.contains(&true) {
+            if !any_moved || !stuck.contains(&true) {
                 break;
             }
         }
@@ -322,7 +329,7 @@ impl<'a> Table<'a> {
                 .then(b.cmp(&a))
         };
         (0..self.load.len())
-            .filter(|&target| !stuck[target] && self.load[target] > 0)
+            .filter(|&disk| !stuck[disk] && self.load[disk] > 0)
             .max_by(by_load)
     }
 
@@ -331,27 +338,27 @@ impl<'a> Table<'a> {
     fn find_unload_path(
         &self,
         source: usize,
-        slots_by_target: &[BTreeSet<SlotPosition>],
+        slots_by_disk: &[BTreeSet<SlotPosition>],
     ) -> Vec<(SlotPosition, usize)> {
-        let mut reached: Vec<Option<(usize, SlotPosition)>> = vec![None; self.load.len()];
-        let mut others = self.domains.targets_of_racks();
-        others.retain_mut(|(_, others)| {
-            others.retain(|target| *target != source);
-            !others.is_empty()
+        let mut predecessors: Vec<Option<(usize, SlotPosition)>> = vec![None; self.load.len()];
+        let mut unvisited = self.domains.disks_by_rack();
+        unvisited.retain_mut(|(_, unvisited)| {
+            unvisited.retain(|disk| *disk != source);
+            !unvisited.is_empty()
         });
         let mut frontier = vec![source];
-        let mut counts = Counts::new(self.domains);
+        let mut counts = ShardCounts::new(self.domains);
         for _ in 0..PATH_MAX {
-            let mut next = Vec::new();
-            for &target in &frontier {
-                self.exchanges(
-                    target,
-                    slots_by_target,
+            let mut next_frontier = Vec::new();
+            for &disk in &frontier {
+                self.visit_exchanges(
+                    disk,
+                    slots_by_disk,
                     &mut counts,
-                    &mut others,
+                    &mut unvisited,
                     |to, slot_position| {
-                        reached[to] = Some((target, slot_position));
-                        next.push(to);
+                        predecessors[to] = Some((disk, slot_position));
+                        next_frontier.push(to);
                     },
                 );
             }
@@ -359,14 +366,14 @@ impl<'a> Table<'a> {
                 self.cmp_load((a, self.load[a]), (b, self.load[b]))
                     .then(a.cmp(&b))
             };
-            if let Some(&best) = next
+            if let Some(&best) = next_frontier
                 .iter()
                 .min_by(by_load)
                 .filter(|&&best| self.improves_balance(source, best))
             {
-                return trace_path(source, best, &reached);
+                return trace_path(source, best, &predecessors);
             }
-            frontier = next;
+            frontier = next_frontier;
         }
         Vec::new()
     }
@@ -374,52 +381,52 @@ impl<'a> Table<'a> {
     /// Removes from `unvisited` (grouped by rack) each disk that could take a slot of `from`
     /// without changing the row's width, and calls `visit` with it and the first such slot. Slots
     /// that are already moving are tried first. `counts` is empty before and after.
-    fn exchanges(
+    fn visit_exchanges(
         &self,
         from: usize,
-        slots_by_target: &[BTreeSet<SlotPosition>],
-        counts: &mut Counts<'_>,
-        others: &mut Vec<(usize, Vec<usize>)>,
+        slots_by_disk: &[BTreeSet<SlotPosition>],
+        counts: &mut ShardCounts<'_>,
+        unvisited: &mut Vec<(usize, Vec<usize>)>,
         mut visit: impl FnMut(usize, SlotPosition),
     ) {
         let mut matches = Vec::new();
-        for moving in [true, false] {
-            for &slot_position in slots_by_target[from]
+        for want_moving in [true, false] {
+            for &slot_position in slots_by_disk[from]
                 .iter()
-                .filter(|&&slot_position| self.is_moving(slot_position) == moving)
+                .filter(|&&slot_position| self.is_moving(slot_position) == want_moving)
             {
-                if others.is_empty() {
+                if unvisited.is_empty() {
                     return;
                 }
-                if !self.movable[slot_position.0][slot_position.1] && !moving {
+                if !self.movable[slot_position.0][slot_position.1] && !want_moving {
                     continue;
                 }
-                let row = self.rows[slot_position.0].map(|number| number as usize);
-                row.iter().for_each(|&target| counts.add(target));
+                let row = self.rows[slot_position.0].map(|disk_index| disk_index as usize);
+                row.iter().for_each(|&disk| counts.add(disk));
                 counts.remove(from);
                 let crowding = counts.crowding(from);
                 // Skip whole racks with a different shard count. With unequal racks, that excludes
                 // most disks for nearly every slot.
-                for (_, others) in others
+                for (_, unvisited) in unvisited
                     .iter_mut()
                     .filter(|(rack, _)| counts.in_rack(*rack) == crowding.1)
                 {
-                    matches.extend(others.extract_if(.., |to| counts.crowding(*to) == crowding));
+                    matches.extend(unvisited.extract_if(.., |to| counts.crowding(*to) == crowding));
                 }
                 if !matches.is_empty() {
-                    others.retain(|(_, others)| !others.is_empty());
+                    unvisited.retain(|(_, unvisited)| !unvisited.is_empty());
                 }
                 matches.sort_unstable();
                 matches.drain(..).for_each(|to| visit(to, slot_position));
                 counts.add(from);
-                row.iter().for_each(|&target| counts.remove(target));
+                row.iter().for_each(|&disk| counts.remove(disk));
             }
         }
     }
 
     /// Whether moving a slot from `source` to any other disk would improve the balance.
     fn can_unload(&self, source: usize) -> bool {
-        (0..self.load.len()).any(|target| self.improves_balance(source, target))
+        (0..self.load.len()).any(|disk| self.improves_balance(source, disk))
     }
 
     /// Whether moving one slot between two disks lowers the higher of their loads by more than the
@@ -435,7 +442,7 @@ impl<'a> Table<'a> {
 
     /// Compares slots per weight.
     fn cmp_load(&self, (a, slots_a): (usize, u64), (b, slots_b): (usize, u64)) -> Ordering {
-        (slots_a * self.domains.targets[b].weight).cmp(&(slots_b * self.domains.targets[a].weight))
+        (slots_a * self.domains.disks[b].weight).cmp(&(slots_b * self.domains.disks[a].weight))
     }
 
     fn is_moving(&self, (group, position): SlotPosition) -> bool {
@@ -443,27 +450,31 @@ impl<'a> Table<'a> {
     }
 
     /// Assigns a slot to `disk`. Returns the previous disk, or `disk` if the slot was vacant.
-    fn assign(&mut self, (group, position): SlotPosition, target: usize) -> usize {
-        let previous = std::mem::replace(&mut self.rows[group][position], target as u32);
-        self.load[target] += 1;
+    fn assign(&mut self, (group, position): SlotPosition, disk: usize) -> usize {
+        let previous = std::mem::replace(&mut self.rows[group][position], disk as u32);
+        self.load[disk] += 1;
         if previous == VACANT {
-            return target;
+            return disk;
         }
         self.load[previous as usize] -= 1;
         previous as usize
     }
 
     /// Adds a row's shards to `counts`.
-    fn add_row_counts(&self, group: usize, counts: &mut Counts<'_>) {
-        let row = self.rows[group].iter().filter(|number| **number != VACANT);
-        row.for_each(|number| counts.add(*number as usize));
+    fn add_row_counts(&self, group: usize, counts: &mut ShardCounts<'_>) {
+        let row = self.rows[group]
+            .iter()
+            .filter(|disk_index| **disk_index != VACANT);
+        row.for_each(|disk_index| counts.add(*disk_index as usize));
     }
 
     /// Removes a row's shards from `counts`. Cheaper than resetting `counts`, whose size grows with
     /// the cluster.
-    fn remove_row_counts(&self, group: usize, counts: &mut Counts<'_>) {
-        let row = self.rows[group].iter().filter(|number| **number != VACANT);
-        row.for_each(|number| counts.remove(*number as usize));
+    fn remove_row_counts(&self, group: usize, counts: &mut ShardCounts<'_>) {
+        let row = self.rows[group]
+            .iter()
+            .filter(|disk_index| **disk_index != VACANT);
+        row.for_each(|disk_index| counts.remove(*disk_index as usize));
     }
 }
 
@@ -483,13 +494,13 @@ fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
 fn trace_path(
     source: usize,
     end: usize,
-    reached: &[Option<(usize, SlotPosition)>],
+    predecessors: &[Option<(usize, SlotPosition)>],
 ) -> Vec<(SlotPosition, usize)> {
     let mut path = Vec::new();
     let mut rows = BTreeSet::new();
     let mut to = end;
     while to != source {
-        let Some((from, slot_position)) = reached[to] else {
+        let Some((from, slot_position)) = predecessors[to] else {
             return Vec::new();
         };
         if !rows.insert(slot_position.0) {

@@ -8,7 +8,7 @@
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, NodeId, ShardIndex, StripeRow};
 
 /// Number of node losses, and of disk losses, that a new stripe must survive however many disks are
 /// full. Lower only in clusters too small for it.
@@ -22,7 +22,7 @@ pub struct Redundancy {
     /// Number of shards that are not on their slot's disk.
     pub misplaced: usize,
     /// Number of further arbitrary nodes that may be lost; `None` if the stripe is unreadable now.
-    pub survives: Option<usize>,
+    pub node_tolerance: Option<usize>,
 }
 
 impl Redundancy {
@@ -34,25 +34,23 @@ impl Redundancy {
 
 impl ClusterMap {
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
-        let holders: Vec<TargetId> = ShardIndex::all()
+        let holders: Vec<DiskId> = ShardIndex::all()
             .filter_map(|index| self.shard_holder(row, index))
             .collect();
         let missing = ShardIndex::all().count() - holders.len();
-        let nodes = holders
-            .into_iter()
-            .filter_map(|target| self.node_of(target));
+        let nodes = holders.into_iter().filter_map(|disk| self.node_of(disk));
         Redundancy {
             missing,
             misplaced: row.overrides.len(),
-            survives: node_tolerance(nodes),
+            node_tolerance: node_tolerance(nodes),
         }
     }
 
     /// Returns a usable disk that holds the shard, as far as the map can tell.
-    fn shard_holder(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
+    fn shard_holder(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         match row.override_for(index) {
-            Some(misplaced) => Some(misplaced).filter(|target| self.is_usable(*target)),
-            None => self.guaranteed_holder(self.row(row.group)?.slot(index)),
+            Some(override_disk) => Some(override_disk).filter(|disk| self.is_usable(*disk)),
+            None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
         }
     }
 }
@@ -65,18 +63,21 @@ pub fn node_tolerance(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
 
 /// Like `node_tolerance`, for any kind of failure domain.
 pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Option<usize> {
-    let mut shards: BTreeMap<D, usize> = BTreeMap::new();
-    holders.for_each(|domain| *shards.entry(domain).or_default() += 1);
-    let mut spare = shards.values().sum::<usize>().checked_sub(DATA_SHARDS)?;
-    let mut shard_counts: Vec<usize> = shards.into_values().collect();
+    let mut shards_by_domain: BTreeMap<D, usize> = BTreeMap::new();
+    holders.for_each(|domain| *shards_by_domain.entry(domain).or_default() += 1);
+    let mut spare_shards = shards_by_domain
+        .values()
+        .sum::<usize>()
+        .checked_sub(DATA_SHARDS)?;
+    let mut shard_counts: Vec<usize> = shards_by_domain.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
-    let lost = shard_counts.into_iter().take_while(|shard_count| {
-        spare
+    let survivable_losses = shard_counts.into_iter().take_while(|shard_count| {
+        spare_shards
             .checked_sub(*shard_count)
-            .inspect(|remaining| spare = *remaining)
+            .inspect(|remaining| spare_shards = *remaining)
             .is_some()
     });
-    Some(lost.count())
+    Some(survivable_losses.count())
 }
 
 /// Returns how many arbitrary nodes a stripe can lose if it is spread evenly over `nodes` nodes.
@@ -94,9 +95,11 @@ pub fn min_node_tolerance(nodes_up: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Node, NodeState, Target, TargetState};
+    use crate::map::{Disk, DiskState, Node, NodeState};
     use crate::{plan, rebalance};
-    use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, Override, StripeId};
+    use tenfour_types::{
+        Digest, Epoch, LeaseId, MetaGroupId, Override, PlacementGroupId, StripeId,
+    };
 
     fn cluster(nodes: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
@@ -107,12 +110,12 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(number), node);
-            let target = Target {
+            let disk = Disk {
                 node: NodeId(number),
                 weight: 1,
-                state: TargetState::Up,
+                state: DiskState::Up,
             };
-            map.targets.insert(TargetId(number), target);
+            map.disks.insert(DiskId(number), disk);
         }
         map.groups = plan(&map, 4);
         map
@@ -125,7 +128,7 @@ mod tests {
             counter: 1,
         };
         let (digests, overrides) = ([Digest([0; 16]); 14], Vec::new());
-        let (group, epoch) = (GroupId(0), Epoch(1));
+        let (group, epoch) = (PlacementGroupId(0), Epoch(1));
         StripeRow {
             id,
             group,
@@ -138,12 +141,12 @@ mod tests {
     }
 
     fn redundancy(map: &ClusterMap) -> (usize, Option<usize>) {
-        let redundancy_info = map.redundancy(&stripe());
-        (redundancy_info.missing, redundancy_info.survives)
+        let stripe_redundancy = map.redundancy(&stripe());
+        (stripe_redundancy.missing, stripe_redundancy.node_tolerance)
     }
 
     #[test]
-    fn tolerance_counts_nodes_not_targets() {
+    fn tolerance_counts_nodes_not_disks() {
         assert_eq!(redundancy(&cluster(14)), (0, Some(4)));
         assert_eq!(redundancy(&cluster(7)), (0, Some(2)));
         assert_eq!(
@@ -160,26 +163,28 @@ mod tests {
 
     #[test]
     fn tolerance_depends_on_usable_nodes() {
-        let survives = |nodes: std::ops::RangeInclusive<usize>| {
-            nodes.map(tolerance_with_even_spread).collect::<Vec<_>>()
+        let tolerances = |node_counts: std::ops::RangeInclusive<usize>| {
+            node_counts
+                .map(tolerance_with_even_spread)
+                .collect::<Vec<_>>()
         };
-        assert_eq!(survives(0..=3), [0; 4]);
-        assert_eq!(survives(4..=6), [1; 3]);
-        assert_eq!(survives(7..=12), [2; 6]);
-        assert_eq!(survives(13..=15), [3, 4, 4]);
+        assert_eq!(tolerances(0..=3), [0; 4]);
+        assert_eq!(tolerances(4..=6), [1; 3]);
+        assert_eq!(tolerances(7..=12), [2; 6]);
+        assert_eq!(tolerances(13..=15), [3, 4, 4]);
         assert_eq!([3, 6, 7, 14, 40].map(min_node_tolerance), [0, 1, 2, 2, 2]);
     }
 
     #[test]
     fn lost_shard_is_missing_until_slot_is_repaired() {
         let mut map = cluster(14);
-        map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
-        let replaced = Target {
+        map.disks.get_mut(&DiskId(5)).unwrap().state = DiskState::Poisoned;
+        let replacement_disk = Disk {
             node: NodeId(5),
             weight: 1,
-            state: TargetState::Up,
+            state: DiskState::Up,
         };
-        map.targets.insert(TargetId(15), replaced);
+        map.disks.insert(DiskId(15), replacement_disk);
         map.groups = rebalance(&map.groups, &map);
         assert_eq!(redundancy(&map), (1, Some(3)));
         map.groups
@@ -198,7 +203,7 @@ mod tests {
         assert_ne!(home, neighbor);
         let overrides = vec![Override {
             index: ShardIndex::new(3).unwrap(),
-            target: neighbor,
+            disk: neighbor,
         }];
         let redundancy = map.redundancy(&StripeRow {
             overrides,
@@ -208,7 +213,7 @@ mod tests {
             (
                 redundancy.missing,
                 redundancy.misplaced,
-                redundancy.survives
+                redundancy.node_tolerance
             ),
             (0, 1, Some(3))
         );

@@ -3,7 +3,7 @@
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 
 /// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves ten shards. The two are
 /// alternatives and do not add up.
@@ -27,7 +27,7 @@ impl Tolerance {
 
     /// The tolerance of a stripe, given the location of each shard; `None` with fewer than ten
     /// shards.
-    pub fn for_shards(shards: &[(NodeId, TargetId)]) -> Option<Self> {
+    pub fn for_shards(shards: &[(NodeId, DiskId)]) -> Option<Self> {
         let nodes = losses_survived(shards.iter().map(|(node, _)| node))?;
         Some(Self {
             nodes,
@@ -38,25 +38,25 @@ impl Tolerance {
     /// The tolerance of a stripe that is spread as placement spreads it: evenly over nodes, and
     /// then over each node's disks.
     pub fn for_layout(disks_per_node: &[usize]) -> Self {
-        let usable = disks_per_node
+        let usable_nodes = disks_per_node
             .iter()
             .filter(|disks| **disks > 0)
             .take(TOTAL_SHARDS);
-        let mut nodes: Vec<(usize, usize)> = usable.map(|disks| (0, *disks)).collect();
-        let mut place = |_| {
-            let numbered = nodes.iter_mut().enumerate();
-            let (node, (shard_count, disks)) = numbered
+        let mut nodes: Vec<(usize, usize)> = usable_nodes.map(|disks| (0, *disks)).collect();
+        let mut place_shard = |_| {
+            let indexed_nodes = nodes.iter_mut().enumerate();
+            let (node, (shard_count, disks)) = indexed_nodes
                 .min_by_key(|(_, (shard_count, disks))| (*shard_count, *shard_count / *disks))?;
             let disk = *shard_count % *disks;
             *shard_count += 1;
-            Some((NodeId(node as u32), TargetId(disk as u32)))
+            Some((NodeId(node as u32), DiskId(disk as u32)))
         };
-        let shards: Vec<_> = (0..TOTAL_SHARDS).filter_map(&mut place).collect();
+        let shards: Vec<_> = (0..TOTAL_SHARDS).filter_map(&mut place_shard).collect();
         Self::for_shards(&shards).unwrap_or_default()
     }
 
     /// Returns the minimum of both tolerances, for nodes and disks separately.
-    pub fn lowest(self, other: Self) -> Self {
+    pub fn min_with(self, other: Self) -> Self {
         Self {
             nodes: self.nodes.min(other.nodes),
             disks: self.disks.min(other.disks),
@@ -64,28 +64,28 @@ impl Tolerance {
     }
 
     /// Whether this tolerance is at least `other`, for both nodes and disks.
-    pub fn covers(self, other: Self) -> bool {
-        self.lowest(other) == other
+    pub fn is_at_least(self, other: Self) -> bool {
+        self.min_with(other) == other
     }
 
     /// Returns the tolerance that a new stripe must keep when disks are full. A write that cannot
     /// keep it is rejected.
     pub fn floor(self) -> Self {
-        self.lowest(Self {
+        self.min_with(Self {
             nodes: MIN_TOLERANCE_WHEN_FULL,
             disks: MIN_TOLERANCE_WHEN_FULL,
         })
     }
 
     /// Maximum number of shards of one stripe that a node may hold to keep this tolerance.
-    pub fn shards_per_node(self) -> usize {
+    pub fn max_shards_per_node(self) -> usize {
         PARITY_SHARDS
             .checked_div(self.nodes)
             .unwrap_or(TOTAL_SHARDS)
     }
 
     /// Maximum number of shards of one stripe that a disk may hold to keep this tolerance.
-    pub fn shards_per_disk(self) -> usize {
+    pub fn max_shards_per_disk(self) -> usize {
         PARITY_SHARDS
             .checked_div(self.disks)
             .unwrap_or(TOTAL_SHARDS)
@@ -93,15 +93,16 @@ impl Tolerance {
 
     /// Whether a stripe fits on these disks within both limits.
     pub fn fits(self, disks_per_node: &[usize]) -> bool {
-        let shards = |disks: &usize| (disks * self.shards_per_disk()).min(self.shards_per_node());
-        disks_per_node.iter().map(shards).sum::<usize>() >= TOTAL_SHARDS
+        let node_capacity =
+            |disks: &usize| (disks * self.max_shards_per_disk()).min(self.max_shards_per_node());
+        disks_per_node.iter().map(node_capacity).sum::<usize>() >= TOTAL_SHARDS
     }
 }
 
 impl ClusterMap {
     /// The current tolerance of one stripe; `None` if it cannot be read.
     pub fn stripe_tolerance(&self, row: &StripeRow) -> Option<Tolerance> {
-        self.group_tolerance(self.row(row.group)?, &row.overrides)
+        self.group_tolerance(self.placement_group(row.group)?, &row.overrides)
     }
 
     /// The current tolerance of all stripes without overrides; `None` if some cannot be read, or if
@@ -113,7 +114,7 @@ impl ClusterMap {
     /// The tolerance of the placement groups once all their disks are in service and no slot is
     /// moving.
     pub fn planned_tolerance(&self) -> Option<Tolerance> {
-        self.min_over_groups(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.target)))
+        self.min_over_groups(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.disk)))
     }
 
     fn min_over_groups(
@@ -123,33 +124,33 @@ impl ClusterMap {
         self.groups
             .iter()
             .map(tolerance_fn)
-            .reduce(|a, b| Some(a?.lowest(b?)))?
+            .reduce(|a, b| Some(a?.min_with(b?)))?
     }
 
     /// Returns a placement group's current tolerance. While slots move, older stripes are on the
     /// previous disks and newer stripes on the new disks, so the lower of the two tolerances
     /// applies.
     fn group_tolerance(&self, group: &PlacementGroup, overrides: &[Override]) -> Option<Tolerance> {
-        let tolerance_with = |holder: &dyn Fn(&Slot) -> Option<TargetId>| {
+        let tolerance_with = |holder: &dyn Fn(&Slot) -> Option<DiskId>| {
             self.tolerance_on(ShardIndex::all().filter_map(|index| {
                 match overrides.iter().find(|entry| entry.index == index) {
-                    Some(entry) => Some(entry.target).filter(|target| self.is_usable(*target)),
+                    Some(entry) => Some(entry.disk).filter(|disk| self.is_usable(*disk)),
                     None => holder(group.slot(index)),
                 }
             }))
         };
-        let older = tolerance_with(&|slot| self.guaranteed_holder(slot))?;
+        let old_stripe_tolerance = tolerance_with(&|slot| self.guaranteed_holder(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
-            return Some(older);
+            return Some(old_stripe_tolerance);
         }
-        Some(older.lowest(tolerance_with(&|slot| {
-            self.guaranteed_holder(slot).map(|_| slot.target)
+        Some(old_stripe_tolerance.min_with(tolerance_with(&|slot| {
+            self.guaranteed_holder(slot).map(|_| slot.disk)
         })?))
     }
 
-    fn tolerance_on(&self, targets: impl Iterator<Item = TargetId>) -> Option<Tolerance> {
-        let shards: Vec<_> = targets
-            .filter_map(|target| Some((self.node_of(target)?, target)))
+    fn tolerance_on(&self, disks: impl Iterator<Item = DiskId>) -> Option<Tolerance> {
+        let shards: Vec<_> = disks
+            .filter_map(|disk| Some((self.node_of(disk)?, disk)))
             .collect();
         Tolerance::for_shards(&shards)
     }
@@ -158,7 +159,7 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{Node, NodeState, Target, TargetState};
+    use crate::map::{Disk, DiskState, Node, NodeState};
     use crate::{plan, rebalance};
 
     fn cluster(disks_per_node: &[usize]) -> ClusterMap {
@@ -171,12 +172,12 @@ mod tests {
             };
             map.nodes.insert(NodeId(id), node);
             for disk in 0..*disks as u32 {
-                let target = Target {
+                let new_disk = Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 };
-                map.targets.insert(TargetId(100 * id + disk), target);
+                map.disks.insert(DiskId(100 * id + disk), new_disk);
             }
         }
         map.groups = plan(&map, 16);
@@ -215,8 +216,12 @@ mod tests {
     fn floor_needs_enough_nodes_and_enough_disks() {
         let one_disk = Tolerance { nodes: 0, disks: 1 };
         assert!(one_disk.fits(&[4]) && one_disk.fits(&[1, 3]) && !one_disk.fits(&[3]));
-        let both = Tolerance { nodes: 1, disks: 2 };
-        assert!(both.fits(&[2, 2, 2, 1]) && !both.fits(&[10, 1, 1, 1]) && !both.fits(&[9, 9, 9]));
+        let node_or_two_disks = Tolerance { nodes: 1, disks: 2 };
+        assert!(
+            node_or_two_disks.fits(&[2, 2, 2, 1])
+                && !node_or_two_disks.fits(&[10, 1, 1, 1])
+                && !node_or_two_disks.fits(&[9, 9, 9])
+        );
         assert!(
             Tolerance::MAX
                 .floor()
@@ -228,7 +233,7 @@ mod tests {
     #[test]
     fn drain_lowers_tolerance_of_new_stripes() {
         let mut map = cluster(&[1; 14]);
-        map.targets.get_mut(&TargetId(100)).unwrap().state = TargetState::Draining;
+        map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Draining;
         map.groups = rebalance(&map.groups, &map);
         assert_eq!(map.tolerance(), Some(Tolerance { nodes: 3, disks: 3 }));
     }

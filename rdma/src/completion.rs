@@ -20,10 +20,10 @@ pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
     /// Used to tell the connection that a task is waiting. `None` once the connection has been
     /// notified or the operation has completed.
-    interest: Option<Interest>,
+    interest: Option<CompletionInterest>,
 }
 
-pub(crate) struct Interest {
+pub(crate) struct CompletionInterest {
     pub(crate) connection: Arc<OpenLink>,
     pub(crate) sequence: u64,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Interest {
 impl<T> Completion<T> {
     pub(crate) fn new(
         receiver: oneshot::Receiver<Result<T, OperationError>>,
-        interest: Option<Interest>,
+        interest: Option<CompletionInterest>,
     ) -> Self {
         Self { receiver, interest }
     }
@@ -41,19 +41,19 @@ impl<T> Future for Completion<T> {
     type Output = Result<T, OperationError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut polled = Pin::new(&mut self.receiver).poll(context);
-        if polled.is_pending()
+        let mut poll_result = Pin::new(&mut self.receiver).poll(context);
+        if poll_result.is_pending()
             && let Some(interest) = self.interest.take()
         {
             interest
                 .connection
                 .link
                 .request_completion(interest.sequence);
-            polled = Pin::new(&mut self.receiver).poll(context);
+            poll_result = Pin::new(&mut self.receiver).poll(context);
         }
-        polled.map(|received| {
+        poll_result.map(|result| {
             self.interest = None;
-            received.unwrap_or(Err(OperationError::Flushed))
+            result.unwrap_or(Err(OperationError::Flushed))
         })
     }
 }

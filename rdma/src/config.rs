@@ -26,7 +26,7 @@ pub(crate) const CONNECTIONS_MAX: usize = 4096;
 /// Maximum connection requests per listener that are in their handshake or waiting for `accept`.
 pub(crate) const INCOMING_MAX: usize = 256;
 /// Time for an incoming connection to authenticate and send its request.
-pub(crate) const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ pub struct Tunables {
     /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency,
     /// which pays off between two busy processes with a core each. On a shared core, it delays
     /// every step by this long. Default zero.
-    pub spin: Duration,
+    pub busy_poll: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
@@ -114,7 +114,7 @@ static PROCESS_TRAFFIC_CLASS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS);
 static PROCESS_SERVICE_LEVEL: AtomicU8 = AtomicU8::new(0);
 
 /// Sets the traffic class and service level that [`Tunables::default`] returns in this process.
-pub fn set_class_for_process(traffic_class: u8, service_level: u8) {
+pub fn set_process_qos(traffic_class: u8, service_level: u8) {
     PROCESS_TRAFFIC_CLASS.store(traffic_class, Ordering::Relaxed);
     PROCESS_SERVICE_LEVEL.store(service_level, Ordering::Relaxed);
 }
@@ -135,7 +135,7 @@ impl Default for Tunables {
             operation_timeout: Duration::from_secs(10),
             receiver_not_ready_timer: Duration::from_millis(100),
             receiver_not_ready_retries: 20,
-            spin: Duration::ZERO,
+            busy_poll: Duration::ZERO,
             traffic_class: PROCESS_TRAFFIC_CLASS.load(Ordering::Relaxed),
             service_level: PROCESS_SERVICE_LEVEL.load(Ordering::Relaxed),
         }
@@ -150,14 +150,14 @@ pub struct ConnectOptions {
     pub private_data: Vec<u8>,
     /// Timeout for establishing the connection; multiplied by the process's
     /// [`tenfour_types::TimeScale`].
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
 impl Default for ConnectOptions {
     fn default() -> Self {
         Self {
             private_data: Vec::new(),
-            deadline: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::config::{ConnectOptions, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
 use crate::domain::Domain;
 use crate::link::Link;
-use crate::rails::spread;
+use crate::rails::order_endpoints;
 #[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{AdvertisedEndpoint, ConnectError, Endpoint, shm, tcp};
@@ -16,15 +16,21 @@ impl Domain {
     /// them. The peer's order is kept, except that among endpoints of one provider, those that
     /// match this host's ports come first. Different values of `rotation` spread connections over
     /// equally good endpoints.
-    pub fn candidate_endpoints(&self, advertised: &[String], rotation: usize) -> Vec<Endpoint> {
-        let parsed = advertised
+    pub fn candidate_endpoints(
+        &self,
+        advertised_endpoints: &[String],
+        rotation: usize,
+    ) -> Vec<Endpoint> {
+        let candidates = advertised_endpoints
             .iter()
             .filter_map(|text| text.parse::<AdvertisedEndpoint>().ok());
-        let usable = parsed.filter(|candidate| {
+        let usable_candidates = candidates.filter(|candidate| {
             candidate.is_reachable() && self.supports(candidate.endpoint.provider())
         });
-        spread(
-            usable.map(|candidate| candidate.endpoint).collect(),
+        order_endpoints(
+            usable_candidates
+                .map(|candidate| candidate.endpoint)
+                .collect(),
             rotation,
         )
     }
@@ -43,17 +49,17 @@ impl Domain {
                 endpoint: peer_endpoint.provider(),
             });
         }
-        let deadline = options.deadline.scaled();
-        let result = timeout(deadline, async {
+        let total_timeout = options.timeout.scaled();
+        let result = timeout(total_timeout, async {
             let endpoints = peer_endpoint.resolved().await?;
             // Split the timeout among the addresses, so that an unresponsive address cannot use all
             // of it.
-            let per_address_timeout = deadline / endpoints.len().max(1) as u32;
+            let per_address_timeout = total_timeout / endpoints.len().max(1) as u32;
             let mut result = Err(ConnectError::Timeout);
             for endpoint in &endpoints {
                 result = timeout(
                     per_address_timeout,
-                    self.connect_at(endpoint, options.private_data.clone()),
+                    self.connect_to_address(endpoint, options.private_data.clone()),
                 )
                 .await
                 .unwrap_or(Err(ConnectError::Timeout));
@@ -66,19 +72,21 @@ impl Domain {
         result.await.map_err(|_| ConnectError::Timeout)?
     }
 
-    async fn connect_at(
+    async fn connect_to_address(
         &self,
         peer_endpoint: &Endpoint,
         private_data: Vec<u8>,
     ) -> Result<Connection, ConnectError> {
-        let (reservation, local) = (self.reserve_connection()?, self.local());
+        let (reservation, local_end) = (self.reserve_connection()?, self.local_end());
         let link = match peer_endpoint {
-            Endpoint::Shm(path) => Link::Shm(shm::connect(local, path, private_data).await?),
-            Endpoint::Tcp(address) => Link::Tcp(tcp::connect(local, *address, private_data).await?),
-            #[cfg(feature = "verbs")]
-            Endpoint::Verbs(address) => {
-                Link::Verbs(verbs::connect(local, self.devices()?, *address, private_data).await?)
+            Endpoint::Shm(path) => Link::Shm(shm::connect(local_end, path, private_data).await?),
+            Endpoint::Tcp(address) => {
+                Link::Tcp(tcp::connect(local_end, *address, private_data).await?)
             }
+            #[cfg(feature = "verbs")]
+            Endpoint::Verbs(address) => Link::Verbs(
+                verbs::connect(local_end, self.devices()?, *address, private_data).await?,
+            ),
             // Unreachable in practice: a domain never has a provider that was not compiled in, and
             // host names were resolved by the caller.
             #[cfg(not(feature = "verbs"))]
@@ -91,6 +99,6 @@ impl Domain {
                 return Err(ConnectError::Io(std::io::ErrorKind::InvalidInput.into()));
             }
         };
-        Ok(Connection::new(reservation.open(link)))
+        Ok(Connection::new(reservation.register_link(link)))
     }
 }

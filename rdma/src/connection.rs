@@ -1,11 +1,11 @@
 //! The public connection type: an RC queue pair with async operations and owned buffers.
 
-use crate::completion::{Completion, Interest};
+use crate::completion::{Completion, CompletionInterest};
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::domain::OpenLink;
 use crate::engine::QueuePair;
 use crate::engine::grants::{
-    DeviceGrant, Grant, Open, ReadGrant, Right, grant_device, grant_read, grant_write,
+    AccessRight, DeviceGrant, Grant, Open, ReadGrant, grant_device, grant_read, grant_write,
 };
 use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 /// How long `close` waits for the peer to release our memory. After that, the release continues in
 /// the background.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ impl Connection {
         &self,
         buffer: Buffer,
         range: Range<usize>,
-        expires: Duration,
+        ttl: Duration,
     ) -> Result<Grant<Open>, NotGranted> {
         let queue_pair = self.queue_pair();
         if !queue_pair.pool.owns(&buffer) {
@@ -63,10 +63,10 @@ impl Connection {
             });
         }
         let link = &self.handle.link;
-        let keys = link.key_allocator(buffer.host().cloned());
-        let granted = grant_write(&queue_pair.grants, buffer, range, expires, keys)?;
-        link.schedule_expiry(expires);
-        Ok(granted)
+        let key_allocator = link.key_allocator(buffer.adopted_memory().cloned());
+        let grant = grant_write(&queue_pair.grants, buffer, range, ttl, key_allocator)?;
+        link.schedule_expiry(ttl);
+        Ok(grant)
     }
 
     /// Allows the peer to READ exactly this range, over this connection.
@@ -75,7 +75,7 @@ impl Connection {
         &self,
         source: Frozen,
         range: Range<usize>,
-        expires: Duration,
+        ttl: Duration,
     ) -> Result<ReadGrant, GrantError> {
         let queue_pair = self.queue_pair();
         if !queue_pair.pool.owns_frozen(&source) {
@@ -85,10 +85,10 @@ impl Connection {
             return Err(GrantError::NotShared);
         }
         let link = &self.handle.link;
-        let keys = link.key_allocator(source.host().cloned());
-        let granted = grant_read(&queue_pair.grants, &source, range, expires, keys)?;
-        link.schedule_expiry(expires);
-        Ok(granted)
+        let key_allocator = link.key_allocator(source.adopted_memory().cloned());
+        let grant = grant_read(&queue_pair.grants, &source, range, ttl, key_allocator)?;
+        link.schedule_expiry(ttl);
+        Ok(grant)
     }
 
     /// Allows the peer to READ exactly this range of device memory. Requires an unencrypted `verbs`
@@ -98,9 +98,9 @@ impl Connection {
         &self,
         region: &DeviceRegion,
         range: Range<usize>,
-        expires: Duration,
+        ttl: Duration,
     ) -> Result<DeviceGrant, GrantError> {
-        self.grant_device(region, &range, Right::Read, expires)
+        self.grant_device(region, &range, AccessRight::Read, ttl)
     }
 
     /// Like `grant_device_read`, for WRITEs.
@@ -108,20 +108,20 @@ impl Connection {
         &self,
         region: &DeviceRegion,
         range: Range<usize>,
-        expires: Duration,
+        ttl: Duration,
     ) -> Result<DeviceGrant, GrantError> {
         if !region.is_writable() {
             return Err(GrantError::OutOfRange);
         }
-        self.grant_device(region, &range, Right::Write, expires)
+        self.grant_device(region, &range, AccessRight::Write, ttl)
     }
 
     fn grant_device(
         &self,
         region: &DeviceRegion,
         range: &Range<usize>,
-        access: Right,
-        expires: Duration,
+        access: AccessRight,
+        ttl: Duration,
     ) -> Result<DeviceGrant, GrantError> {
         let queue_pair = self.queue_pair();
         if !queue_pair.pool.owns_region(region) {
@@ -131,10 +131,17 @@ impl Connection {
             return Err(GrantError::NotShared);
         }
         let link = &self.handle.link;
-        let keys = link.key_allocator(Some(region.host().clone()));
-        let granted = grant_device(&queue_pair.grants, region, range, access, expires, keys)?;
-        link.schedule_expiry(expires);
-        Ok(granted)
+        let key_allocator = link.key_allocator(Some(region.adopted_memory().clone()));
+        let grant = grant_device(
+            &queue_pair.grants,
+            region,
+            range,
+            access,
+            ttl,
+            key_allocator,
+        )?;
+        link.schedule_expiry(ttl);
+        Ok(grant)
     }
 
     /// Whether these bytes can be the source of a WRITE without being copied into the pool. This
@@ -142,7 +149,12 @@ impl Connection {
     /// `verbs` if the device can register the memory. On a connection that encrypts payloads, it
     /// holds only for whole, exclusively owned buffers.
     pub fn can_send(&self, source: &Frozen) -> bool {
-        !self.is_inaccessible(source) && self.handle.link.prepare(source.host()).is_ok()
+        !self.is_inaccessible(source)
+            && self
+                .handle
+                .link
+                .register_host_memory(source.adopted_memory())
+                .is_ok()
     }
 
     /// Whether the connection cannot use `source` in place: `shm` peers map only the pool, and
@@ -158,15 +170,15 @@ impl Connection {
     pub async fn post_write(
         &self,
         source: Frozen,
-        to: Remote,
+        destination: Remote,
         immediate: Option<u32>,
     ) -> Result<Completion<()>, OperationError> {
-        self.check_write(&source, to)?;
-        self.post_unit(
+        self.check_write(&source, destination)?;
+        self.post_chain(
             [],
             Operation::Write {
                 source,
-                to,
+                destination,
                 immediate,
             },
         )
@@ -177,27 +189,35 @@ impl Connection {
     /// start of `buffer`. The completion returns the buffer.
     pub async fn post_read(
         &self,
-        into: Buffer,
-        from: Remote,
+        buffer: Buffer,
+        source: Remote,
     ) -> Result<Completion<Buffer>, OperationError> {
-        if !self.queue_pair().pool.owns(&into) || into.len() < from.bytes as usize {
+        if !self.queue_pair().pool.owns(&buffer) || buffer.len() < source.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
         if self.queue_pair().payload_cipher().is_some() {
             return Err(OperationError::LocalProtection);
         }
-        self.handle.link.prepare(into.host())?;
+        self.handle
+            .link
+            .register_host_memory(buffer.adopted_memory())?;
         let (sender, receiver) = oneshot::channel();
-        let operations = [(Operation::Read { into, from }, Completer::Buffer(sender))];
+        let operations = [(
+            Operation::Read { buffer, source },
+            Completer::Buffer(sender),
+        )];
         let sequence = self.post(operations).await?;
-        Ok(Completion::new(receiver, self.interest(sequence)))
+        Ok(Completion::new(
+            receiver,
+            self.completion_interest(sequence),
+        ))
     }
 
     /// Waits for space in the send queue, and posts a message of at most [`MESSAGE_BYTES_MAX`]
     /// bytes.
     pub async fn post_send(&self, message: Bytes) -> Result<Completion<()>, OperationError> {
         check_message(&message)?;
-        self.post_unit([], Operation::Send { message }).await
+        self.post_chain([], Operation::Send { message }).await
     }
 
     /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The data is in place
@@ -205,35 +225,35 @@ impl Connection {
     pub async fn post_write_then_send(
         &self,
         source: Frozen,
-        to: Remote,
+        destination: Remote,
         message: Bytes,
     ) -> Result<Completion<()>, OperationError> {
-        self.check_write(&source, to)?;
+        self.check_write(&source, destination)?;
         check_message(&message)?;
         let write = (
             Operation::Write {
                 source,
-                to,
+                destination,
                 immediate: None,
             },
-            Completer::ByNext,
+            Completer::Unsignaled,
         );
-        self.post_unit([write], Operation::Send { message }).await
+        self.post_chain([write], Operation::Send { message }).await
     }
 
     /// Calls [`Connection::post_write`] and waits for the completion.
     pub async fn write(
         &self,
         source: Frozen,
-        to: Remote,
+        destination: Remote,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
-        self.post_write(source, to, immediate).await?.await
+        self.post_write(source, destination, immediate).await?.await
     }
 
     /// Calls [`Connection::post_read`] and waits for the completion.
-    pub async fn read(&self, into: Buffer, from: Remote) -> Result<Buffer, OperationError> {
-        self.post_read(into, from).await?.await
+    pub async fn read(&self, buffer: Buffer, source: Remote) -> Result<Buffer, OperationError> {
+        self.post_read(buffer, source).await?.await
     }
 
     /// Calls [`Connection::post_send`] and waits for the completion.
@@ -247,7 +267,7 @@ impl Connection {
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
         let queue_pair = self.queue_pair();
         loop {
-            let received = queue_pair.receives.receive().await?;
+            let received = queue_pair.receive_queue.receive().await?;
             let Some(cipher) = queue_pair.payload_cipher() else {
                 return Ok(received);
             };
@@ -294,7 +314,7 @@ impl Connection {
 
     /// Whether this end requested encryption. If the peer supports it, the connection is then
     /// encrypted, unless the handshake was tampered with.
-    pub fn wanted_encryption(&self) -> bool {
+    pub fn requested_encryption(&self) -> bool {
         self.queue_pair()
             .protection
             .get()
@@ -325,7 +345,7 @@ impl Connection {
 
     /// Waits until the connection enters the error state.
     pub async fn closed(&self) {
-        self.queue_pair().failed().await;
+        self.queue_pair().wait_for_failure().await;
     }
 
     /// Enters the error state, flushing all outstanding operations and notifying the peer. Waits
@@ -335,16 +355,16 @@ impl Connection {
         let link = &self.handle.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
         // On timeout, the memory stays in quarantine until the peer releases it.
-        let _ = timeout(CLOSE_WAIT.scaled(), link.wait_for_shutdown()).await;
+        let _ = timeout(CLOSE_TIMEOUT.scaled(), link.wait_for_shutdown()).await;
     }
 
     fn queue_pair(&self) -> &QueuePair {
         self.handle.link.queue_pair()
     }
 
-    fn interest(&self, sequence: u64) -> Option<Interest> {
+    fn completion_interest(&self, sequence: u64) -> Option<CompletionInterest> {
         match self.handle.link {
-            Link::Shm(_) => Some(Interest {
+            Link::Shm(_) => Some(CompletionInterest {
                 connection: self.handle.clone(),
                 sequence,
             }),
@@ -354,24 +374,34 @@ impl Connection {
         }
     }
 
-    fn check_write(&self, source: &Frozen, to: Remote) -> Result<(), OperationError> {
-        let is_local = self.queue_pair().pool.owns_frozen(source) && !self.is_inaccessible(source);
-        if !is_local || source.len() > to.bytes as usize {
+    fn check_write(&self, source: &Frozen, destination: Remote) -> Result<(), OperationError> {
+        let is_usable_source =
+            self.queue_pair().pool.owns_frozen(source) && !self.is_inaccessible(source);
+        if !is_usable_source || source.len() > destination.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
-        self.handle.link.prepare(source.host())
+        self.handle
+            .link
+            .register_host_memory(source.adopted_memory())
     }
 
-    async fn post_unit<const N: usize>(
+    async fn post_chain<const N: usize>(
         &self,
         chain: [(Operation, Completer); N],
-        last: Operation,
+        last_operation: Operation,
     ) -> Result<Completion<()>, OperationError> {
         let (sender, receiver) = oneshot::channel();
         let sequence = self
-            .post(chain.into_iter().chain([(last, Completer::Unit(sender))]))
+            .post(
+                chain
+                    .into_iter()
+                    .chain([(last_operation, Completer::Unit(sender))]),
+            )
             .await?;
-        Ok(Completion::new(receiver, self.interest(sequence)))
+        Ok(Completion::new(
+            receiver,
+            self.completion_interest(sequence),
+        ))
     }
 
     /// Posts a chain of operations with no others in between, and notifies the peer once.
@@ -380,29 +410,29 @@ impl Connection {
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
     ) -> Result<u64, OperationError> {
         let chain = chain.into_iter();
-        let (link, sends) = (&self.handle.link, &self.queue_pair().sends);
+        let (link, send_queue) = (&self.handle.link, &self.queue_pair().send_queue);
         if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
-            let queue_entries = sealed::queue_entries(&chain);
-            if !sends.has_capacity(queue_entries) {
+            let queue_entries = sealed::queue_entry_count(&chain);
+            if !send_queue.has_capacity(queue_entries) {
                 link.request_completion(u64::MAX);
             }
-            let reservation = sends.reserve(queue_entries).await?;
+            let reservation = send_queue.reserve(queue_entries).await?;
             // Hold the guard while posting, so that operations are posted in the order in which
             // they are encrypted.
-            let mut sealing = cipher.seal();
-            let posted = link.post(sealed::seal(&mut sealing, chain)?.into_iter())?;
+            let mut seal_guard = cipher.lock_for_sealing();
+            let sequence = link.post(sealed::seal(&mut seal_guard, chain)?.into_iter())?;
             reservation.commit();
-            return Ok(posted);
+            return Ok(sequence);
         }
         let queue_entries = chain.queue_entries();
-        if !sends.try_reserve(queue_entries)? {
+        if !send_queue.try_reserve(queue_entries)? {
             // The queue is full, so ask for completions to be processed promptly.
             link.request_completion(u64::MAX);
-            let reservation = sends.reserve(queue_entries).await?;
-            let posted = link.post(chain)?;
+            let reservation = send_queue.reserve(queue_entries).await?;
+            let sequence = link.post(chain)?;
             reservation.commit();
-            return Ok(posted);
+            return Ok(sequence);
         }
         link.post(chain)
     }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Interval between checks of outstanding operations. A timeout fires late by at most twice this.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Clones share the domain, which lives until all clones, listeners and connections are dropped.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ struct Shared {
     /// registrations.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::Devices>>,
-    local: LocalEnd,
+    local_end: LocalEnd,
     links: Mutex<Links>,
 }
 
@@ -39,7 +39,7 @@ struct Shared {
 struct Links {
     entries: Vec<WeakLink>,
     /// Number of connections being established.
-    reserved: usize,
+    reserved_count: usize,
     has_watchdog: bool,
 }
 
@@ -53,21 +53,21 @@ impl Domain {
         config
             .providers
             .iter()
-            .try_for_each(|provider| provider.available())?;
+            .try_for_each(|provider| provider.check_available())?;
         config.tunables = config.tunables.scaled();
-        let pool = pool(&config).map_err(|source| OpenError::Memory {
+        let pool = create_pool(&config).map_err(|source| OpenError::Memory {
             bytes: config.pool_bytes,
             source,
         })?;
         let shared = Arc::new(Shared {
             #[cfg(feature = "verbs")]
-            devices: devices(&config, &pool)?,
-            local: LocalEnd { config, pool },
+            devices: open_devices(&config, &pool)?,
+            local_end: LocalEnd { config, pool },
             links: Mutex::default(),
         });
-        let weak = Arc::downgrade(&shared);
-        shared.local.pool.on_shortage(move || {
-            let shared = weak.upgrade();
+        let weak_shared = Arc::downgrade(&shared);
+        shared.local_end.pool.on_shortage(move || {
+            let shared = weak_shared.upgrade();
             let links = shared.map(|shared| {
                 shared
                     .links
@@ -89,32 +89,32 @@ impl Domain {
     /// `optional_providers`.
     pub fn open_with_fallback(
         config: DomainConfig,
-        optional: &[Provider],
+        optional_providers: &[Provider],
     ) -> Result<Domain, OpenError> {
         let mut fallback_config = config.clone();
         fallback_config
             .providers
-            .retain(|provider| !optional.contains(provider));
+            .retain(|provider| !optional_providers.contains(provider));
         match Self::open(config) {
             Err(error) if !fallback_config.providers.is_empty() => {
                 tracing::warn!(
                     %error,
-                    without = ?optional,
+                    without = ?optional_providers,
                     "failed to open an optional fabric provider; continuing without it"
                 );
                 Self::open(fallback_config)
             }
-            opened => opened,
+            result => result,
         }
     }
 
     /// The registered memory of this domain.
     pub fn pool(&self) -> &Pool {
-        &self.shared.local.pool
+        &self.shared.local_end.pool
     }
 
     pub fn providers(&self) -> &[Provider] {
-        &self.shared.local.config.providers
+        &self.shared.local_end.config.providers
     }
 
     /// Whether the domain can listen on and connect to endpoints of this provider.
@@ -123,8 +123,8 @@ impl Domain {
     }
 
     /// Returns the local state that all connections share.
-    pub(crate) fn local(&self) -> &LocalEnd {
-        &self.shared.local
+    pub(crate) fn local_end(&self) -> &LocalEnd {
+        &self.shared.local_end
     }
 
     /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
@@ -139,13 +139,13 @@ impl Domain {
     /// Reserves capacity for one connection, within `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<Reservation, ConnectError> {
         let mut links = self.shared.links.lock();
-        if links.entries.len() + links.reserved >= CONNECTIONS_MAX {
+        if links.entries.len() + links.reserved_count >= CONNECTIONS_MAX {
             links.entries.retain(|link| link.upgrade().is_some());
         }
-        if links.entries.len() + links.reserved >= CONNECTIONS_MAX {
+        if links.entries.len() + links.reserved_count >= CONNECTIONS_MAX {
             return Err(ConnectError::TooMany);
         }
-        links.reserved += 1;
+        links.reserved_count += 1;
         Ok(Reservation {
             domain: self.clone(),
         })
@@ -153,13 +153,13 @@ impl Domain {
 }
 
 /// Creates a pool that all configured providers can use, on the devices' NUMA nodes.
-fn pool(config: &DomainConfig) -> std::io::Result<Pool> {
+fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
     if config.providers.contains(&Provider::Verbs) {
         let numa_nodes = Rails::discover().numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
-            true => Pool::create_near(&name, config.pool_bytes, numa_nodes),
+            true => Pool::create_on_numa_nodes(&name, config.pool_bytes, numa_nodes),
             false => Pool::create_for_devices(&name, config.pool_bytes, numa_nodes),
         };
     }
@@ -168,11 +168,14 @@ fn pool(config: &DomainConfig) -> std::io::Result<Pool> {
 
 /// Registers the pool with the machine's RDMA devices, if `verbs` is configured.
 #[cfg(feature = "verbs")]
-fn devices(config: &DomainConfig, pool: &Pool) -> Result<Option<Arc<verbs::Devices>>, OpenError> {
+fn open_devices(
+    config: &DomainConfig,
+    pool: &Pool,
+) -> Result<Option<Arc<verbs::Devices>>, OpenError> {
     if !config.providers.contains(&Provider::Verbs) {
         return Ok(None);
     }
-    let devices = verbs::Devices::open(pool, config.tunables.spin);
+    let devices = verbs::Devices::open(pool, config.tunables.busy_poll);
     devices.map(Some).map_err(|source| OpenError::Device {
         bytes: config.pool_bytes,
         source,
@@ -186,12 +189,13 @@ pub(crate) struct Reservation {
 
 impl Reservation {
     /// Registers a new link with the domain's watchdog, starting the watchdog if needed.
-    pub(crate) fn open(self, link: Link) -> OpenLink {
+    pub(crate) fn register_link(self, link: Link) -> OpenLink {
         let shared = &self.domain.shared;
         let mut links = shared.links.lock();
         links.entries.push(link.downgrade());
         if !std::mem::replace(&mut links.has_watchdog, true) {
-            let interval = WATCH_INTERVAL.min(shared.local.config.tunables.operation_timeout / 2);
+            let interval =
+                WATCHDOG_INTERVAL.min(shared.local_end.config.tunables.operation_timeout / 2);
             tokio::spawn(watchdog(
                 Arc::downgrade(shared),
                 interval.max(Duration::from_millis(10)),
@@ -203,7 +207,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.domain.shared.links.lock().reserved -= 1;
+        self.domain.shared.links.lock().reserved_count -= 1;
     }
 }
 
@@ -238,19 +242,19 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        let mut timed_out = Vec::new();
+        let mut timed_out_links = Vec::new();
         {
             let mut links = shared.links.lock();
-            links.entries.retain(|weak| {
-                let Some(link) = weak.upgrade() else {
+            links.entries.retain(|weak_link| {
+                let Some(link) = weak_link.upgrade() else {
                     return false;
                 };
                 // Process pending completions first, so that none of them counts as late.
                 link.request_completion(0);
-                if link.queue_pair().sends.oldest_age()
-                    > Some(shared.local.config.tunables.operation_timeout)
+                if link.queue_pair().send_queue.oldest_age()
+                    > Some(shared.local_end.config.tunables.operation_timeout)
                 {
-                    timed_out.push(link);
+                    timed_out_links.push(link);
                 }
                 true
             });
@@ -259,7 +263,7 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
                 return;
             }
         }
-        for link in timed_out {
+        for link in timed_out_links {
             let error = OperationError::RetryExceeded;
             link.fail(ConnectionError::Operation(error), error);
         }
@@ -271,7 +275,7 @@ impl fmt::Debug for Domain {
         write!(
             out,
             "Domain({}, {:?}, {:?})",
-            self.shared.local.config.name,
+            self.shared.local_end.config.name,
             self.providers(),
             self.pool()
         )

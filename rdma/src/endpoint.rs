@@ -1,5 +1,5 @@
 //! Fabric endpoints: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with
-//! a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::available`]
+//! a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::check_available`]
 //! says which it can use.
 
 pub(crate) mod advertised;
@@ -138,14 +138,15 @@ impl Endpoint {
         let addresses = endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {
-                let endpoints = listen_addresses_for_name(name.name(), addresses)?.into_iter();
-                endpoints
+                let listen_addresses =
+                    listen_addresses_for_name(name.name(), addresses)?.into_iter();
+                listen_addresses
                     .map(|address| Self::Tcp(SocketAddr::new(address, name.port())))
                     .collect()
             }
             Self::VerbsHost(name) => {
-                let endpoints = reachable_addresses(name.name(), addresses)?.into_iter();
-                endpoints
+                let listen_addresses = reachable_addresses(name.name(), addresses)?.into_iter();
+                listen_addresses
                     .map(|address| Self::Verbs(SocketAddr::new(address, name.port())))
                     .collect()
             }
@@ -163,15 +164,15 @@ impl Endpoint {
 
     /// Returns the endpoint to advertise: the host name, if any, with the port that was actually
     /// bound.
-    pub(crate) fn with_port_of(&self, listening: Self) -> Self {
-        match (self, listening) {
+    pub(crate) fn with_port_of(&self, bound_endpoint: Self) -> Self {
+        match (self, bound_endpoint) {
             (Self::TcpHost(name), Self::Tcp(address)) => {
                 Self::TcpHost(name.with_port(address.port()))
             }
             (Self::VerbsHost(name), Self::Verbs(address)) => {
                 Self::VerbsHost(name.with_port(address.port()))
             }
-            (_, listening) => listening,
+            (_, bound_endpoint) => bound_endpoint,
         }
     }
 }
@@ -192,12 +193,12 @@ impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let error = || EndpointError::new(text);
-        match text.split_once(':').ok_or_else(error)? {
+        let parse_error = || EndpointError::new(text);
+        match text.split_once(':').ok_or_else(parse_error)? {
             ("shm", path) if !path.is_empty() => Ok(Self::Shm(path.into())),
-            ("tcp", address) => address.parse().map(Self::tcp).map_err(|_| error()),
-            ("verbs", address) => address.parse().map(Self::verbs).map_err(|_| error()),
-            _ => Err(error()),
+            ("tcp", address) => address.parse().map(Self::tcp).map_err(|_| parse_error()),
+            ("verbs", address) => address.parse().map(Self::verbs).map_err(|_| parse_error()),
+            _ => Err(parse_error()),
         }
     }
 }
@@ -217,10 +218,10 @@ mod tests {
             crate::ClusterKey::generate(),
             1 << 20,
         );
-        let rejected = crate::Domain::open(config).unwrap_err();
+        let error = crate::Domain::open(config).unwrap_err();
         assert!(
-            rejected.to_string().contains("build with --features verbs"),
-            "{rejected}"
+            error.to_string().contains("build with --features verbs"),
+            "{error}"
         );
     }
 

@@ -234,7 +234,7 @@ pub enum ConnectError {
 
 impl From<PlainTextRejected> for ConnectError {
     fn from(_: PlainTextRejected) -> Self {
-        Self::Setup(PlainTextRejected::TEXT)
+        Self::Setup(PlainTextRejected::MESSAGE)
     }
 }
 
@@ -254,7 +254,7 @@ impl ConnectError {
 pub enum AcceptError {
     /// The listening task ended because its runtime shut down.
     #[error("the listener has stopped")]
-    Ended,
+    Stopped,
 }
 
 impl AcceptError {

@@ -21,7 +21,7 @@ mod message;
 
 /// Checks that `verbs` message headers and greetings have a canonical encoding.
 pub fn message(bytes: &[u8]) -> bool {
-    let header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
+    let is_header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
         assert_eq!(
             [&header.encode()[..], payload].concat(),
             bytes,
@@ -29,11 +29,11 @@ pub fn message(bytes: &[u8]) -> bool {
         );
         true
     });
-    let greeting = message::Greeting::decode(bytes).is_some_and(|greeting| {
+    let is_greeting = message::Greeting::decode(bytes).is_some_and(|greeting| {
         assert!(bytes.starts_with(&greeting.encode()));
         true
     });
-    header | greeting
+    is_header | is_greeting
 }
 
 /// Checks that TCP frame headers have a canonical encoding.
@@ -69,23 +69,23 @@ pub fn descriptor(bytes: &[u8]) -> bool {
 
 /// Checks the setup messages that follow the handshake, both as given and with a valid MAC.
 pub fn setup(bytes: &[u8]) -> bool {
-    let Some(signed) = bytes.first_chunk::<SIGNED_BYTES>() else {
+    let Some(signed_bytes) = bytes.first_chunk::<SIGNED_BYTES>() else {
         return false;
     };
     let key = ClusterKey::from_bytes([3; 32]);
     let decodes_unmodified = bytes
         .first_chunk::<SETUP_BYTES>()
-        .is_some_and(|whole| decodes(whole, &key));
+        .is_some_and(|message_bytes| check_setup_round_trip(message_bytes, &key));
     let mut with_valid_mac = [0; SETUP_BYTES];
-    let mac = mac(&key, Role::Initiator, signed);
+    let mac = mac(&key, Role::Initiator, signed_bytes);
     with_valid_mac
         .iter_mut()
-        .zip(signed.iter().chain(mac.as_bytes()))
-        .for_each(|(slot, byte)| *slot = *byte);
-    decodes(&with_valid_mac, &key) | decodes_unmodified
+        .zip(signed_bytes.iter().chain(mac.as_bytes()))
+        .for_each(|(output_byte, byte)| *output_byte = *byte);
+    check_setup_round_trip(&with_valid_mac, &key) | decodes_unmodified
 }
 
-fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
+fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     let decoded =
         [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
     assert!(
@@ -106,7 +106,7 @@ fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
-    let opening = poll_once(read_first_message(&mut input)).is_some_and(|opened| match opened {
+    let is_opening = poll_once(read_first_message(&mut input)).is_some_and(|result| match result {
         Ok((opening, hello)) => {
             assert!(hello.len() <= HELLO_BYTES_MAX && opening.ends_with(&hello));
             assert_eq!(
@@ -129,7 +129,7 @@ pub fn opening(bytes: &[u8]) -> bool {
         poll_once(initiate_session(&mut stream, &key, b"ours"))
             .is_some_and(|session| session.is_err())
     );
-    opening
+    is_opening
 }
 
 /// Polls a future once, and returns its output if it is ready.
@@ -145,15 +145,15 @@ pub fn endpoint(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
     };
-    let endpoint = text.parse::<Endpoint>().is_ok_and(|endpoint| {
+    let is_endpoint = text.parse::<Endpoint>().is_ok_and(|endpoint| {
         assert_eq!(endpoint.to_string().parse().as_ref(), Ok(&endpoint));
         true
     });
-    let advertised = text.parse::<AdvertisedEndpoint>().is_ok_and(|advertised| {
+    let is_advertised = text.parse::<AdvertisedEndpoint>().is_ok_and(|advertised| {
         assert_eq!(advertised.to_string().parse().as_ref(), Ok(&advertised));
         true
     });
-    endpoint | advertised
+    is_endpoint | is_advertised
 }
 
 #[cfg(test)]
@@ -165,7 +165,7 @@ mod tests {
     use super::replay::replay;
     use super::*;
     use crate::Provider;
-    use crate::setup::Kind;
+    use crate::setup::SetupKind;
     use crate::wire::EncryptionOffer;
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn setup_messages_round_trip() {
-        let setup_of = |kind, provider, private_data: &[u8], role| {
+        let encode_setup = |kind, provider, private_data: &[u8], role| {
             let (private_data, encryption) = (private_data.to_vec(), EncryptionOffer::PlainText);
             let setup = Setup {
                 kind,
@@ -305,19 +305,24 @@ mod tests {
         let seeds = [
             (
                 "request",
-                setup_of(Kind::Request, Provider::Shm, b"hello", Role::Initiator),
+                encode_setup(SetupKind::Request, Provider::Shm, b"hello", Role::Initiator),
             ),
             (
                 "accept",
-                setup_of(Kind::Accept, Provider::Tcp, &[7; 56], Role::Acceptor),
+                encode_setup(SetupKind::Accept, Provider::Tcp, &[7; 56], Role::Acceptor),
             ),
             (
                 "request-over-a-device",
-                setup_of(Kind::Request, Provider::Verbs, b"hello", Role::Initiator),
+                encode_setup(
+                    SetupKind::Request,
+                    Provider::Verbs,
+                    b"hello",
+                    Role::Initiator,
+                ),
             ),
             (
                 "reject",
-                setup_of(Kind::Reject, Provider::Tcp, b"", Role::Acceptor),
+                encode_setup(SetupKind::Reject, Provider::Tcp, b"", Role::Acceptor),
             ),
         ];
         replay("rdma_setup", setup, &seeds);
@@ -326,9 +331,9 @@ mod tests {
     #[test]
     fn openings_parse_but_never_authenticate() {
         // The format of the handshake's first message, with a fixed nonce.
-        let encode = |hello: &[u8], after: &[u8]| {
-            let bytes = u16::try_from(hello.len()).unwrap().to_le_bytes();
-            [b"10-4 v1\n", &[9; 32][..], &bytes, hello, after].concat()
+        let encode = |hello: &[u8], trailing: &[u8]| {
+            let hello_length = u16::try_from(hello.len()).unwrap().to_le_bytes();
+            [b"10-4 v1\n", &[9; 32][..], &hello_length, hello, trailing].concat()
         };
         let seeds = [
             ("no-hello", encode(b"", b"")),
@@ -340,7 +345,7 @@ mod tests {
 
     #[test]
     fn endpoints_round_trip() {
-        let named = [
+        let named_endpoints = [
             ("shm", "shm:/run/tenfour/fabric.sock"),
             ("tcp", "tcp:127.0.0.1:7001"),
             ("tcp6", "tcp:[fe80::1%2]:7001"),
@@ -350,7 +355,7 @@ mod tests {
                 "shm@41d6a3c8b2f0917e:/run/tenfour/node.sock",
             ),
         ];
-        let seeds = named.map(|(name, text)| (name, text.as_bytes().to_vec()));
+        let seeds = named_endpoints.map(|(name, text)| (name, text.as_bytes().to_vec()));
         replay("rdma_endpoint", endpoint, &seeds);
     }
 }

@@ -38,13 +38,13 @@ pub const HELLO_BYTES_MAX: usize = 256;
 
 const MAGIC: [u8; 8] = *b"10-4 v1\n";
 const NONCE_BYTES: usize = PUBLIC_BYTES;
-const OPENING_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
+const OPENING_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 /// A flag in the last byte of a nonce. Release be64bb09 uses an X25519 public key as its nonce, so
 /// this bit is always clear, and that release ignores the bit on receipt (RFC 7748, section 5).
 /// Release d270f17 sends random bytes, but never encrypts.
 const SUPPORTS_TLS: u8 = 0x80;
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
-const CONTEXT: &str = "tenfour handshake v1";
+const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
 
 /// Why the handshake failed.
 #[derive(Debug, Error)]
@@ -102,7 +102,7 @@ where
 pub struct Session {
     pub(crate) peer_hello: Vec<u8>,
     pub(crate) key: ClusterKey,
-    ephemeral: EphemeralKeyPair,
+    ephemeral_key: EphemeralKeyPair,
     peer_nonce: [u8; NONCE_BYTES],
     is_initiator: bool,
 }
@@ -119,11 +119,11 @@ impl Session {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let Channel { sealer, opener, .. } = self.channel(stream).await?;
+        let Channel { sealer, opener, .. } = self.into_channel(stream).await?;
         Ok((sealer, opener))
     }
 
-    pub(crate) async fn channel<S>(self, stream: &mut S) -> Result<Channel, HandshakeError>
+    pub(crate) async fn into_channel<S>(self, stream: &mut S) -> Result<Channel, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -136,17 +136,17 @@ impl Session {
 
     /// Returns the protection state of an `shm` or `verbs` connection, with a payload cipher if
     /// `should_encrypt` is set.
-    pub(crate) async fn protection<S>(
+    pub(crate) async fn into_protection<S>(
         self,
         stream: &mut S,
         offer: EncryptionOffer,
-        encrypts: bool,
+        should_encrypt: bool,
     ) -> Result<Protection, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let prefers_encryption = offer >= EncryptionOffer::Preferred;
-        if !encrypts {
+        if !should_encrypt {
             return Ok(Protection {
                 is_preferred: prefers_encryption,
                 ..Protection::default()
@@ -158,7 +158,7 @@ impl Session {
             .map_err(|_| HandshakeError::Protocol)?;
         let binding = exchange
             .secret()
-            .bytes("binding")
+            .derive_bytes("binding")
             .map_err(|_| HandshakeError::Protocol)?;
         Ok(Protection {
             binding: Some(binding),
@@ -174,7 +174,9 @@ impl Session {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         if self.peer_nonce[NONCE_BYTES - 1] & SUPPORTS_TLS == 0 {
-            let secret = self.ephemeral.agree(&self.peer_nonce, self.key.expose());
+            let secret = self
+                .ephemeral_key
+                .agree(&self.peer_nonce, self.key.expose());
             return Ok(KeyExchange::Legacy(Box::new(
                 secret.map_err(|_| HandshakeError::Protocol)?,
             )));
@@ -199,7 +201,7 @@ pub async fn initiate_session<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (local_message, ephemeral) = opening(hello)?;
+    let (local_message, ephemeral_key) = build_opening(hello)?;
     stream.write_all(&local_message).await?;
     let (peer_message, peer_hello) = read_first_message(stream).await?;
     let proofs = Proofs::new(key, &local_message, &peer_message);
@@ -211,11 +213,11 @@ where
     stream
         .write_all(proofs.derive("initiator").as_bytes())
         .await?;
-    let peer_nonce = nonce_of(&peer_message)?;
+    let peer_nonce = extract_nonce(&peer_message)?;
     Ok(Session {
         peer_hello,
         key: proofs.session_key(),
-        ephemeral,
+        ephemeral_key,
         peer_nonce,
         is_initiator: true,
     })
@@ -236,15 +238,15 @@ where
 /// Like [`accept_session`], but `select_key` chooses the key based on the peer's hello.
 pub async fn accept_session_with<S>(
     stream: &mut S,
-    key_for: impl FnOnce(&[u8]) -> ClusterKey,
+    select_key: impl FnOnce(&[u8]) -> ClusterKey,
     hello: &[u8],
 ) -> Result<Session, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut local_message, ephemeral) = opening(hello)?;
+    let (mut local_message, ephemeral_key) = build_opening(hello)?;
     let (peer_message, peer_hello) = read_first_message(stream).await?;
-    let proofs = Proofs::new(&key_for(&peer_hello), &peer_message, &local_message);
+    let proofs = Proofs::new(&select_key(&peer_hello), &peer_message, &local_message);
     local_message.extend_from_slice(proofs.derive("acceptor").as_bytes());
     stream.write_all(&local_message).await?;
     let mut proof = [0; 32];
@@ -252,54 +254,54 @@ where
     if blake3::Hash::from_bytes(proof) != proofs.derive("initiator") {
         return Err(HandshakeError::WrongKey);
     }
-    let peer_nonce = nonce_of(&peer_message)?;
+    let peer_nonce = extract_nonce(&peer_message)?;
     Ok(Session {
         peer_hello,
         key: proofs.session_key(),
-        ephemeral,
+        ephemeral_key,
         peer_nonce,
         is_initiator: false,
     })
 }
 
-fn nonce_of(opening: &[u8]) -> Result<[u8; NONCE_BYTES], HandshakeError> {
+fn extract_nonce(opening: &[u8]) -> Result<[u8; NONCE_BYTES], HandshakeError> {
     let nonce = opening
         .get(MAGIC.len()..)
         .and_then(|rest| rest.first_chunk());
     nonce.copied().ok_or(HandshakeError::Protocol)
 }
 
-fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> {
+fn build_opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> {
     if hello.len() > HELLO_BYTES_MAX {
         return Err(HandshakeError::HelloTooLong);
     }
-    let mut bytes = Vec::with_capacity(OPENING_BYTES + hello.len() + 32);
+    let mut bytes = Vec::with_capacity(OPENING_HEADER_BYTES + hello.len() + 32);
     bytes.extend_from_slice(&MAGIC);
     let rng_error =
         |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
-    let ephemeral = EphemeralKeyPair::generate().map_err(rng_error)?;
-    bytes.extend_from_slice(&ephemeral.public);
+    let ephemeral_key = EphemeralKeyPair::generate().map_err(rng_error)?;
+    bytes.extend_from_slice(&ephemeral_key.public_key);
     bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS;
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
     bytes.extend_from_slice(hello);
-    Ok((bytes, ephemeral))
+    Ok((bytes, ephemeral_key))
 }
 
 /// Reads the peer's first message. Returns all its bytes, and the hello within it.
 pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
     stream: &mut S,
 ) -> Result<(Vec<u8>, Vec<u8>), HandshakeError> {
-    let mut header = [0; OPENING_BYTES];
+    let mut header = [0; OPENING_HEADER_BYTES];
     stream.read_exact(&mut header).await?;
     if !header.starts_with(&MAGIC) {
         return Err(HandshakeError::Protocol);
     }
     let [.., low, high] = header;
-    let hello_bytes = usize::from(u16::from_le_bytes([low, high]));
-    if hello_bytes > HELLO_BYTES_MAX {
+    let hello_len = usize::from(u16::from_le_bytes([low, high]));
+    if hello_len > HELLO_BYTES_MAX {
         return Err(HandshakeError::Protocol);
     }
-    let mut hello = vec![0; hello_bytes];
+    let mut hello = vec![0; hello_len];
     stream.read_exact(&mut hello).await?;
     Ok(([&header[..], &hello].concat(), hello))
 }
@@ -312,7 +314,7 @@ struct Proofs {
 impl Proofs {
     fn new(key: &ClusterKey, initiator_opening: &[u8], acceptor_opening: &[u8]) -> Self {
         // Each message contains its own length, so the concatenation is unambiguous.
-        let transcript = blake3::Hasher::new_derive_key(CONTEXT)
+        let transcript = blake3::Hasher::new_derive_key(KEY_DERIVATION_CONTEXT)
             .update(initiator_opening)
             .update(acceptor_opening)
             .finalize();
@@ -343,12 +345,12 @@ mod tests {
     /// Uses the well-known handshake key of the listener for external clients.
     #[test]
     fn handshake_matches_documented_vectors() {
-        let opening = |nonce: u8| {
-            let (mut opening, _) = opening(b"fabric").unwrap();
+        let opening_with_nonce = |nonce: u8| {
+            let (mut opening, _) = build_opening(b"fabric").unwrap();
             opening[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce);
             opening
         };
-        let (initiator, acceptor) = (opening(1), opening(2));
+        let (initiator, acceptor) = (opening_with_nonce(1), opening_with_nonce(2));
         let key = ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let proofs = Proofs::new(&key, &initiator, &acceptor);
         assert_documented(&[
@@ -374,8 +376,11 @@ mod tests {
         assert_eq!(acceptor.peer_hello, b"from the left");
         assert_eq!(initiator.key.expose(), acceptor.key.expose());
         assert_ne!(initiator.key.expose(), key.expose());
-        let (initiator, acceptor) =
-            tokio::try_join!(initiator.channel(&mut left), acceptor.channel(&mut right)).unwrap();
+        let (initiator, acceptor) = tokio::try_join!(
+            initiator.into_channel(&mut left),
+            acceptor.into_channel(&mut right)
+        )
+        .unwrap();
         assert_eq!(initiator.binding, acceptor.binding);
         let (mut sealer, mut opener, mut record) = (initiator.sealer, acceptor.opener, Vec::new());
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
@@ -384,11 +389,14 @@ mod tests {
             "a TLS application data record"
         );
         let mut plaintext = [0; 18];
-        let received = opener.read(&mut plaintext, |into| {
-            into[..record.len()].copy_from_slice(&record);
+        let read_result = opener.read(&mut plaintext, |buffer| {
+            buffer[..record.len()].copy_from_slice(&record);
             Ok(record.len())
         });
-        assert_eq!((received.unwrap(), &plaintext), (18, b"only for the right"));
+        assert_eq!(
+            (read_result.unwrap(), &plaintext),
+            (18, b"only for the right")
+        );
     }
 
     /// The handshake of release be64bb09, which neither sets nor reads the TLS flag.
@@ -397,8 +405,8 @@ mod tests {
         key: &ClusterKey,
         is_initiator: bool,
     ) -> Channel {
-        let ephemeral = EphemeralKeyPair::generate().unwrap();
-        let local_message = [&MAGIC[..], &ephemeral.public, &[0, 0]].concat();
+        let ephemeral_key = EphemeralKeyPair::generate().unwrap();
+        let local_message = [&MAGIC[..], &ephemeral_key.public_key, &[0, 0]].concat();
         stream.write_all(&local_message).await.unwrap();
         let peer_message = read_first_message(stream).await.unwrap().0;
         let (proofs, role) = match is_initiator {
@@ -410,9 +418,9 @@ mod tests {
             .await
             .unwrap();
         stream.read_exact(&mut [0; 32]).await.unwrap();
-        let secret = ephemeral
+        let secret = ephemeral_key
             .agree(
-                &nonce_of(&peer_message).unwrap(),
+                &extract_nonce(&peer_message).unwrap(),
                 proofs.session_key().expose(),
             )
             .unwrap();
@@ -426,22 +434,26 @@ mod tests {
         let key = ClusterKey::generate();
         for is_initiator in [true, false] {
             let (mut left, mut right) = duplex(4096);
-            let current = async {
+            let current_peer = async {
                 let session = match is_initiator {
                     true => initiate_session(&mut left, &key, b"").await,
                     false => accept_session(&mut left, &key, b"").await,
                 };
-                session.unwrap().channel(&mut left).await.unwrap()
+                session.unwrap().into_channel(&mut left).await.unwrap()
             };
-            let (new, old) = tokio::join!(current, legacy_peer(&mut right, &key, !is_initiator));
-            assert_eq!(new.binding, old.binding);
-            for (mut sealer, mut opener) in [(new.sealer, old.opener), (old.sealer, new.opener)] {
+            let (new_channel, legacy_channel) =
+                tokio::join!(current_peer, legacy_peer(&mut right, &key, !is_initiator));
+            assert_eq!(new_channel.binding, legacy_channel.binding);
+            for (mut sealer, mut opener) in [
+                (new_channel.sealer, legacy_channel.opener),
+                (legacy_channel.sealer, new_channel.opener),
+            ] {
                 let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
                 assert!(record.starts_with(&4u32.to_le_bytes()));
                 opener
-                    .read(&mut plaintext, |into| {
-                        io::Read::read(&mut &record[..], into)
+                    .read(&mut plaintext, |buffer| {
+                        io::Read::read(&mut &record[..], buffer)
                     })
                     .unwrap();
                 assert_eq!(&plaintext, b"10-4");
@@ -456,21 +468,22 @@ mod tests {
             let ((mut left, mut relay_left), (mut relay_right, mut right)) =
                 (duplex(4096), duplex(4096));
             let relay = async move {
-                let (mut request, mut response) = ([0; OPENING_BYTES], [0; OPENING_BYTES + 32]);
+                let (mut request, mut response) =
+                    ([0; OPENING_HEADER_BYTES], [0; OPENING_HEADER_BYTES + 32]);
                 relay_left.read_exact(&mut request).await.unwrap();
-                request[OPENING_BYTES - 3] &= !mask[0];
+                request[OPENING_HEADER_BYTES - 3] &= !mask[0];
                 relay_right.write_all(&request).await.unwrap();
                 relay_right.read_exact(&mut response).await.unwrap();
-                response[OPENING_BYTES - 3] &= !mask[1];
+                response[OPENING_HEADER_BYTES - 3] &= !mask[1];
                 relay_left.write_all(&response).await.unwrap();
             };
-            let ends = tokio::join!(
+            let results = tokio::join!(
                 initiate(&mut left, &key, b""),
                 accept(&mut right, &key, b""),
                 relay
             );
             assert!(
-                matches!(ends, (Err(HandshakeError::WrongKey), Err(_), ())),
+                matches!(results, (Err(HandshakeError::WrongKey), Err(_), ())),
                 "{mask:?}"
             );
         }
@@ -483,18 +496,23 @@ mod tests {
     async fn relay_with_key_causes_different_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let ((left, relay_left), (relay_right, right)) = (duplex(4096), duplex(4096));
-        let binding = |mut stream: DuplexStream, is_initiator| async move {
+        let establish_binding = |mut stream: DuplexStream, is_initiator| async move {
             let session = match is_initiator {
                 true => initiate_session(&mut stream, key, b"").await,
                 false => accept_session(&mut stream, key, b"").await,
             };
-            session.unwrap().channel(&mut stream).await.unwrap().binding
+            session
+                .unwrap()
+                .into_channel(&mut stream)
+                .await
+                .unwrap()
+                .binding
         };
         let (client, _, _, gateway) = tokio::join!(
-            binding(left, true),
-            binding(relay_left, false),
-            binding(relay_right, true),
-            binding(right, false)
+            establish_binding(left, true),
+            establish_binding(relay_left, false),
+            establish_binding(relay_right, true),
+            establish_binding(right, false)
         );
         assert_ne!(client, gateway);
     }
@@ -507,8 +525,8 @@ mod tests {
             drop(left);
             result
         };
-        let acceptor = ClusterKey::generate();
-        let (initiator, acceptor) = tokio::join!(initiator, accept(&mut right, &acceptor, b""));
+        let acceptor_key = ClusterKey::generate();
+        let (initiator, acceptor) = tokio::join!(initiator, accept(&mut right, &acceptor_key, b""));
         assert!(matches!(initiator, Err(HandshakeError::WrongKey)));
         assert!(acceptor.is_err());
     }
@@ -519,7 +537,7 @@ mod tests {
         let (mut left, mut wire) = duplex(4096);
         let attack = async {
             // Reflect the initiator's first message back to it, with a bogus proof.
-            let mut opening = [0; OPENING_BYTES];
+            let mut opening = [0; OPENING_HEADER_BYTES];
             wire.read_exact(&mut opening).await.unwrap();
             wire.write_all(&opening).await.unwrap();
             wire.write_all(&[0; 32]).await.unwrap();
@@ -550,8 +568,8 @@ mod tests {
             initiate(&mut left, &key, &too_long).await,
             Err(HandshakeError::HelloTooLong)
         ));
-        let (mut opening, _) = opening(b"").unwrap();
-        opening.truncate(OPENING_BYTES - 2);
+        let (mut opening, _) = build_opening(b"").unwrap();
+        opening.truncate(OPENING_HEADER_BYTES - 2);
         opening.extend_from_slice(&u16::MAX.to_le_bytes());
         let (mut left, mut right) = duplex(4096);
         left.write_all(&opening).await.unwrap();

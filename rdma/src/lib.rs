@@ -53,7 +53,7 @@ mod wire;
 pub use completion::Completion;
 pub use config::{
     ConnectOptions, DomainConfig, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX, SERVICE_LEVELS,
-    TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_class_for_process,
+    TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_process_qos,
 };
 pub use connection::Connection;
 pub use domain::Domain;
@@ -69,24 +69,25 @@ pub use error::{
     OperationError,
 };
 #[cfg(not(feature = "verbs"))]
-pub use foreign::absent::{Exposed, ForeignCompletion, ForeignDomain, ForeignPair};
+pub use foreign::absent::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};
 pub use foreign::{
-    Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress,
+    DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
+    RemoteAddress,
 };
 pub use handshake::HandshakeError;
 pub use handshake::key::{ClusterKey, KeyError};
 pub use handshake::unauthenticated_peers::{UnauthenticatedPeer, UnauthenticatedPeers};
-pub use listener::{Incoming, Listener};
+pub use listener::{IncomingConnection, Listener};
 pub use memory::{
     Buffer, DeviceMemory, DeviceRegion, Frozen, HostCounters, HostMemory, HostRegion, LeaseError,
     Pool,
 };
-pub use port::{Port, PortKind, ports};
-pub use rails::nearest_first;
+pub use port::{Port, PortKind, list_ports};
+pub use rails::sort_nearest_first;
 pub use selection::{Fabric, ListenEndpoint, SelectionError, providers_of};
 pub use tcp::configure_socket as prepare_stream;
 pub use tenfour_types::Remote;
 #[cfg(feature = "verbs")]
-pub use verbs::foreign::{Exposed, ForeignCompletion, ForeignDomain, ForeignPair};
+pub use verbs::foreign::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};
 pub use wire::stream::{Opener, Sealer};
 pub use wire::{EncryptionOffer, PlainTextRejected};

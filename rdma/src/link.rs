@@ -1,7 +1,7 @@
 //! Dispatches a connection's operations to its provider.
 
 use crate::engine::QueuePair;
-use crate::engine::grants::{GrantKey, Right, random_key};
+use crate::engine::grants::{AccessRight, GrantKey, random_key};
 use crate::engine::send_queue::{Completer, Operation};
 use crate::memory::AdoptedMemory;
 use crate::shm::ShmLink;
@@ -94,7 +94,7 @@ impl Link {
     pub(crate) fn key_allocator(
         &self,
         host: Option<Arc<AdoptedMemory>>,
-    ) -> impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError> {
+    ) -> impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError> {
         move |address, bytes, right| match self {
             #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.open_window(address, bytes, right, host),
@@ -107,10 +107,13 @@ impl Link {
         not(feature = "verbs"),
         allow(unused_variables, clippy::unnecessary_wraps)
     )]
-    pub(crate) fn prepare(&self, host: Option<&Arc<AdoptedMemory>>) -> Result<(), OperationError> {
+    pub(crate) fn register_host_memory(
+        &self,
+        host: Option<&Arc<AdoptedMemory>>,
+    ) -> Result<(), OperationError> {
         #[cfg(feature = "verbs")]
         if let (Self::Verbs(link), Some(host)) = (self, host) {
-            return link.prepare(host);
+            return link.register_host_memory(host);
         }
         Ok(())
     }
@@ -118,10 +121,10 @@ impl Link {
     /// Schedules a grant's revocation on `verbs`, where the device checks accesses. Other providers
     /// check the expiry at each access.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
-    pub(crate) fn schedule_expiry(&self, expires: Duration) {
+    pub(crate) fn schedule_expiry(&self, ttl: Duration) {
         #[cfg(feature = "verbs")]
         if let Self::Verbs(link) = self {
-            link.schedule_expiry(expires);
+            link.schedule_expiry(ttl);
         }
     }
 

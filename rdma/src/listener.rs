@@ -2,14 +2,14 @@
 //! so that a slow or silent peer does not delay others, and only then reaches `accept` with its
 //! private data. If too many connections are unauthenticated, the oldest is evicted.
 
-use crate::config::{HANDSHAKE_DEADLINE, INCOMING_MAX, PRIVATE_DATA_BYTES_MAX};
+use crate::config::{HANDSHAKE_TIMEOUT, INCOMING_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
 use crate::domain::Domain;
 use crate::handshake::unauthenticated_peers::UnauthenticatedPeers;
 use crate::handshake::{Session, accept_session};
 use crate::link::Link;
 use crate::local::LocalEnd;
-use crate::setup::{Kind, Setup};
+use crate::setup::{Setup, SetupKind};
 #[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{
@@ -44,7 +44,7 @@ impl Domain {
         &self,
         endpoints: &[ListenEndpoint],
     ) -> Result<Vec<Listener>, (Endpoint, ListenError)> {
-        let (mut listeners, mut unavailable) = (Vec::<Listener>::new(), Vec::new());
+        let (mut listeners, mut unavailable_endpoints) = (Vec::<Listener>::new(), Vec::new());
         for ListenEndpoint { endpoint, required } in endpoints {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
@@ -52,12 +52,12 @@ impl Domain {
                     tracing::info!(%endpoint, %error, "skipping an optional listen endpoint");
                 }
                 Err(error) if error.is_address_unavailable() => {
-                    unavailable.push((endpoint.clone(), error));
+                    unavailable_endpoints.push((endpoint.clone(), error));
                 }
                 Err(error) => return Err((endpoint.clone(), error)),
             }
         }
-        for (endpoint, error) in unavailable {
+        for (endpoint, error) in unavailable_endpoints {
             if !listeners
                 .iter()
                 .any(|listener| listener.endpoint.provider() == endpoint.provider())
@@ -77,7 +77,7 @@ impl Domain {
 /// A fabric listener, which stops listening when dropped.
 pub struct Listener {
     endpoint: Endpoint,
-    incoming: mpsc::Receiver<Incoming>,
+    incoming_rx: mpsc::Receiver<IncomingConnection>,
     task: JoinHandle<()>,
 }
 
@@ -104,8 +104,8 @@ impl Listener {
             .map_err(to_listen_error)?
         {
             match Socket::bind(&domain, &endpoint).await {
-                Ok(bound) => {
-                    socket = Some(bound);
+                Ok(bound_socket) => {
+                    socket = Some(bound_socket);
                     break;
                 }
                 Err(error) => last_error = error,
@@ -118,18 +118,18 @@ impl Listener {
             #[cfg(feature = "verbs")]
             Socket::Verbs(listener) => Endpoint::Verbs(listener.local_address()),
         });
-        let (sender, incoming) = mpsc::channel(INCOMING_MAX);
-        let task = tokio::spawn(accept_all(domain, socket, sender));
+        let (sender, incoming_rx) = mpsc::channel(INCOMING_MAX);
+        let task = tokio::spawn(accept_loop(domain, socket, sender));
         Ok(Self {
             endpoint,
-            incoming,
+            incoming_rx,
             task,
         })
     }
 
     /// Waits for the next authenticated peer, which the caller must accept or reject.
-    pub async fn accept(&mut self) -> Result<Incoming, AcceptError> {
-        self.incoming.recv().await.ok_or(AcceptError::Ended)
+    pub async fn accept(&mut self) -> Result<IncomingConnection, AcceptError> {
+        self.incoming_rx.recv().await.ok_or(AcceptError::Stopped)
     }
 
     /// Returns the bound endpoint, including the assigned port.
@@ -220,13 +220,13 @@ impl Stream {
     }
 }
 
-async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Incoming>) {
-    let (unauthenticated, limiter) = (
+async fn accept_loop(domain: Domain, mut socket: Socket, sender: mpsc::Sender<IncomingConnection>) {
+    let (unauthenticated_peers, log_limiter) = (
         UnauthenticatedPeers::new(INCOMING_MAX),
         Arc::<Mutex<LogLimiter>>::default(),
     );
     loop {
-        let accepted = match &mut socket {
+        let accept_result = match &mut socket {
             Socket::Shm(listener, _) => listener
                 .accept()
                 .await
@@ -238,7 +238,7 @@ async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Inc
             #[cfg(feature = "verbs")]
             Socket::Verbs(listener) => listener.accept().await.map(Stream::Verbs),
         };
-        let stream = match accepted {
+        let stream = match accept_result {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a fabric connection");
@@ -246,18 +246,22 @@ async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Inc
                 continue;
             }
         };
-        let (domain, sender, peer) = (domain.clone(), sender.clone(), unauthenticated.admit());
-        let limiter = Arc::clone(&limiter);
+        let (domain, sender, peer) = (
+            domain.clone(),
+            sender.clone(),
+            unauthenticated_peers.admit(),
+        );
+        let log_limiter = Arc::clone(&log_limiter);
         tokio::spawn(async move {
-            let authenticated = timeout(HANDSHAKE_DEADLINE.scaled(), async {
+            let handshake_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async {
                 if stream.is_probe().await {
                     Ok(None)
                 } else {
                     handshake(domain, stream).await.map(Some)
                 }
             });
-            let delivered = peer.unless_evicted(async {
-                match authenticated.await {
+            let delivery = peer.unless_evicted(async {
+                match handshake_future.await {
                     Ok(Ok(Some(incoming))) => {
                         drop(sender.send(incoming).await);
                         None
@@ -272,8 +276,8 @@ async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Inc
             });
             let eviction_reason =
                 || Some("evicted: too many unauthenticated connections".to_owned());
-            if let Some(reason) = delivered.await.unwrap_or_else(eviction_reason)
-                && let Some(suppressed) = limiter.lock().admit(&reason, Instant::now())
+            if let Some(reason) = delivery.await.unwrap_or_else(eviction_reason)
+                && let Some(suppressed) = log_limiter.lock().admit(&reason, Instant::now())
             {
                 tracing::warn!(
                     why = reason,
@@ -286,13 +290,18 @@ async fn accept_all(domain: Domain, mut socket: Socket, sender: mpsc::Sender<Inc
 }
 
 /// Authenticates the peer and reads its connection request.
-async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectError> {
-    let key = domain.local().config.cluster_key.clone();
+async fn handshake(domain: Domain, stream: Stream) -> Result<IncomingConnection, ConnectError> {
+    let key = domain.local_end().config.cluster_key.clone();
     let provider = stream.provider();
     let (session, request, stream) = match stream {
         Stream::Tcp(stream) => {
-            let (session, request, pending) = tcp::handshake(domain.local(), stream, &key).await?;
-            (session, request, AuthenticatedStream::Tcp(pending))
+            let (session, request, pending_connection) =
+                tcp::handshake(domain.local_end(), stream, &key).await?;
+            (
+                session,
+                request,
+                AuthenticatedStream::Tcp(pending_connection),
+            )
         }
         Stream::Shm(mut stream) => {
             let session = accept_session(&mut stream, &key, b"fabric").await?;
@@ -301,20 +310,24 @@ async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectEr
         }
         #[cfg(feature = "verbs")]
         Stream::Verbs(request) => {
-            let (session, request, pending) =
-                verbs::handshake(domain.local(), domain.devices()?, request, &key).await?;
-            (session, request, AuthenticatedStream::Verbs(pending))
+            let (session, request, pending_connection) =
+                verbs::handshake(domain.local_end(), domain.devices()?, request, &key).await?;
+            (
+                session,
+                request,
+                AuthenticatedStream::Verbs(pending_connection),
+            )
         }
     };
     if session.peer_hello != b"fabric" {
         return Err(HandshakeError::Protocol.into());
     }
-    if request.kind != Kind::Request || request.provider != provider {
+    if request.kind != SetupKind::Request || request.provider != provider {
         return Err(ConnectError::Setup(
             "expected a connection request for this provider",
         ));
     }
-    Ok(Incoming {
+    Ok(IncomingConnection {
         domain,
         session,
         request,
@@ -323,7 +336,7 @@ async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectEr
 }
 
 enum AuthenticatedStream {
-    Shm(UnixStream, shm::Exports),
+    Shm(UnixStream, shm::ExportedFds),
     Tcp(tcp::PendingConnection),
     #[cfg(feature = "verbs")]
     Verbs(verbs::PendingConnection),
@@ -331,28 +344,40 @@ enum AuthenticatedStream {
 
 impl AuthenticatedStream {
     /// Sends the peer a rejection.
-    async fn reject(self, local: &LocalEnd, key: &ClusterKey) -> Result<(), ConnectError> {
-        let setup = |provider| local.setup(Kind::Reject, provider, Vec::new());
+    async fn reject(self, local_end: &LocalEnd, key: &ClusterKey) -> Result<(), ConnectError> {
+        let rejection_for =
+            |provider| local_end.setup_message(SetupKind::Reject, provider, Vec::new());
         match self {
-            Self::Tcp(pending) => pending.reject(&setup(Provider::Tcp), key).await,
-            Self::Shm(stream, _) => shm::write_reject(&stream, &setup(Provider::Shm), key).await,
+            Self::Tcp(pending_connection) => {
+                pending_connection
+                    .reject(&rejection_for(Provider::Tcp), key)
+                    .await
+            }
+            Self::Shm(stream, _) => {
+                shm::write_reject(&stream, &rejection_for(Provider::Shm), key).await
+            }
             #[cfg(feature = "verbs")]
-            Self::Verbs(mut pending) => {
-                verbs::write_setup(&mut pending, &setup(Provider::Verbs), key).await
+            Self::Verbs(mut pending_connection) => {
+                verbs::write_setup(
+                    &mut pending_connection,
+                    &rejection_for(Provider::Verbs),
+                    key,
+                )
+                .await
             }
         }
     }
 }
 
 /// An authenticated peer that waits to be accepted or rejected. Dropping it disconnects.
-pub struct Incoming {
+pub struct IncomingConnection {
     domain: Domain,
     session: Session,
     request: Setup,
     stream: AuthenticatedStream,
 }
 
-impl Incoming {
+impl IncomingConnection {
     /// Returns the connection's provider.
     pub fn provider(&self) -> Provider {
         self.request.provider
@@ -392,45 +417,54 @@ impl Incoming {
             stream,
             ..
         } = self;
-        let accepted = timeout(HANDSHAKE_DEADLINE.scaled(), async move {
-            let local = domain.local();
+        let accept_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async move {
+            let local_end = domain.local_end();
             let reservation = match domain.reserve_connection() {
                 Ok(reservation) => reservation,
                 Err(error) => {
-                    stream.reject(local, &session.key).await?;
+                    stream.reject(local_end, &session.key).await?;
                     return Err(error);
                 }
             };
             let link = match stream {
-                AuthenticatedStream::Tcp(pending) => Link::Tcp(
-                    pending
-                        .accept(local, session, request, private_data)
+                AuthenticatedStream::Tcp(pending_connection) => Link::Tcp(
+                    pending_connection
+                        .accept(local_end, session, request, private_data)
                         .await?,
                 ),
                 AuthenticatedStream::Shm(stream, exports) => Link::Shm(
-                    shm::accept(local, stream, exports, session, request, private_data).await?,
+                    shm::accept(local_end, stream, exports, session, request, private_data).await?,
                 ),
                 #[cfg(feature = "verbs")]
-                AuthenticatedStream::Verbs(pending) => Link::Verbs(
-                    verbs::accept(local, pending, session, request, private_data).await?,
+                AuthenticatedStream::Verbs(pending_connection) => Link::Verbs(
+                    verbs::accept(
+                        local_end,
+                        pending_connection,
+                        session,
+                        request,
+                        private_data,
+                    )
+                    .await?,
                 ),
             };
-            Ok(Connection::new(reservation.open(link)))
+            Ok(Connection::new(reservation.register_link(link)))
         });
-        accepted.await.map_err(|_| ConnectError::Timeout)?
+        accept_future.await.map_err(|_| ConnectError::Timeout)?
     }
 
     /// Rejects the connection.
     pub async fn reject(self) {
-        let rejected = self.stream.reject(self.domain.local(), &self.session.key);
-        let sent = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
-        if let Ok(Err(error)) = sent.await {
+        let reject_future = self
+            .stream
+            .reject(self.domain.local_end(), &self.session.key);
+        let timed_reject = timeout(HANDSHAKE_TIMEOUT.scaled(), reject_future);
+        if let Ok(Err(error)) = timed_reject.await {
             tracing::debug!(%error, "failed to send the rejection to the peer");
         }
     }
 }
 
-impl fmt::Debug for Incoming {
+impl fmt::Debug for IncomingConnection {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,

@@ -5,13 +5,13 @@ use crate::config::DomainConfig;
 use crate::engine::QueuePair;
 use crate::handshake::{Session, initiate_session};
 use crate::memory::Pool;
-use crate::setup::{Kind, Setup};
+use crate::setup::{Setup, SetupKind};
 use crate::wire::{EncryptionOffer, Protection};
 use crate::{ConnectError, Provider};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(1);
+static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(1);
 
 pub(crate) struct LocalEnd {
     pub(crate) config: DomainConfig,
@@ -28,7 +28,12 @@ impl LocalEnd {
     }
 
     /// Builds this end's setup message.
-    pub(crate) fn setup(&self, kind: Kind, provider: Provider, private_data: Vec<u8>) -> Setup {
+    pub(crate) fn setup_message(
+        &self,
+        kind: SetupKind,
+        provider: Provider,
+        private_data: Vec<u8>,
+    ) -> Setup {
         let pool_bytes = self.pool.capacity_bytes() as u64;
         Setup {
             kind,
@@ -40,33 +45,33 @@ impl LocalEnd {
     }
 
     /// Builds the response that accepts a request, and states whether the connection is encrypted.
-    pub(crate) fn accept(
+    pub(crate) fn accept_message(
         &self,
         provider: Provider,
-        encrypts: bool,
+        is_encrypted: bool,
         private_data: Vec<u8>,
     ) -> Setup {
-        let encryption = if encrypts {
+        let encryption = if is_encrypted {
             EncryptionOffer::Preferred
         } else {
             EncryptionOffer::PlainText
         };
         Setup {
             encryption,
-            ..self.setup(Kind::Accept, provider, private_data)
+            ..self.setup_message(SetupKind::Accept, provider, private_data)
         }
     }
 
     /// Builds the rejection for a plaintext-only peer when encryption is required.
-    pub(crate) fn reject_plain_text(&self, provider: Provider) -> Setup {
+    pub(crate) fn plain_text_rejection(&self, provider: Provider) -> Setup {
         Setup {
             encryption: EncryptionOffer::Required,
-            ..self.setup(Kind::Reject, provider, Vec::new())
+            ..self.setup_message(SetupKind::Reject, provider, Vec::new())
         }
     }
 
     /// Returns the encryption offer for providers whose peers access memory directly.
-    pub(crate) fn offer(&self) -> EncryptionOffer {
+    pub(crate) fn encryption_offer(&self) -> EncryptionOffer {
         match self.config.encrypts_payloads {
             true => EncryptionOffer::for_payloads(self.config.encryption),
             false => EncryptionOffer::PlainText,
@@ -75,22 +80,22 @@ impl LocalEnd {
 
     /// Creates a queue pair before the peer's setup message has arrived.
     pub(crate) fn unconnected_queue_pair(&self) -> QueuePair {
-        let id = NEXT_CONNECTION.fetch_add(1, Ordering::Relaxed);
+        let id = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
         QueuePair::new(id, self.pool.clone(), self.config.tunables.clone())
     }
 
     /// Creates the queue pair of an established connection.
-    pub(crate) fn queue_pair(
+    pub(crate) fn new_queue_pair(
         &self,
         peer_private_data: Vec<u8>,
         protection: Protection,
     ) -> QueuePair {
-        let pair = self.unconnected_queue_pair();
+        let queue_pair = self.unconnected_queue_pair();
         // Cannot fail, since a new queue pair has neither value set.
         let _ = (
-            pair.peer_private_data.set(peer_private_data),
-            pair.protection.set(protection),
+            queue_pair.peer_private_data.set(peer_private_data),
+            queue_pair.protection.set(protection),
         );
-        pair
+        queue_pair
     }
 }

@@ -13,35 +13,35 @@ use std::sync::OnceLock;
 /// The kernel's distance from a node to itself.
 const LOCAL_DISTANCE: u32 = 10;
 /// Upper bound for plausible CPU and node numbers.
-const NUMBER_MAX: usize = 1 << 16;
+const CPU_OR_NODE_ID_MAX: usize = 1 << 16;
 
 #[derive(Debug)]
-pub(crate) struct Numa {
-    nodes: Vec<Node>,
+pub(crate) struct NumaTopology {
+    nodes: Vec<NumaNode>,
 }
 
 #[derive(Debug)]
-struct Node {
-    number: usize,
+struct NumaNode {
+    id: usize,
     /// The node's CPUs that the process may use.
     processors: Vec<usize>,
     /// Distance to each online node.
     distances: Vec<(usize, u32)>,
 }
 
-impl Numa {
+impl NumaTopology {
     /// Returns the topology for this process's CPU affinity, computed once.
     pub(crate) fn for_process() -> &'static Self {
-        static TOPOLOGY: OnceLock<Numa> = OnceLock::new();
+        static TOPOLOGY: OnceLock<NumaTopology> = OnceLock::new();
         TOPOLOGY.get_or_init(|| {
             // Use the main thread's affinity, since other threads may be pinned. The call fails on
             // machines with more CPUs than a `CpuSet` holds; all CPUs are then assumed to be
             // allowed.
-            let allowed = sched_getaffinity(Some(getpid())).ok();
+            let allowed_cpus = sched_getaffinity(Some(getpid())).ok();
             Self::read(Path::new("/"), |processor| {
-                allowed
-                    .as_ref()
-                    .is_none_or(|allowed| processor < CpuSet::MAX_CPU && allowed.is_set(processor))
+                allowed_cpus.as_ref().is_none_or(|allowed_cpus| {
+                    processor < CpuSet::MAX_CPU && allowed_cpus.is_set(processor)
+                })
             })
         })
     }
@@ -49,34 +49,34 @@ impl Numa {
     /// Reads the topology under `root`, restricted to the CPUs that `may_run_on` accepts.
     pub(crate) fn read(root: &Path, may_run_on: impl Fn(usize) -> bool) -> Self {
         let dir = root.join("sys/devices/system/node");
-        let text = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
-        let online = parse_list(&text("online"));
-        let node = |number: usize| {
-            let mut processors = parse_list(&text(&format!("node{number}/cpulist")));
+        let read_file = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
+        let online_nodes = parse_list(&read_file("online"));
+        let read_node = |node_id: usize| {
+            let mut processors = parse_list(&read_file(&format!("node{node_id}/cpulist")));
             processors.retain(|processor| may_run_on(*processor));
-            let distances = text(&format!("node{number}/distance"));
+            let distances = read_file(&format!("node{node_id}/distance"));
             let distances = distances
                 .split_whitespace()
                 .filter_map(|distance| distance.parse().ok());
-            let distances = online.iter().copied().zip(distances).collect();
-            (!processors.is_empty()).then_some(Node {
-                number,
+            let distances = online_nodes.iter().copied().zip(distances).collect();
+            (!processors.is_empty()).then_some(NumaNode {
+                id: node_id,
                 processors,
                 distances,
             })
         };
         Self {
-            nodes: online.iter().copied().filter_map(node).collect(),
+            nodes: online_nodes.iter().copied().filter_map(read_node).collect(),
         }
     }
 
     /// Returns the distance from the process's nearest CPU to a device, or the minimum if the
     /// device's node is unknown.
     pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
-        let distance_from = |node: &Node| {
+        let distance_from = |node: &NumaNode| {
             node.distances
                 .iter()
-                .find(|(to, _)| Some(*to) == device_node)
+                .find(|(other_node, _)| Some(*other_node) == device_node)
                 .map(|(_, distance)| *distance)
         };
         self.nodes
@@ -88,7 +88,7 @@ impl Numa {
 
     /// Returns the NUMA node that the calling thread is running on, or `None` if the process can
     /// run on only one node.
-    pub(crate) fn current(&self) -> Option<usize> {
+    pub(crate) fn current_node(&self) -> Option<usize> {
         if self.nodes.len() < 2 {
             return None;
         }
@@ -96,14 +96,14 @@ impl Numa {
         self.nodes
             .iter()
             .find(|node| node.processors.contains(&processor))
-            .map(|node| node.number)
+            .map(|node| node.id)
     }
 
     /// Returns a node's usable CPUs, or `None` if the process has only one node.
     #[cfg(feature = "verbs")]
-    pub(crate) fn processors_of(&self, number: usize) -> Option<&[usize]> {
-        let found = self.nodes.iter().find(|node| node.number == number);
-        found
+    pub(crate) fn processors_of(&self, node_id: usize) -> Option<&[usize]> {
+        let matching_node = self.nodes.iter().find(|node| node.id == node_id);
+        matching_node
             .filter(|_| self.nodes.len() > 1)
             .map(|node| &*node.processors)
     }
@@ -111,39 +111,43 @@ impl Numa {
 
 /// Parses a kernel list such as `0-3,8`.
 fn parse_list(list: &str) -> Vec<usize> {
-    let range = |part: &str| {
+    let parse_range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?);
-        (last < NUMBER_MAX).then_some(first..=last)
+        (last < CPU_OR_NODE_ID_MAX).then_some(first..=last)
     };
-    list.trim().split(',').filter_map(range).flatten().collect()
+    list.trim()
+        .split(',')
+        .filter_map(parse_range)
+        .flatten()
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::port::{TWO_CARDS, mock_sysfs};
+    use crate::port::{TWO_NIC_SYSFS, mock_sysfs};
 
     #[test]
     fn distance_is_that_of_nearest_cpu() {
-        let root = mock_sysfs(TWO_CARDS);
-        let bound_to = |processors: &'static [usize]| {
-            Numa::read(root.path(), move |processor| {
+        let root = mock_sysfs(TWO_NIC_SYSFS);
+        let topology_for_cpus = |processors: &'static [usize]| {
+            NumaTopology::read(root.path(), move |processor| {
                 processors.contains(&processor)
             })
         };
-        let near_both = bound_to(&[0, 1, 2, 3]);
+        let both_nodes = topology_for_cpus(&[0, 1, 2, 3]);
         assert_eq!(
-            [Some(0), Some(1), None].map(|device_node| near_both.distance_to(device_node)),
+            [Some(0), Some(1), None].map(|device_node| both_nodes.distance_to(device_node)),
             [10, 10, 10]
         );
-        let near_second_node = bound_to(&[3]);
+        let second_node_only = topology_for_cpus(&[3]);
         assert_eq!(
-            [Some(0), Some(1)].map(|device_node| near_second_node.distance_to(device_node)),
+            [Some(0), Some(1)].map(|device_node| second_node_only.distance_to(device_node)),
             [21, 10]
         );
         assert_eq!(
-            near_second_node.current(),
+            second_node_only.current_node(),
             None,
             "a single node offers no choice"
         );

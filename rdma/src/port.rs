@@ -39,31 +39,38 @@ pub struct Port {
 
 impl Port {
     fn read(root: &Path, device: &str, number: &str) -> Self {
-        let dir = root.join("sys/class/infiniband").join(device);
-        let text = |name: &str| read_trimmed(&dir.join(name));
-        let read_attribute = |name: &str| text(&format!("ports/{number}/{name}"));
+        let device_dir = root.join("sys/class/infiniband").join(device);
+        let read_device_attribute = |name: &str| read_trimmed(&device_dir.join(name));
+        let read_port_attribute =
+            |name: &str| read_device_attribute(&format!("ports/{number}/{name}"));
         let kind = match () {
             // RDMA_NODE_RNIC
-            () if text("node_type").starts_with('4') => PortKind::Iwarp,
-            () if read_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
+            () if read_device_attribute("node_type").starts_with('4') => PortKind::Iwarp,
+            () if read_port_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
             () => PortKind::Roce,
         };
-        let gid_indexes = list_dir(&dir.join("ports").join(number).join("gids"));
+        let gid_indexes = list_dir(&device_dir.join("ports").join(number).join("gids"));
         let gids = gid_indexes.iter().filter_map(|index| {
-            let gid: Ipv6Addr = read_attribute(&format!("gids/{index}")).parse().ok()?;
-            (!gid.is_unspecified())
-                .then(|| (gid, read_attribute(&format!("gid_attrs/types/{index}"))))
+            let gid: Ipv6Addr = read_port_attribute(&format!("gids/{index}")).parse().ok()?;
+            (!gid.is_unspecified()).then(|| {
+                (
+                    gid,
+                    read_port_attribute(&format!("gid_attrs/types/{index}")),
+                )
+            })
         });
         let gid_interface = |index: &String| {
-            Some(read_attribute(&format!("gid_attrs/ndevs/{index}"))).filter(|it| !it.is_empty())
+            Some(read_port_attribute(&format!("gid_attrs/ndevs/{index}")))
+                .filter(|name| !name.is_empty())
         };
         // A multi-port device has one interface per port, numbered from 0 in `dev_port`.
         let belongs_to_port = |interface: &&String| {
-            let dev_port = text(&format!("device/net/{interface}/dev_port")).parse::<u32>();
+            let dev_port =
+                read_device_attribute(&format!("device/net/{interface}/dev_port")).parse::<u32>();
             dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
         };
         let device_interface = || {
-            let interfaces = list_dir(&dir.join("device/net"));
+            let interfaces = list_dir(&device_dir.join("device/net"));
             interfaces
                 .iter()
                 .find(belongs_to_port)
@@ -75,10 +82,10 @@ impl Port {
             number: number.to_owned(),
             kind,
             // The same test as in verbs/device.rs.
-            is_software: !dir.join("device").exists(),
-            is_active: read_attribute("state").ends_with("ACTIVE"),
+            is_software: !device_dir.join("device").exists(),
+            is_active: read_port_attribute("state").ends_with("ACTIVE"),
             // The file contains -1 on hosts with a single NUMA node.
-            numa_node: text("device/numa_node").parse().ok(),
+            numa_node: read_device_attribute("device/numa_node").parse().ok(),
             interface: gid_indexes
                 .iter()
                 .find_map(gid_interface)
@@ -115,21 +122,21 @@ impl Port {
 
     /// Returns the port's routable RoCE v2 addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let routed = self
+        let routable_gids = self
             .gids
             .iter()
-            .filter(|(gid, kind)| kind == "RoCE v2" && !gid.is_unicast_link_local());
-        routed.map(|(gid, _)| IpAddr::V6(*gid).to_canonical())
+            .filter(|(gid, gid_type)| gid_type == "RoCE v2" && !gid.is_unicast_link_local());
+        routable_gids.map(|(gid, _)| IpAddr::V6(*gid).to_canonical())
     }
 }
 
 /// Returns all RDMA ports in the sysfs tree under `root`.
-pub fn ports(root: &Path) -> Vec<Port> {
-    let (devices, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
-    for device in list_dir(&devices) {
-        let numbers = list_dir(&devices.join(&device).join("ports"));
+pub fn list_ports(root: &Path) -> Vec<Port> {
+    let (devices_dir, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
+    for device in list_dir(&devices_dir) {
+        let port_numbers = list_dir(&devices_dir.join(&device).join("ports"));
         ports.extend(
-            numbers
+            port_numbers
                 .iter()
                 .map(|number| Port::read(root, &device, number)),
         );
@@ -168,7 +175,7 @@ pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
 /// Two NUMA nodes with one device each. The first device has two ports, and its second port is
 /// down.
 #[cfg(test)]
-pub(crate) const TWO_CARDS: &[(&str, &str)] = &[
+pub(crate) const TWO_NIC_SYSFS: &[(&str, &str)] = &[
     ("sys/devices/system/node/online", "0-1\n"),
     ("sys/devices/system/node/node0/cpulist", "0-1\n"),
     ("sys/devices/system/node/node0/distance", "10 21\n"),
@@ -225,9 +232,9 @@ mod tests {
 
     #[test]
     fn reads_port_state_interface_and_numa_node() {
-        let root = mock_sysfs(TWO_CARDS);
-        let found = ports(root.path());
-        let actual: Vec<_> = found
+        let root = mock_sysfs(TWO_NIC_SYSFS);
+        let port_list = list_ports(root.path());
+        let actual: Vec<_> = port_list
             .iter()
             .map(|port| {
                 (
@@ -258,7 +265,7 @@ mod tests {
         ];
         assert_eq!(actual, expected);
         assert_eq!(
-            found[2].addresses().collect::<Vec<_>>(),
+            port_list[2].addresses().collect::<Vec<_>>(),
             ["10.0.2.4".parse::<IpAddr>().unwrap()]
         );
     }

@@ -5,8 +5,8 @@
 //! interfaces, and then through ports that are down, come last. The kernel's routing table
 //! determines which port leads to an address.
 
-use crate::numa::Numa;
-use crate::port::{Port, ports};
+use crate::numa::NumaTopology;
+use crate::port::{Port, list_ports};
 use crate::{Endpoint, Provider};
 use if_addrs::get_if_addrs;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 /// peers may be resolved at once.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Placeholder port for route lookups; nothing is sent to it.
-const ANY_PORT: u16 = 9;
+const PLACEHOLDER_PORT: u16 = 9;
 
 /// A snapshot of the host's rails.
 pub(crate) struct Rails {
@@ -52,40 +52,40 @@ impl Rails {
     pub(crate) fn discover() -> Self {
         Self::read(
             Path::new("/"),
-            addresses_of,
+            interface_addresses,
             source_address_for,
-            Numa::for_process(),
+            NumaTopology::for_process(),
         )
     }
 
     /// Like `discover`, but cached for `REFRESH_INTERVAL`.
     fn cached() -> Arc<Self> {
-        static LAST: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
-        let mut last = LAST.lock();
-        if let Some((read_at, rails)) = &*last
+        static CACHE: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
+        let mut cache = CACHE.lock();
+        if let Some((read_at, rails)) = &*cache
             && read_at.elapsed() < REFRESH_INTERVAL
         {
             return rails.clone();
         }
         let rails = Arc::new(Self::discover());
-        *last = Some((Instant::now(), rails.clone()));
+        *cache = Some((Instant::now(), rails.clone()));
         rails
     }
 
     fn read(
         root: &Path,
-        addresses_of: impl Fn(&str) -> Vec<IpAddr>,
+        interface_addresses: impl Fn(&str) -> Vec<IpAddr>,
         source_address_for: fn(IpAddr) -> Option<IpAddr>,
-        numa: &Numa,
+        numa: &NumaTopology,
     ) -> Self {
-        let rail = |port: Port| {
+        let to_rail = |port: Port| {
             let mut addresses: Vec<IpAddr> = port.addresses().collect();
             if addresses.is_empty() {
                 // InfiniBand GIDs, for example, contain no IP addresses.
                 addresses = port
                     .interface
                     .as_deref()
-                    .map(&addresses_of)
+                    .map(&interface_addresses)
                     .unwrap_or_default();
             }
             addresses.sort_by_key(IpAddr::is_ipv6);
@@ -99,34 +99,34 @@ impl Rails {
             }
         };
         Self {
-            rails: ports(root).into_iter().map(rail).collect(),
+            rails: list_ports(root).into_iter().map(to_rail).collect(),
             source_address_for,
         }
     }
 
     /// Returns one listen address for each active port.
-    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
-        let address = |rail: &Rail| {
-            let found = rail.addresses.first().copied().filter(|_| rail.is_active);
-            if found.is_none() {
+    pub(crate) fn listen_addresses(&self) -> Vec<IpAddr> {
+        let listen_address = |rail: &Rail| {
+            let address = rail.addresses.first().copied().filter(|_| rail.is_active);
+            if address.is_none() {
                 tracing::info!(
                     port = rail.name,
                     "not listening on this RDMA port until the next restart: it is down or has no \
                      address"
                 );
             }
-            found
+            address
         };
-        self.rails.iter().filter_map(address).collect()
+        self.rails.iter().filter_map(listen_address).collect()
     }
 
     /// Returns the NUMA nodes of the active ports closest to this process.
     #[cfg(feature = "verbs")]
     pub(crate) fn numa_nodes(&self) -> Vec<usize> {
-        let active = || self.rails.iter().filter(|rail| rail.is_active);
-        let nearest = active().map(|rail| rail.distance).min();
-        let near = active().filter(|rail| Some(rail.distance) == nearest);
-        let mut nodes: Vec<usize> = near.filter_map(|rail| rail.numa_node).collect();
+        let active_rails = || self.rails.iter().filter(|rail| rail.is_active);
+        let min_distance = active_rails().map(|rail| rail.distance).min();
+        let nearest_rails = active_rails().filter(|rail| Some(rail.distance) == min_distance);
+        let mut nodes: Vec<usize> = nearest_rails.filter_map(|rail| rail.numa_node).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -157,7 +157,7 @@ impl Rails {
 /// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives.
 /// They are sorted by route quality, and `rotation` selects which of the equally good ones comes
 /// first.
-pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
+pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
     }
@@ -167,7 +167,7 @@ pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint>
 
 /// Sorts each run of adjacent `verbs` endpoints: those reached through this host's nearest ports
 /// first, and those through ports that are down last. Other endpoints keep their order.
-pub fn nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
+pub fn sort_nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
     }
@@ -189,23 +189,24 @@ fn sort_by_route(
     rotation: usize,
     route_to: impl Fn(&Endpoint) -> Route,
 ) -> Vec<Endpoint> {
-    let mut routed: Vec<_> = endpoints
+    let mut routes: Vec<_> = endpoints
         .into_iter()
         .map(|endpoint| (route_to(&endpoint), endpoint))
         .collect();
-    for alternatives in routed.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
+    for alternatives in routes.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
         alternatives.sort_by_key(|(route, _)| *route);
         for ties in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
             ties.rotate_left(rotation % ties.len());
         }
     }
-    routed.into_iter().map(|(_, endpoint)| endpoint).collect()
+    routes.into_iter().map(|(_, endpoint)| endpoint).collect()
 }
 
-fn addresses_of(interface: &str) -> Vec<IpAddr> {
+fn interface_addresses(interface: &str) -> Vec<IpAddr> {
     let interfaces = get_if_addrs().unwrap_or_default().into_iter();
-    let matching = interfaces.filter(|entry| entry.name == interface && !entry.is_link_local());
-    matching.map(|entry| entry.ip()).collect()
+    let matching_entries =
+        interfaces.filter(|entry| entry.name == interface && !entry.is_link_local());
+    matching_entries.map(|entry| entry.ip()).collect()
 }
 
 /// Looks up the route's source address without sending anything.
@@ -215,33 +216,35 @@ fn source_address_for(address: IpAddr) -> Option<IpAddr> {
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-    socket.connect((address, ANY_PORT)).ok()?;
+    socket.connect((address, PLACEHOLDER_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::port::{TWO_CARDS, mock_sysfs};
+    use crate::port::{TWO_NIC_SYSFS, mock_sysfs};
 
     /// The ports are on the networks 10.0.1, 10.0.3 (down) and 10.0.2; 10.0.9 is on another
     /// interface.
-    fn rails(processors: &[usize]) -> Rails {
-        let root = mock_sysfs(TWO_CARDS);
-        let numa = Numa::read(root.path(), |processor| processors.contains(&processor));
-        let addresses_of = |interface: &str| match interface {
+    fn mock_rails(processors: &[usize]) -> Rails {
+        let root = mock_sysfs(TWO_NIC_SYSFS);
+        let numa = NumaTopology::read(root.path(), |processor| processors.contains(&processor));
+        let interface_addresses = |interface: &str| match interface {
             "ib0" => vec!["2001:db8::4".parse().unwrap(), "10.0.1.4".parse().unwrap()],
             "ib1" => vec!["10.0.3.4".parse().unwrap()],
             other => panic!("unexpected lookup of {other}, whose GIDs already contain addresses"),
         };
-        let source_address_for = |to: IpAddr| match to {
-            IpAddr::V4(to) => Some(Ipv4Addr::new(10, 0, to.octets()[2], 4).into()),
+        let source_address_for = |destination: IpAddr| match destination {
+            IpAddr::V4(destination) => {
+                Some(Ipv4Addr::new(10, 0, destination.octets()[2], 4).into())
+            }
             IpAddr::V6(_) => None,
         };
-        Rails::read(root.path(), addresses_of, source_address_for, &numa)
+        Rails::read(root.path(), interface_addresses, source_address_for, &numa)
     }
 
-    fn arranged(rails: &Rails, endpoints: &[&str], rotation: usize) -> Vec<String> {
+    fn sorted_endpoints(rails: &Rails, endpoints: &[&str], rotation: usize) -> Vec<String> {
         let endpoints = endpoints.iter().map(|text| text.parse().unwrap()).collect();
         let arranged = sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint));
         arranged.iter().map(ToString::to_string).collect()
@@ -249,11 +252,11 @@ mod tests {
 
     #[test]
     fn peers_are_spread_over_active_ports() {
-        let rails = rails(&[0, 1, 2, 3]);
+        let rails = mock_rails(&[0, 1, 2, 3]);
         let expected: Vec<IpAddr> = vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
-        assert_eq!(rails.addresses(), expected);
+        assert_eq!(rails.listen_addresses(), expected);
         let [down, first, second] = ["verbs:10.0.3.7:1", "verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
-        let peer = [
+        let peer_endpoints = [
             down,
             first,
             second,
@@ -261,38 +264,41 @@ mod tests {
             "tcp:10.0.9.7:1",
             "tcp:10.0.2.7:1",
         ];
-        let tcp = ["shm:/a", "tcp:10.0.2.7:1", "tcp:10.0.9.7:1"];
+        let other_endpoints = ["shm:/a", "tcp:10.0.2.7:1", "tcp:10.0.9.7:1"];
         assert_eq!(
-            arranged(&rails, &peer, 6),
-            [&[first, second, down][..], &tcp].concat()
+            sorted_endpoints(&rails, &peer_endpoints, 6),
+            [&[first, second, down][..], &other_endpoints].concat()
         );
         assert_eq!(
-            arranged(&rails, &peer, 7),
-            [&[second, first, down][..], &tcp].concat()
+            sorted_endpoints(&rails, &peer_endpoints, 7),
+            [&[second, first, down][..], &other_endpoints].concat()
         );
     }
 
     #[test]
     fn numa_bound_process_prefers_local_device() {
-        let peer = ["verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
+        let peer_endpoints = ["verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
         for rotation in 0..2 {
-            assert_eq!(arranged(&rails(&[0]), &peer, rotation), peer);
             assert_eq!(
-                arranged(&rails(&[2, 3]), &peer, rotation),
-                [peer[1], peer[0]]
+                sorted_endpoints(&mock_rails(&[0]), &peer_endpoints, rotation),
+                peer_endpoints
+            );
+            assert_eq!(
+                sorted_endpoints(&mock_rails(&[2, 3]), &peer_endpoints, rotation),
+                [peer_endpoints[1], peer_endpoints[0]]
             );
         }
         #[cfg(feature = "verbs")]
         assert_eq!(
-            [&[1][..], &[3], &[0, 3]].map(|bound| rails(bound).numa_nodes()),
+            [&[1][..], &[3], &[0, 3]].map(|processors| mock_rails(processors).numa_nodes()),
             [vec![0], vec![1], vec![0, 1]]
         );
     }
 
     #[test]
     fn source_address_comes_from_kernel_route() {
-        let local = "127.0.0.2".parse().unwrap();
-        assert!(source_address_for(local).is_some_and(|source| source.is_loopback()));
-        assert!(addresses_of("lo").contains(&"127.0.0.1".parse().unwrap()));
+        let loopback = "127.0.0.2".parse().unwrap();
+        assert!(source_address_for(loopback).is_some_and(|source| source.is_loopback()));
+        assert!(interface_addresses("lo").contains(&"127.0.0.1".parse().unwrap()));
     }
 }

@@ -9,37 +9,37 @@ use crate::wire::payload::{MessageBody, PayloadCipher, SealGuard, WriteNotice};
 
 /// Returns the number of send queue entries for an encrypted chain. A trailing WRITE needs an extra
 /// entry, for the message that announces it.
-pub(crate) fn queue_entries(chain: &[(Operation, Completer)]) -> u32 {
-    let is_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
-    chain.len() as u32 + u32::from(is_write)
+pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
+    let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
+    chain.len() as u32 + u32::from(ends_with_write)
 }
 
 /// Encrypts a chain of operations. The result must be posted before the next chain is encrypted.
 pub(crate) fn seal(
-    sealing: &mut SealGuard<'_>,
+    seal_guard: &mut SealGuard<'_>,
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {
-    let mut sealed = Vec::with_capacity(chain.len() + 1);
+    let mut sealed_chain = Vec::with_capacity(chain.len() + 1);
     // A WRITE that no message has announced yet.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, completer) in chain {
         match operation {
             Operation::Write {
                 source,
-                to,
+                destination: to,
                 immediate,
             } => {
-                push_write_notice(sealing, &mut sealed, pending_notice.take());
+                push_write_notice(seal_guard, &mut sealed_chain, pending_notice.take());
                 let mut buffer = source
                     .try_unfreeze()
                     .map_err(|_| OperationError::LocalProtection)?;
-                let write_notice = sealing.seal_write(&mut buffer, to.key, to.address);
+                let write_notice = seal_guard.seal_write(&mut buffer, to.key, to.address);
                 let write = Operation::Write {
                     source: buffer.freeze(),
-                    to,
+                    destination: to,
                     immediate: None,
                 };
-                sealed.push((write, Completer::ByNext));
+                sealed_chain.push((write, Completer::Unsignaled));
                 pending_notice = Some((
                     write_notice,
                     immediate.map_or(MessageBody::Empty, MessageBody::Immediate),
@@ -48,37 +48,37 @@ pub(crate) fn seal(
             }
             Operation::Send { message } => {
                 let write_notice = match pending_notice.take() {
-                    Some((write_notice, MessageBody::Empty, Completer::ByNext)) => {
+                    Some((write_notice, MessageBody::Empty, Completer::Unsignaled)) => {
                         Some(write_notice)
                     }
-                    other => {
-                        push_write_notice(sealing, &mut sealed, other);
+                    earlier_notice => {
+                        push_write_notice(seal_guard, &mut sealed_chain, earlier_notice);
                         None
                     }
                 };
-                let message = sealing
+                let message = seal_guard
                     .seal_message(
                         write_notice.as_ref(),
                         &MessageBody::Message(message.to_vec()),
                     )
                     .into();
-                sealed.push((Operation::Send { message }, completer));
+                sealed_chain.push((Operation::Send { message }, completer));
             }
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
     }
-    push_write_notice(sealing, &mut sealed, pending_notice);
-    Ok(sealed)
+    push_write_notice(seal_guard, &mut sealed_chain, pending_notice);
+    Ok(sealed_chain)
 }
 
 fn push_write_notice(
-    sealing: &mut SealGuard<'_>,
-    sealed: &mut Vec<(Operation, Completer)>,
+    seal_guard: &mut SealGuard<'_>,
+    sealed_chain: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
 ) {
-    if let Some((write_notice, notice, completer)) = pending_notice {
-        let message = sealing.seal_message(Some(&write_notice), &notice).into();
-        sealed.push((Operation::Send { message }, completer));
+    if let Some((write_notice, body, completer)) = pending_notice {
+        let message = seal_guard.seal_message(Some(&write_notice), &body).into();
+        sealed_chain.push((Operation::Send { message }, completer));
     }
 }
 
@@ -86,24 +86,24 @@ fn push_write_notice(
 /// nothing to deliver to `recv`. Fails if it is not authentic or is out of order.
 pub(crate) fn open(
     queue_pair: &QueuePair,
-    payloads: &PayloadCipher,
+    cipher: &PayloadCipher,
     received: &Received,
 ) -> Result<Option<Received>, OperationError> {
     let Received::Message(message) = received else {
         return Err(OperationError::RemoteOperation);
     };
-    let (write_notice, notice) = payloads
+    let (write_notice, body) = cipher
         .open(message)
         .ok_or(OperationError::RemoteOperation)?;
     let bytes = write_notice
         .as_ref()
         .map_or(0, |(write_notice, _)| write_notice.bytes);
-    if let Some((write_notice, landing)) = write_notice {
+    if let Some((write_notice, write_key)) = write_notice {
         queue_pair
             .grants
-            .record_encrypted_write(&write_notice, landing)?;
+            .record_encrypted_write(&write_notice, write_key)?;
     }
-    Ok(match notice {
+    Ok(match body {
         MessageBody::Message(message) => Some(Received::Message(message.into())),
         MessageBody::Immediate(value) => Some(Received::Immediate { value, bytes }),
         MessageBody::Empty => None,

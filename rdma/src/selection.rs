@@ -55,11 +55,11 @@ pub enum SelectionError {
         endpoint: Endpoint,
     },
     /// None of the listen addresses is usable with this fabric.
-    #[error("no listen address matches fabric = {fabric}: {needs}")]
+    #[error("no listen address matches fabric = {fabric}: {hint}")]
     NoListenAddress {
         fabric: Fabric,
         /// The kind of address that is missing.
-        needs: &'static str,
+        hint: &'static str,
     },
 }
 
@@ -83,30 +83,33 @@ impl From<Endpoint> for ListenEndpoint {
 
 /// Returns the distinct providers of these endpoints in order, and the subset that is optional
 /// because none of its endpoints is required.
-pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
+pub fn providers_of(endpoints: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
-    for provider in addresses.iter().map(|listen| listen.endpoint.provider()) {
+    for provider in endpoints
+        .iter()
+        .map(|listen_endpoint| listen_endpoint.endpoint.provider())
+    {
         if !providers.contains(&provider) {
             providers.push(provider);
         }
     }
     let is_required = |provider| {
-        addresses
-            .iter()
-            .any(|listen| listen.required && listen.endpoint.provider() == provider)
+        endpoints.iter().any(|listen_endpoint| {
+            listen_endpoint.required && listen_endpoint.endpoint.provider() == provider
+        })
     };
-    let optional = providers
+    let optional_providers = providers
         .iter()
         .copied()
         .filter(|provider| !is_required(*provider))
         .collect();
-    (providers, optional)
+    (providers, optional_providers)
 }
 
 impl Provider {
     /// Checks that this build includes the provider and that this machine can run it. Probes for
     /// devices on every call.
-    pub fn available(self) -> Result<(), Unavailable> {
+    pub fn check_available(self) -> Result<(), Unavailable> {
         match self {
             Self::Shm | Self::Tcp => Ok(()),
             #[cfg(feature = "verbs")]
@@ -126,7 +129,7 @@ impl Fabric {
     /// skips.
     pub fn providers(self) -> Result<Vec<Provider>, SelectionError> {
         match self {
-            Self::Only(provider) => match provider.available() {
+            Self::Only(provider) => match provider.check_available() {
                 Ok(()) => Ok(vec![provider]),
                 Err(reason) => Err(SelectionError::Unavailable { provider, reason }),
             },
@@ -141,19 +144,22 @@ impl Fabric {
     /// `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT` (one address per active
     /// port of this host's RDMA devices). The result is sorted by provider preference, and
     /// otherwise keeps its order.
-    pub fn endpoints(self, addresses: &[String]) -> Result<Vec<ListenEndpoint>, SelectionError> {
-        self.endpoints_with_rails(addresses, || Rails::discover().addresses())
+    pub fn listen_endpoints(
+        self,
+        addresses: &[String],
+    ) -> Result<Vec<ListenEndpoint>, SelectionError> {
+        self.endpoints_with_rails(addresses, || Rails::discover().listen_addresses())
     }
 
     fn endpoints_with_rails(
         self,
         addresses: &[String],
-        rails: impl Fn() -> Vec<IpAddr>,
+        rail_addresses: impl Fn() -> Vec<IpAddr>,
     ) -> Result<Vec<ListenEndpoint>, SelectionError> {
         let providers = self.providers()?;
         let mut endpoints = Vec::new();
         for address in addresses {
-            match ListenSpec::parse(address, &rails)? {
+            match ListenSpec::parse(address, &rail_addresses)? {
                 ListenSpec::Endpoint(endpoint) => {
                     let provider = endpoint.provider();
                     if let Self::Only(fabric) = self
@@ -162,21 +168,18 @@ impl Fabric {
                         return Err(SelectionError::ProviderMismatch { fabric, endpoint });
                     }
                     provider
-                        .available()
+                        .check_available()
                         .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
                     endpoints.push(ListenEndpoint::from(endpoint));
                 }
                 // Without an active port, other hosts could not reach this process, whatever else
                 // it listens on.
-                ListenSpec::Any(candidates) if candidates.is_empty() => {
-                    let needs = "auto:PORT expands to the active ports of RDMA devices, and this host has \
+                ListenSpec::Candidates(candidates) if candidates.is_empty() => {
+                    let hint = "auto:PORT expands to the active ports of RDMA devices, and this host has \
                          none: specify an ADDRESS:PORT";
-                    return Err(SelectionError::NoListenAddress {
-                        fabric: self,
-                        needs,
-                    });
+                    return Err(SelectionError::NoListenAddress { fabric: self, hint });
                 }
-                ListenSpec::Any(candidates) => endpoints.extend(
+                ListenSpec::Candidates(candidates) => endpoints.extend(
                     candidates
                         .into_iter()
                         .filter(|candidate| providers.contains(&candidate.provider()))
@@ -192,25 +195,22 @@ impl Fabric {
         endpoints.sort_by_key(|candidate| {
             PREFERENCE
                 .iter()
-                .position(|each| *each == candidate.endpoint.provider())
+                .position(|provider| *provider == candidate.endpoint.provider())
         });
         if endpoints.is_empty() {
-            let needs = match self {
+            let hint = match self {
                 Self::Only(Provider::Shm) => "shm requires an absolute socket path",
                 Self::Only(_) => "specify an ADDRESS:PORT",
                 Self::Auto => "specify an ADDRESS:PORT, an absolute socket path, or both",
             };
-            return Err(SelectionError::NoListenAddress {
-                fabric: self,
-                needs,
-            });
+            return Err(SelectionError::NoListenAddress { fabric: self, hint });
         }
         Ok(endpoints)
     }
 }
 
 fn is_available(provider: Provider) -> bool {
-    match provider.available() {
+    match provider.check_available() {
         Ok(()) => true,
         Err(reason) => {
             tracing::info!(%provider, %reason, "fabric = auto: skipping an unavailable provider");
@@ -224,19 +224,19 @@ enum ListenSpec {
     /// An endpoint with an explicit provider.
     Endpoint(Endpoint),
     /// Candidates, of which the available ones are used.
-    Any(Vec<Endpoint>),
+    Candidates(Vec<Endpoint>),
 }
 
 impl ListenSpec {
-    fn parse(text: &str, rails: impl Fn() -> Vec<IpAddr>) -> Result<Self, SelectionError> {
+    fn parse(text: &str, rail_addresses: impl Fn() -> Vec<IpAddr>) -> Result<Self, SelectionError> {
         if text.starts_with('/') {
-            return Ok(Self::Any(vec![Endpoint::Shm(PathBuf::from(text))]));
+            return Ok(Self::Candidates(vec![Endpoint::Shm(PathBuf::from(text))]));
         }
         if let Some(Ok(port)) = text.strip_prefix("auto:").map(str::parse::<u16>) {
-            let addresses = rails()
+            let addresses = rail_addresses()
                 .into_iter()
                 .map(|address| SocketAddr::new(address, port));
-            return Ok(Self::Any(
+            return Ok(Self::Candidates(
                 addresses
                     .flat_map(|socket_address| {
                         [
@@ -248,9 +248,9 @@ impl ListenSpec {
             ));
         }
         // `tcp:7001` is an endpoint without an address, not a host named `tcp`.
-        let is_provider = |address: &HostPort| matches!(address, HostPort::Name(name) if name.name().parse::<Provider>().is_ok());
+        let is_provider_name = |address: &HostPort| matches!(address, HostPort::Name(name) if name.name().parse::<Provider>().is_ok());
         match text.parse::<HostPort>() {
-            Ok(address) if !is_provider(&address) => Ok(Self::Any(vec![
+            Ok(address) if !is_provider_name(&address) => Ok(Self::Candidates(vec![
                 Endpoint::verbs(address.clone()),
                 Endpoint::tcp(address),
             ])),
@@ -289,15 +289,15 @@ impl fmt::Display for Fabric {
 mod tests {
     use super::*;
 
-    fn endpoints(fabric: &str, addresses: &[&str]) -> Result<Vec<String>, SelectionError> {
+    fn listen_endpoints(fabric: &str, addresses: &[&str]) -> Result<Vec<String>, SelectionError> {
         let addresses: Vec<String> = addresses
             .iter()
             .map(|address| (*address).to_owned())
             .collect();
-        let endpoints = fabric.parse::<Fabric>()?.endpoints(&addresses)?;
+        let endpoints = fabric.parse::<Fabric>()?.listen_endpoints(&addresses)?;
         Ok(endpoints
             .iter()
-            .map(|listen| listen.endpoint.to_string())
+            .map(|listen_endpoint| listen_endpoint.endpoint.to_string())
             .filter(|text| !text.starts_with("verbs"))
             .collect())
     }
@@ -306,41 +306,44 @@ mod tests {
     fn explicit_provider_excludes_others() {
         let addresses = ["127.0.0.1:7001", "/run/a.sock"];
         assert_eq!(
-            endpoints("tcp", &addresses).unwrap(),
+            listen_endpoints("tcp", &addresses).unwrap(),
             ["tcp:127.0.0.1:7001"]
         );
-        assert_eq!(endpoints("shm", &addresses).unwrap(), ["shm:/run/a.sock"]);
         assert_eq!(
-            endpoints("auto", &addresses).unwrap(),
+            listen_endpoints("shm", &addresses).unwrap(),
+            ["shm:/run/a.sock"]
+        );
+        assert_eq!(
+            listen_endpoints("auto", &addresses).unwrap(),
             ["shm:/run/a.sock", "tcp:127.0.0.1:7001"]
         );
         assert!(matches!(
-            endpoints("shm", &addresses[..1]),
+            listen_endpoints("shm", &addresses[..1]),
             Err(SelectionError::NoListenAddress { .. })
         ));
         assert!(matches!(
-            endpoints("auto", &[]),
+            listen_endpoints("auto", &[]),
             Err(SelectionError::NoListenAddress { .. })
         ));
         assert!(matches!(
-            endpoints("tcp", &["shm:/run/a.sock"]),
+            listen_endpoints("tcp", &["shm:/run/a.sock"]),
             Err(SelectionError::ProviderMismatch { .. })
         ));
         assert_eq!(
-            endpoints("auto", &["node-4.lan:7001"]).unwrap(),
+            listen_endpoints("auto", &["node-4.lan:7001"]).unwrap(),
             ["tcp:node-4.lan:7001"]
         );
         for invalid in ["run/a.sock", "tcp:7001", "10.0.0:7001"] {
             assert!(
                 matches!(
-                    endpoints("auto", &[invalid]),
+                    listen_endpoints("auto", &[invalid]),
                     Err(SelectionError::Malformed(_))
                 ),
                 "{invalid}"
             );
         }
         assert!(matches!(
-            endpoints("rdma", &addresses),
+            listen_endpoints("rdma", &addresses),
             Err(SelectionError::Unknown(_))
         ));
     }
@@ -348,49 +351,58 @@ mod tests {
     #[test]
     fn auto_expands_to_all_active_ports() {
         let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
-        let rails = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
+        let rail_addresses = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         let endpoints = Fabric::Only(Provider::Tcp)
-            .endpoints_with_rails(&addresses, rails)
+            .endpoints_with_rails(&addresses, rail_addresses)
             .unwrap();
         let endpoints: Vec<_> = endpoints
             .iter()
-            .map(|listen| (listen.endpoint.to_string(), listen.required))
+            .map(|listen_endpoint| {
+                (
+                    listen_endpoint.endpoint.to_string(),
+                    listen_endpoint.required,
+                )
+            })
             .collect();
         assert_eq!(
             endpoints,
-            ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|listen| (listen.to_owned(), true))
+            ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|endpoint| (endpoint.to_owned(), true))
         );
-        let rejected = Fabric::Auto
+        let error = Fabric::Auto
             .endpoints_with_rails(&addresses, Vec::new)
             .unwrap_err();
         assert!(
-            rejected.to_string().contains("specify an ADDRESS:PORT"),
-            "{rejected}"
+            error.to_string().contains("specify an ADDRESS:PORT"),
+            "{error}"
         );
     }
 
     #[test]
     fn provider_is_optional_if_all_its_endpoints_are() {
-        let listen = |endpoint: &str, required| ListenEndpoint {
+        let listen_endpoint_for = |endpoint: &str, required| ListenEndpoint {
             endpoint: endpoint.parse().unwrap(),
             required,
         };
         let addresses = [
-            listen("verbs:10.0.0.1:7001", false),
-            listen("tcp:10.0.0.1:7001", false),
-            listen("verbs:10.0.0.2:7001", false),
-            listen("tcp:10.0.0.2:7001", true),
+            listen_endpoint_for("verbs:10.0.0.1:7001", false),
+            listen_endpoint_for("tcp:10.0.0.1:7001", false),
+            listen_endpoint_for("verbs:10.0.0.2:7001", false),
+            listen_endpoint_for("tcp:10.0.0.2:7001", true),
         ];
-        let (both, verbs) = (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
-        assert_eq!(providers_of(&addresses), (both, verbs));
+        let (all_providers, optional_providers) =
+            (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
+        assert_eq!(
+            providers_of(&addresses),
+            (all_providers, optional_providers)
+        );
     }
 
     #[test]
     fn explicit_verbs_without_device_reports_reason() {
-        let Err(reason) = Provider::Verbs.available() else {
+        let Err(reason) = Provider::Verbs.check_available() else {
             return;
         };
-        let error = endpoints("verbs", &["127.0.0.1:7001"])
+        let error = listen_endpoints("verbs", &["127.0.0.1:7001"])
             .unwrap_err()
             .to_string();
         assert!(
@@ -399,11 +411,11 @@ mod tests {
             "{error}"
         );
         assert!(
-            endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(),
+            listen_endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(),
             "an explicit endpoint must not be skipped"
         );
         assert_eq!(
-            endpoints("auto", &["127.0.0.1:7001"]).unwrap(),
+            listen_endpoints("auto", &["127.0.0.1:7001"]).unwrap(),
             ["tcp:127.0.0.1:7001"]
         );
     }

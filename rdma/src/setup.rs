@@ -28,7 +28,7 @@ pub(crate) enum Role {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum SetupKind {
     Request,
     Accept,
     Reject,
@@ -36,7 +36,7 @@ pub(crate) enum Kind {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Setup {
-    pub(crate) kind: Kind,
+    pub(crate) kind: SetupKind,
     pub(crate) provider: Provider,
     pub(crate) private_data: Vec<u8>,
     pub(crate) encryption: EncryptionOffer,
@@ -46,26 +46,29 @@ pub(crate) struct Setup {
 impl Setup {
     /// Interprets the response to a request that made `offer`, and returns whether the connection
     /// is encrypted.
-    pub(crate) fn encrypts(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
+    pub(crate) fn negotiate_encryption(
+        &self,
+        offer: EncryptionOffer,
+    ) -> Result<bool, ConnectError> {
         match self.kind {
-            Kind::Accept => {}
-            Kind::Reject if self.encryption == EncryptionOffer::Required => {
+            SetupKind::Accept => {}
+            SetupKind::Reject if self.encryption == EncryptionOffer::Required => {
                 return Err(PlainTextRejected.into());
             }
-            Kind::Reject => return Err(ConnectError::Rejected),
-            Kind::Request => {
+            SetupKind::Reject => return Err(ConnectError::Rejected),
+            SetupKind::Request => {
                 return Err(ConnectError::Setup(
                     "received a request instead of a response",
                 ));
             }
         }
-        let encrypts = offer.negotiate(self.encryption)?;
-        if encrypts != (self.encryption > EncryptionOffer::PlainText) {
+        let is_encrypted = offer.negotiate(self.encryption)?;
+        if is_encrypted != (self.encryption > EncryptionOffer::PlainText) {
             return Err(ConnectError::Setup(
                 "the peer's encryption setting does not match what was offered",
             ));
         }
-        Ok(encrypts)
+        Ok(is_encrypted)
     }
 
     /// Returns `None` if the private data is too long.
@@ -76,9 +79,9 @@ impl Setup {
             return None;
         }
         let kind = match self.kind {
-            Kind::Request => 1,
-            Kind::Accept => 2,
-            Kind::Reject => 3,
+            SetupKind::Request => 1,
+            SetupKind::Accept => 2,
+            SetupKind::Reject => 3,
         };
         let provider = match self.provider {
             Provider::Shm => 1,
@@ -97,15 +100,15 @@ impl Setup {
     /// Decodes a message from the end with `role`. Returns `None` if it is malformed or fails
     /// authentication.
     pub(crate) fn decode(bytes: &[u8; SETUP_BYTES], key: &ClusterKey, role: Role) -> Option<Self> {
-        let signed = bytes.first_chunk::<SIGNED_BYTES>()?;
-        if mac(key, role, signed) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
+        let signed_bytes = bytes.first_chunk::<SIGNED_BYTES>()?;
+        if mac(key, role, signed_bytes) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
             return None;
         }
-        let [kind, provider, length, ..] = *signed;
+        let [kind, provider, length, ..] = *signed_bytes;
         let kind = match kind {
-            1 => Kind::Request,
-            2 => Kind::Accept,
-            3 => Kind::Reject,
+            1 => SetupKind::Request,
+            2 => SetupKind::Accept,
+            3 => SetupKind::Reject,
             _ => return None,
         };
         let provider = match provider {
@@ -114,9 +117,12 @@ impl Setup {
             3 => Provider::Verbs,
             _ => return None,
         };
-        let private_data = signed.get(3..59)?.get(..usize::from(length))?.to_vec();
-        let pool_bytes = u64::from_le_bytes(*signed.get(64..72)?.first_chunk()?);
-        let encryption = EncryptionOffer::from_code(signed[ENCRYPTION_OFFSET]);
+        let private_data = signed_bytes
+            .get(3..59)?
+            .get(..usize::from(length))?
+            .to_vec();
+        let pool_bytes = u64::from_le_bytes(*signed_bytes.get(64..72)?.first_chunk()?);
+        let encryption = EncryptionOffer::from_code(signed_bytes[ENCRYPTION_OFFSET]);
         Some(Self {
             kind,
             provider,
@@ -127,14 +133,14 @@ impl Setup {
     }
 }
 
-pub(crate) fn mac(key: &ClusterKey, role: Role, signed: &[u8; SIGNED_BYTES]) -> blake3::Hash {
+pub(crate) fn mac(key: &ClusterKey, role: Role, signed_bytes: &[u8; SIGNED_BYTES]) -> blake3::Hash {
     let label: &[u8] = match role {
         Role::Initiator => b"fabric set-up, initiator",
         Role::Acceptor => b"fabric set-up, acceptor",
     };
     blake3::Hasher::new_keyed(key.expose())
         .update(label)
-        .update(signed)
+        .update(signed_bytes)
         .finalize()
 }
 
@@ -148,7 +154,7 @@ mod tests {
     #[test]
     fn setup_matches_documented_vectors() {
         let key = ClusterKey::from_hex(&vector("session")).unwrap();
-        let encoded = |kind, nonce, pool_bytes, role| {
+        let encode = |kind, nonce, pool_bytes, role| {
             let private_data = Greeting::new([nonce; 32]).encode().to_vec();
             let encryption = EncryptionOffer::PlainText;
             let setup = Setup {
@@ -163,32 +169,35 @@ mod tests {
         assert_documented(&[
             (
                 "request",
-                &encoded(Kind::Request, 3, 1 << 20, Role::Initiator),
+                &encode(SetupKind::Request, 3, 1 << 20, Role::Initiator),
             ),
-            ("accept", &encoded(Kind::Accept, 4, 1 << 24, Role::Acceptor)),
+            (
+                "accept",
+                &encode(SetupKind::Accept, 4, 1 << 24, Role::Acceptor),
+            ),
         ]);
     }
 
     proptest! {
         #[test]
-        fn what_is_said_is_understood_and_nothing_else(
+        fn setup_round_trips_and_rejects_wrong_role_or_tampering(
             private_data in prop::collection::vec(any::<u8>(), 0..=PRIVATE_DATA_BYTES_MAX),
             pool_bytes in any::<u64>(),
             encryption in (0u8..4).prop_map(EncryptionOffer::from_code),
-            flip in 0usize..SETUP_BYTES * 8,
+            flipped_bit in 0usize..SETUP_BYTES * 8,
         ) {
             let key = ClusterKey::from_bytes([3; 32]);
-            let setup = Setup { kind: Kind::Accept, provider: Provider::Shm, private_data, encryption, pool_bytes };
+            let setup = Setup { kind: SetupKind::Accept, provider: Provider::Shm, private_data, encryption, pool_bytes };
             let mut bytes = setup.encode(&key, Role::Acceptor).unwrap();
             prop_assert_eq!(Setup::decode(&bytes, &key, Role::Acceptor), Some(setup));
             prop_assert_eq!(Setup::decode(&bytes, &key, Role::Initiator), None);
-            bytes[flip / 8] ^= 1 << (flip % 8);
+            bytes[flipped_bit / 8] ^= 1 << (flipped_bit % 8);
             prop_assert_eq!(Setup::decode(&bytes, &key, Role::Acceptor), None);
         }
 
         /// Even a peer with the session key cannot make the decoder panic.
         #[test]
-        fn signed_nonsense_is_refused_or_harmless(mut body in prop::array::uniform32(any::<u8>()), kind in 0u8..6) {
+        fn authenticated_garbage_never_panics(mut body in prop::array::uniform32(any::<u8>()), kind in 0u8..6) {
             let key = ClusterKey::from_bytes([3; 32]);
             body[0] = kind;
             let mut bytes = [0; SETUP_BYTES];

@@ -1,6 +1,6 @@
 //! Reports on metadata backups.
 
-use crate::units::{ByteSize, age};
+use crate::units::{ByteSize, format_age_since};
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{Backups, ClusterQuery, ClusterResponse};
@@ -19,10 +19,10 @@ pub fn to_text(backups: &Backups) -> String {
     match backups.newest() {
         None => "metadata backup: NONE yet".to_owned(),
         Some(newest) => {
-            let bytes = backups.kept.iter().map(|kept| kept.bytes).sum();
-            let (age, kept) = (age(newest.taken_ms), backups.kept.len());
+            let bytes = backups.retained.iter().map(|backup| backup.bytes).sum();
+            let (age, kept_count) = (format_age_since(newest.taken_ms), backups.retained.len());
             format!(
-                "metadata backup: {age} ago; {kept} kept, {}",
+                "metadata backup: {age} ago; {kept_count} kept, {}",
                 ByteSize(bytes)
             )
         }
@@ -32,6 +32,6 @@ pub fn to_text(backups: &Backups) -> String {
 /// Returns the newest backup as JSON, or null if there is none.
 pub fn as_json(backups: &Backups) -> Value {
     json!(backups.newest().map(|newest| json!({
-        "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": backups.kept.len(),
+        "number": newest.number, "taken_ms": newest.taken_ms, "bytes": newest.bytes, "kept": backups.retained.len(),
     })))
 }

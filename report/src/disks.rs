@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, OfflineDisk};
-use tenfour_placement::{NodeState, TargetState};
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{NodeId, Scaled, TargetId};
+use tenfour_placement::{DiskState, NodeState};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{DiskId, NodeId, Scaled};
 
 /// A disk that has spent this long on one operation counts as out of service.
-const HUNG_AFTER: Duration = Duration::from_secs(30);
+const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Reconciles what nodes report about their disks with the map, so that each disk's `healthy` flag
 /// alone says whether it is in service.
@@ -17,22 +17,22 @@ const HUNG_AFTER: Duration = Duration::from_secs(30);
 pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
     let ClusterStatus {
         map,
-        targets,
-        disks_out: offline_disks,
-        figures: metrics,
+        disks: targets,
+        offline_disks,
+        disk_metrics: metrics,
         ..
     } = &mut status;
     // A node reports all of its disks or none, with one exception: it omits a replacement disk
     // whose directory is unreadable.
-    for (id, target) in &map.targets {
-        let holds_shards = matches!(target.state, TargetState::Up | TargetState::Draining);
-        if let Some(reported) = targets.get_mut(&target.node)
+    for (id, mapped_disk) in &map.disks {
+        let holds_shards = matches!(mapped_disk.state, DiskState::Up | DiskState::Draining);
+        if let Some(reported_disks) = targets.get_mut(&mapped_disk.node)
             && holds_shards
-            && !reported.is_empty()
-            && !reported.iter().any(|disk| disk.target == *id)
+            && !reported_disks.is_empty()
+            && !reported_disks.iter().any(|disk| disk.disk == *id)
         {
-            reported.push(TargetStatus {
-                target: *id,
+            reported_disks.push(DiskStatus {
+                disk: *id,
                 healthy: false,
                 shards: 0,
                 used_bytes: 0,
@@ -41,41 +41,42 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
             });
         }
     }
-    for (node, reported) in targets {
-        let reasons = offline_disks.entry(*node).or_default();
+    for (node, reported_disks) in targets {
+        let offline_reports = offline_disks.entry(*node).or_default();
         // Nodes give no directory for a disk that is no longer in their configuration.
-        let is_retired = |id: TargetId| {
-            let is_unconfigured = reasons
+        let is_retired = |id: DiskId| {
+            let is_unconfigured = offline_reports
                 .iter()
-                .any(|disk| disk.target == id && disk.folder.is_empty());
+                .any(|report| report.disk == id && report.dir.is_empty());
             is_unconfigured && map.is_lost(id) && map.slots_referencing(&[id]) == 0
         };
-        reported.retain(|disk| !is_retired(disk.target));
-        reasons.retain(|reason| reported.iter().any(|disk| disk.target == reason.target));
-        for disk in reported {
+        reported_disks.retain(|disk| !is_retired(disk.disk));
+        offline_reports.retain(|report| reported_disks.iter().any(|disk| disk.disk == report.disk));
+        for disk in reported_disks {
             // If other files fill the file system, the node's reported capacity can drop below the
             // bytes that its shards occupy.
             disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
-            let timing = metrics
+            let disk_metrics = metrics
                 .get(node)
                 .into_iter()
                 .flatten()
-                .find(|timing| timing.target == disk.target);
-            let busy = Duration::from_millis(timing.map_or(0, |timing| timing.busy_ms));
+                .find(|entry| entry.disk == disk.disk);
+            let busy_time =
+                Duration::from_millis(disk_metrics.map_or(0, |disk_metrics| disk_metrics.busy_ms));
             let cause = match () {
                 () if !disk.healthy => continue,
-                () if map.is_lost(disk.target) => {
+                () if map.is_lost(disk.disk) => {
                     "it was declared lost and must be replaced".to_owned()
                 }
-                () if busy > HUNG_AFTER.scaled() => {
-                    format!("an operation has hung for {} s", busy.as_secs())
+                () if busy_time > HANG_THRESHOLD.scaled() => {
+                    format!("an operation has hung for {} s", busy_time.as_secs())
                 }
                 () => continue,
             };
             disk.healthy = false;
-            reasons.push(OfflineDisk {
-                target: disk.target,
-                why: cause,
+            offline_reports.push(OfflineDisk {
+                disk: disk.disk,
+                reason: cause,
                 ..OfflineDisk::default()
             });
         }
@@ -85,10 +86,10 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
 
 /// One line for each disk that is out of service. Disks of nodes that were taken out are reported
 /// with their node instead.
-pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
-    let describe_node_disks = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
-        let reported = status
-            .disks_out
+pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
+    let describe_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
+        let offline_reports = status
+            .offline_disks
             .get(node)
             .map(Vec::as_slice)
             .unwrap_or_default();
@@ -97,27 +98,24 @@ pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
             .nodes
             .get(node)
             .is_some_and(|node| node.state != NodeState::Out);
-        let out = targets.iter().filter(|target| is_member && !target.healthy);
-        out.map(|target| describe(*node, target.target, reported))
+        let unhealthy_disks = disks.iter().filter(|disk| is_member && !disk.healthy);
+        unhealthy_disks
+            .map(|disk| describe_offline_disk(*node, disk.disk, offline_reports))
             .collect::<Vec<_>>()
     };
-    status
-        .targets
-        .iter()
-        .flat_map(describe_node_disks)
-        .collect()
+    status.disks.iter().flat_map(describe_node_disks).collect()
 }
 
 /// Describes one offline disk. Nodes of earlier versions report no reason.
-fn describe(node: NodeId, target: TargetId, reported: &[OfflineDisk]) -> String {
+fn describe_offline_disk(node: NodeId, disk_id: DiskId, offline_reports: &[OfflineDisk]) -> String {
     let Some(OfflineDisk {
-        folder: dir,
-        is_late: is_opening,
-        why: reason,
+        dir,
+        is_opening,
+        reason,
         ..
-    }) = reported.iter().find(|disk| disk.target == target)
+    }) = offline_reports.iter().find(|disk| disk.disk == disk_id)
     else {
-        return format!("{target} of {node}");
+        return format!("{disk_id} of {node}");
     };
     let location = if dir.is_empty() {
         String::new()
@@ -125,7 +123,7 @@ fn describe(node: NodeId, target: TargetId, reported: &[OfflineDisk]) -> String 
         format!(" in {dir}")
     };
     format!(
-        "{target} of {node}{location} ({}{reason})",
+        "{disk_id} of {node}{location} ({}{reason})",
         if *is_opening { "late: " } else { "" }
     )
 }
@@ -134,7 +132,7 @@ fn describe(node: NodeId, target: TargetId, reported: &[OfflineDisk]) -> String 
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tenfour_placement::{ClusterMap, Node, Target, plan};
+    use tenfour_placement::{ClusterMap, Disk, Node, plan};
 
     #[test]
     fn offline_disk_is_reported_with_directory_and_reason() {
@@ -146,12 +144,12 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
@@ -159,52 +157,55 @@ mod tests {
         map.nodes
             .entry(NodeId(2))
             .and_modify(|node| node.state = NodeState::Down);
-        map.targets.insert(
-            TargetId(99),
-            Target {
+        map.disks.insert(
+            DiskId(99),
+            Disk {
                 node: NodeId(1),
                 weight: 1,
-                state: TargetState::Poisoned,
+                state: DiskState::Poisoned,
             },
         );
-        let target = |id, healthy| TargetStatus {
-            target: TargetId(id),
+        let disk_status = |id, healthy| DiskStatus {
+            disk: DiskId(id),
             healthy,
             shards: 0,
             used_bytes: 0,
             capacity_bytes: 1,
             flushes: 0,
         };
-        let out = |id, is_opening, reason: &str| {
+        let offline_report = |id, is_opening, reason: &str| {
             vec![OfflineDisk {
-                target: TargetId(id),
-                folder: format!("/mnt/{id}"),
-                is_late: is_opening,
-                why: reason.to_owned(),
+                disk: DiskId(id),
+                dir: format!("/mnt/{id}"),
+                is_opening,
+                reason: reason.to_owned(),
             }]
         };
         let status = ClusterStatus {
             map: Arc::new(map),
-            targets: [
-                (NodeId(1), vec![target(1, false), target(99, false)]),
-                (NodeId(2), vec![target(2, false)]),
-                (NodeId(3), vec![target(3, false)]),
-                (NodeId(4), vec![target(4, true)]),
+            disks: [
+                (
+                    NodeId(1),
+                    vec![disk_status(1, false), disk_status(99, false)],
+                ),
+                (NodeId(2), vec![disk_status(2, false)]),
+                (NodeId(3), vec![disk_status(3, false)]),
+                (NodeId(4), vec![disk_status(4, true)]),
             ]
             .into(),
-            disks_out: [
-                (NodeId(1), out(1, false, "Permission denied")),
-                (NodeId(2), out(2, true, "opening")),
+            offline_disks: [
+                (NodeId(1), offline_report(1, false, "Permission denied")),
+                (NodeId(2), offline_report(2, true, "opening")),
             ]
             .into(),
             ..ClusterStatus::default()
         };
-        let reported = [
+        let expected = [
             "t1 of n1 in /mnt/1 (Permission denied)",
             "t99 of n1",
             "t2 of n2 in /mnt/2 (late: opening)",
             "t3 of n3",
         ];
-        assert_eq!(offline_disks(&status), reported);
+        assert_eq!(describe_offline_disks(&status), expected);
     }
 }

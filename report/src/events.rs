@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 
 /// Returns each target's backlog, summed over the groups that respond. Empty at feature levels
 /// without events.
-pub async fn backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
+pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
     let query = IndexQuery::Events {
         target: String::new(),
         limit: 0,
@@ -18,35 +18,35 @@ pub async fn backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
         .index_groups()
         .into_iter()
         .map(|group| metadata.query(group, query.clone()));
-    let mut sums = BTreeMap::<String, Backlog>::new();
+    let mut totals = BTreeMap::<String, Backlog>::new();
     for response in join_all(queries).await.into_iter().flatten() {
         let IndexResponse::Events(page) = response.response else {
             continue;
         };
         for (target, backlog) in page.backlogs {
-            let sum = sums.entry(target).or_default();
-            sum.waiting += backlog.waiting;
-            sum.dropped += backlog.dropped;
-            if sum.error.is_empty() {
-                sum.error = backlog.error;
+            let total = totals.entry(target).or_default();
+            total.pending += backlog.pending;
+            total.dropped += backlog.dropped;
+            if total.error.is_empty() {
+                total.error = backlog.error;
             }
         }
     }
-    sums
+    totals
 }
 
 /// Formats a line for each target that has pending or dropped events, or a delivery error.
 pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
     let is_lagging = |backlog: &&Backlog| {
-        backlog.waiting > 0 || backlog.dropped > 0 || !backlog.error.is_empty()
+        backlog.pending > 0 || backlog.dropped > 0 || !backlog.error.is_empty()
     };
-    let is_lagging = backlogs.iter().filter(|(_, backlog)| is_lagging(backlog));
-    is_lagging
+    let lagging_targets = backlogs.iter().filter(|(_, backlog)| is_lagging(backlog));
+    lagging_targets
         .map(
             |(
                 target,
                 Backlog {
-                    waiting,
+                    pending: waiting,
                     dropped,
                     error,
                     ..
@@ -64,9 +64,9 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
 }
 
 pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
-    let entry = |(target, backlog): (&String, &Backlog)| {
+    let to_json_entry = |(target, backlog): (&String, &Backlog)| {
         let Backlog {
-            waiting,
+            pending: waiting,
             dropped,
             error,
             ..
@@ -76,7 +76,7 @@ pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
             json!({ "waiting": waiting, "dropped": dropped, "error": error }),
         )
     };
-    Value::Object(backlogs.iter().map(entry).collect())
+    Value::Object(backlogs.iter().map(to_json_entry).collect())
 }
 
 #[cfg(test)]
@@ -84,17 +84,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn healthy_targets_are_omitted() {
-        let lagging = Backlog {
-            waiting: 3,
+    fn event_targets_without_backlog_are_omitted() {
+        let lagging_backlog = Backlog {
+            pending: 3,
             error: "connection refused".into(),
             ..Backlog::default()
         };
-        let fine = Backlog {
+        let empty_backlog = Backlog {
             delivered_below: 7,
             ..Backlog::default()
         };
-        let backlogs = BTreeMap::from([("audit".to_owned(), lagging), ("fine".to_owned(), fine)]);
+        let backlogs = BTreeMap::from([
+            ("audit".to_owned(), lagging_backlog),
+            ("fine".to_owned(), empty_backlog),
+        ]);
         let expected =
             "events for \"audit\": 3 pending, 0 dropped; delivery is failing: connection refused";
         assert_eq!(to_text(&backlogs), [expected]);

@@ -8,7 +8,7 @@ use tenfour_types::{LeaseId, Scaled};
 
 /// Time without a heartbeat after which a gateway counts as silent. Gateways send one every ten
 /// seconds.
-const SILENT_AFTER: Duration = Duration::from_secs(45);
+const SILENCE_THRESHOLD: Duration = Duration::from_secs(45);
 
 /// A gateway's lease, which holds back garbage collection on its behalf.
 pub struct GatewayLease<'a> {
@@ -23,14 +23,14 @@ impl GatewayLease<'_> {
     /// Returns whether the gateway appears to be down.
     pub fn is_silent(&self) -> bool {
         self.since_last_heartbeat
-            .is_some_and(|silent| silent > SILENT_AFTER.scaled())
+            .is_some_and(|elapsed| elapsed > SILENCE_THRESHOLD.scaled())
     }
 }
 
 /// Returns the leases of all gateways.
 pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
     status.gateways().map(|(id, name)| {
-        let silent = status
+        let since_last_heartbeat = status
             .holders_silent_ms
             .get(&id)
             .copied()
@@ -38,7 +38,7 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
         GatewayLease {
             id,
             name,
-            since_last_heartbeat: silent,
+            since_last_heartbeat,
         }
     })
 }
@@ -58,8 +58,8 @@ pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
 }
 
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let lease = |(lease, gateway)| json!({ "gateway": gateway, "silent_ms": status.holders_silent_ms.get(&lease) });
-    status.gateways().map(lease).collect()
+    let lease_json = |(lease, gateway)| json!({ "gateway": gateway, "silent_ms": status.holders_silent_ms.get(&lease) });
+    status.gateways().map(lease_json).collect()
 }
 
 #[cfg(test)]
@@ -69,9 +69,9 @@ mod tests {
 
     #[test]
     fn only_gateways_known_to_be_silent_are_reported() {
-        let leases = ["alive", "gone", "new"].map(str::to_owned);
+        let gateway_names = ["alive", "gone", "new"].map(str::to_owned);
         let status = ClusterStatus {
-            leases: (1..).map(LeaseId).zip(leases).collect(),
+            leases: (1..).map(LeaseId).zip(gateway_names).collect(),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 11_000), (LeaseId(2), 7_200_000)]),
             ..ClusterStatus::default()
         };

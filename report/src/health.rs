@@ -5,35 +5,30 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{
-    ClusterMap, NodeState, PlacementGroup, TargetState, node_tolerance, rebalance,
+    ClusterMap, DiskState, NodeState, PlacementGroup, node_tolerance, rebalance,
 };
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 
 /// Returns the map with all currently unhealthy disks marked as lost. The real map marks a disk
 /// only once its loss is certain.
 pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
-    for disk in status
-        .targets
-        .values()
-        .flatten()
-        .filter(|disk| !disk.healthy)
-    {
-        if let Some(known) = map.targets.get_mut(&disk.target) {
-            known.state = TargetState::Poisoned;
+    for disk in status.disks.values().flatten().filter(|disk| !disk.healthy) {
+        if let Some(mapped_disk) = map.disks.get_mut(&disk.disk) {
+            mapped_disk.state = DiskState::Poisoned;
         }
     }
     map
 }
 
 /// Returns the node's disks that may hold shards.
-fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = TargetId> {
-    let holds_shards = |state| matches!(state, TargetState::Up | TargetState::Draining);
-    let targets = map
-        .targets
+fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = DiskId> {
+    let holds_shards = |state| matches!(state, DiskState::Up | DiskState::Draining);
+    let disks = map
+        .disks
         .iter()
-        .filter(move |(_, target)| target.node == node && holds_shards(target.state));
-    targets.map(|(id, _)| *id)
+        .filter(move |(_, disk)| disk.node == node && holds_shards(disk.state));
+    disks.map(|(id, _)| *id)
 }
 
 /// Returns the nodes that are up in the map but have sent no heartbeat for longer than `max_age`.
@@ -42,30 +37,28 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Tar
 /// of the first feature level never do.
 pub fn silent_nodes(
     status: &ClusterStatus,
-    within: Duration,
-    reports_disks: bool,
+    max_age: Duration,
+    requires_disk_report: bool,
 ) -> BTreeSet<NodeId> {
     let is_recent = |id: &NodeId| {
         status
             .silent_ms
             .get(id)
-            .is_some_and(|silent| u128::from(*silent) <= within.as_millis())
+            .is_some_and(|silent_ms| u128::from(*silent_ms) <= max_age.as_millis())
     };
-    let up = status
+    let up_nodes = status
         .map
         .nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Up)
         .map(|(id, _)| *id);
-    up.filter(|id| {
-        let has_reported = status
-            .targets
-            .get(id)
-            .is_some_and(|reported| !reported.is_empty());
-        disks_with_shards(&status.map, *id).next().is_some()
-            && !(is_recent(id) && (has_reported || !reports_disks))
-    })
-    .collect()
+    up_nodes
+        .filter(|id| {
+            let has_reported = status.disks.get(id).is_some_and(|disks| !disks.is_empty());
+            disks_with_shards(&status.map, *id).next().is_some()
+                && !(is_recent(id) && (has_reported || !requires_disk_report))
+        })
+        .collect()
 }
 
 /// Whether some placement group has fewer than ten shards in service.
@@ -78,29 +71,24 @@ pub fn is_unreadable(map: &ClusterMap) -> bool {
 pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
     let groups = rebalance(&map.groups, map);
     let group_tolerance = |group: &PlacementGroup| {
-        node_tolerance(
-            group
-                .slots
-                .iter()
-                .filter_map(|slot| map.node_of(slot.target)),
-        )
+        node_tolerance(group.slots.iter().filter_map(|slot| map.node_of(slot.disk)))
     };
     groups.iter().map(group_tolerance).min().flatten()
 }
 
 /// Returns a node's state as shown to operators.
-pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
-    let targets = || map.targets.iter().filter(|(_, target)| target.node == id);
+pub fn state_label(map: &ClusterMap, id: NodeId) -> &'static str {
+    let disks = || map.disks.iter().filter(|(_, disk)| disk.node == id);
     let all_disks_are = |state| {
-        let mut alive = targets()
-            .filter(|(_, target)| target.state != TargetState::Poisoned)
+        let mut remaining_disks = disks()
+            .filter(|(_, disk)| disk.state != DiskState::Poisoned)
             .peekable();
-        alive.peek().is_some() && alive.all(|(_, target)| target.state == state)
+        remaining_disks.peek().is_some() && remaining_disks.all(|(_, disk)| disk.state == state)
     };
     match map.nodes.get(&id).map(|node| node.state) {
-        Some(NodeState::Up) if all_disks_are(TargetState::Held) => "waiting",
-        Some(NodeState::Up) if all_disks_are(TargetState::Draining) => {
-            let ids: Vec<_> = targets().map(|(id, _)| *id).collect();
+        Some(NodeState::Up) if all_disks_are(DiskState::Held) => "waiting",
+        Some(NodeState::Up) if all_disks_are(DiskState::Draining) => {
+            let ids: Vec<_> = disks().map(|(id, _)| *id).collect();
             if map.slots_referencing(&ids) == 0 {
                 "empty"
             } else {
@@ -116,10 +104,10 @@ pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disks::{offline_disks, reconcile};
+    use crate::disks::{describe_offline_disks, reconcile};
     use std::sync::Arc;
-    use tenfour_placement::{Node, Target};
-    use tenfour_types::shard_service::TargetStatus;
+    use tenfour_placement::{Disk, Node};
+    use tenfour_types::shard_service::DiskStatus;
 
     #[test]
     fn node_without_recent_heartbeat_or_disk_report_is_silent() {
@@ -138,21 +126,21 @@ mod tests {
                 },
             );
             let state = if id == 6 {
-                TargetState::Held
+                DiskState::Held
             } else {
-                TargetState::Up
+                DiskState::Up
             };
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
                     state,
                 },
             );
         }
-        let target = |id| TargetStatus {
-            target: TargetId(id),
+        let disk_status = |id| DiskStatus {
+            disk: DiskId(id),
             healthy: true,
             shards: 0,
             used_bytes: 0,
@@ -162,21 +150,25 @@ mod tests {
         let status = ClusterStatus {
             map: Arc::new(map),
             silent_ms: [(NodeId(1), 400), (NodeId(2), 900), (NodeId(3), 10)].into(),
-            targets: [(NodeId(1), vec![target(1)]), (NodeId(2), vec![target(2)])].into(),
+            disks: [
+                (NodeId(1), vec![disk_status(1)]),
+                (NodeId(2), vec![disk_status(2)]),
+            ]
+            .into(),
             ..ClusterStatus::default()
         };
-        let silent = |ms, reports_disks| {
-            let nodes = silent_nodes(&status, Duration::from_millis(ms), reports_disks);
+        let silent_node_ids = |ms, requires_disk_report| {
+            let nodes = silent_nodes(&status, Duration::from_millis(ms), requires_disk_report);
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert_eq!(silent(500, true), [2, 3, 4]);
-        assert_eq!(silent(500, false), [2, 4]);
-        assert_eq!(silent(1000, true), [3, 4]);
-        assert!(offline_disks(&reconcile(status.clone())).is_empty());
+        assert_eq!(silent_node_ids(500, true), [2, 3, 4]);
+        assert_eq!(silent_node_ids(500, false), [2, 4]);
+        assert_eq!(silent_node_ids(1000, true), [3, 4]);
+        assert!(describe_offline_disks(&reconcile(status.clone())).is_empty());
     }
 
     #[test]
-    fn only_unreported_disk_is_out_of_service() {
+    fn unreported_and_unhealthy_disks_are_out_of_service() {
         let mut map = ClusterMap::default();
         map.nodes.insert(
             NodeId(1),
@@ -187,23 +179,23 @@ mod tests {
             },
         );
         let states = [
-            TargetState::Up,
-            TargetState::Up,
-            TargetState::Poisoned,
-            TargetState::Up,
+            DiskState::Up,
+            DiskState::Up,
+            DiskState::Poisoned,
+            DiskState::Up,
         ];
         for (id, state) in (1..).zip(states) {
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(1),
                     weight: 1,
                     state,
                 },
             );
         }
-        let target = |id, healthy| TargetStatus {
-            target: TargetId(id),
+        let disk_status = |id, healthy| DiskStatus {
+            disk: DiskId(id),
             healthy,
             shards: 0,
             used_bytes: 0,
@@ -213,14 +205,14 @@ mod tests {
         let status = ClusterStatus {
             map: Arc::new(map),
             silent_ms: [(NodeId(1), 10)].into(),
-            targets: [(NodeId(1), vec![target(1, true), target(2, false)])].into(),
+            disks: [(NodeId(1), vec![disk_status(1, true), disk_status(2, false)])].into(),
             ..ClusterStatus::default()
         };
         let status = reconcile(status);
-        assert_eq!(offline_disks(&status), ["t2 of n1", "t4 of n1"]);
+        assert_eq!(describe_offline_disks(&status), ["t2 of n1", "t4 of n1"]);
         assert!(
-            effective_map(&status).accepts_shards(TargetId(1))
-                && !effective_map(&status).accepts_shards(TargetId(4))
+            effective_map(&status).accepts_shards(DiskId(1))
+                && !effective_map(&status).accepts_shards(DiskId(4))
         );
         assert!(
             silent_nodes(&status, Duration::from_secs(1), true).is_empty(),

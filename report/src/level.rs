@@ -4,10 +4,10 @@ use tenfour_metadata_client::api::LevelStatus;
 
 /// Formats the level as a short phrase.
 pub fn to_text(status: &LevelStatus) -> String {
-    match status.newest > status.level {
+    match status.max_supported > status.level {
         true => format!(
             "level {} of {}, being upgraded",
-            status.level, status.newest
+            status.level, status.max_supported
         ),
         false => format!("level {}", status.level),
     }

@@ -41,7 +41,7 @@ pub enum ReportError {
     Metadata(#[from] MetadataError),
     /// The response has an unexpected type.
     #[error("unexpected response type from {0}")]
-    Unexpected(String),
+    UnexpectedResponse(String),
 }
 
 /// Returns the metadata service's view of all nodes, disks and gateways, with the disks
@@ -49,6 +49,8 @@ pub enum ReportError {
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(disks::reconcile(status)),
-        _ => Err(ReportError::Unexpected("the metadata service".to_owned())),
+        _ => Err(ReportError::UnexpectedResponse(
+            "the metadata service".to_owned(),
+        )),
     }
 }

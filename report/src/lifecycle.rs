@@ -13,11 +13,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The latest lifecycle round of each metadata group that has run one.
 #[derive(Default)]
-pub struct Lifecycle {
+pub struct LifecycleProgress {
     rounds: Vec<LifecycleRound>,
 }
 
-impl Lifecycle {
+impl LifecycleProgress {
     /// Queries all groups, and skips those that fail or time out. Empty during an upgrade from a
     /// version without lifecycle rules.
     pub async fn fetch(metadata: &Metadata) -> Self {
@@ -51,7 +51,7 @@ impl Lifecycle {
             .count()
     }
 
-    fn sum(&self, field: impl Fn(&LifecycleRound) -> u64) -> u64 {
+    fn sum_latest_round(&self, field: impl Fn(&LifecycleRound) -> u64) -> u64 {
         let latest_midnight_ms = self.midnight_ms();
         self.rounds
             .iter()
@@ -62,26 +62,26 @@ impl Lifecycle {
 
     /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first round.
     /// `format_date` formats milliseconds since the Unix epoch.
-    pub fn to_text(&self, date: impl Fn(u64) -> String) -> Option<String> {
-        let midnight = date(self.midnight_ms()?);
-        let (done, total_groups) = (self.groups_done(), self.rounds.len());
-        let progress = if done == total_groups {
+    pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
+        let midnight = format_date(self.midnight_ms()?);
+        let (done_groups, total_groups) = (self.groups_done(), self.rounds.len());
+        let progress = if done_groups == total_groups {
             "done".to_owned()
         } else {
-            format!("{done} of {total_groups} groups done")
+            format!("{done_groups} of {total_groups} groups done")
         };
         Some(format!(
             "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} \
              removed",
-            self.sum(|round| round.rows),
-            self.sum(|round| round.removed)
+            self.sum_latest_round(|round| round.rows),
+            self.sum_latest_round(|round| round.removed)
         ))
     }
 
     pub fn as_json(&self) -> Value {
         json!(self.midnight_ms().map(|midnight_ms| json!({
             "midnight_ms": midnight_ms, "groups": self.rounds.len(), "groups_done": self.groups_done(),
-            "rows": self.sum(|round| round.rows), "removed": self.sum(|round| round.removed),
+            "rows": self.sum_latest_round(|round| round.rows), "removed": self.sum_latest_round(|round| round.removed),
         })))
     }
 }
@@ -99,20 +99,20 @@ mod tests {
             removed,
             ..LifecycleRound::default()
         };
-        let day = 86_400_000;
-        let date = |ms: u64| format!("day {}", ms / day);
-        let text = |rounds: &[LifecycleRound]| {
-            Lifecycle {
+        let day_ms = 86_400_000;
+        let format_date = |ms: u64| format!("day {}", ms / day_ms);
+        let render = |rounds: &[LifecycleRound]| {
+            LifecycleProgress {
                 rounds: rounds.to_vec(),
             }
-            .to_text(date)
+            .to_text(format_date)
         };
-        assert_eq!(text(&[]), None);
+        assert_eq!(render(&[]), None);
         assert_eq!(
-            text(&[
-                round(2 * day, true, 7, 1),
-                round(2 * day, false, 5, 2),
-                round(day, true, 100, 100)
+            render(&[
+                round(2 * day_ms, true, 7, 1),
+                round(2 * day_ms, false, 5, 2),
+                round(day_ms, true, 100, 100)
             ])
             .as_deref(),
             Some(
@@ -120,7 +120,7 @@ mod tests {
                  removed"
             )
         );
-        let done = text(&[round(day, true, 7, 0)]).expect("a line");
-        assert!(done.contains("day 1 done, 7 "), "{done}");
+        let line = render(&[round(day_ms, true, 7, 0)]).expect("a line");
+        assert!(line.contains("day 1 done, 7 "), "{line}");
     }
 }

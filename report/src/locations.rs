@@ -17,7 +17,7 @@ pub fn to_text(locations: Option<&Locations>) -> Option<String> {
         from,
         to,
         is_cancelled,
-    } = locations?.current.as_ref()?;
+    } = locations?.current_move.as_ref()?;
     Some(if *is_cancelled {
         format!("the move of metadata group {group} was cancelled: removing replica {to} from it")
     } else {
@@ -26,9 +26,9 @@ pub fn to_text(locations: Option<&Locations>) -> Option<String> {
 }
 
 pub fn as_json(locations: Option<&Locations>) -> Value {
-    let current = locations.and_then(|locations| locations.current.as_ref());
-    current.map_or(Value::Null, |current| {
-        json!({ "group": current.group.0, "from": current.from, "to": current.to, "given_up": current.is_cancelled })
+    let current_move = locations.and_then(|locations| locations.current_move.as_ref());
+    current_move.map_or(Value::Null, |current_move| {
+        json!({ "group": current_move.group.0, "from": current_move.from, "to": current_move.to, "given_up": current_move.is_cancelled })
     })
 }
 
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn move_is_reported_while_in_progress() {
         assert_eq!((to_text(None), as_json(None)), (None, Value::Null));
-        let current = |is_cancelled| {
+        let locations_with_move = |is_cancelled| {
             let current = GroupMove {
                 group: MetaGroupId(2),
                 from: 1,
@@ -48,21 +48,21 @@ mod tests {
                 is_cancelled,
             };
             Locations {
-                current: Some(current),
+                current_move: Some(current),
                 ..Locations::default()
             }
         };
-        let text = to_text(Some(&current(false))).unwrap();
+        let text = to_text(Some(&locations_with_move(false))).unwrap();
         assert_eq!(
             text,
             "metadata group mg2 is moving from replica 1 to replica 4"
         );
-        let text = to_text(Some(&current(true))).unwrap();
+        let text = to_text(Some(&locations_with_move(true))).unwrap();
         assert_eq!(
             text,
             "the move of metadata group mg2 was cancelled: removing replica 4 from it"
         );
         let expected = json!({ "group": 2, "from": 1, "to": 4, "given_up": false });
-        assert_eq!(as_json(Some(&current(false))), expected);
+        assert_eq!(as_json(Some(&locations_with_move(false))), expected);
     }
 }

@@ -13,32 +13,32 @@ pub struct MetadataGroup {
     /// The leader's term.
     pub term: u64,
     /// Index of the last applied log entry.
-    pub applied: u64,
+    pub applied_index: u64,
     /// Number of voting replicas.
     pub voters: usize,
     /// Number of voters that are reachable and up to date.
-    pub voters_current: usize,
+    pub voters_up_to_date: usize,
     /// Number of voters that are reachable but still catching up.
-    pub voters_behind: usize,
+    pub voters_catching_up: usize,
 }
 
 impl MetadataGroup {
     fn new(status: &MetadataStatus, group: &GroupStatus) -> Self {
-        let (voters_current, voters_behind) = status.voters(group);
+        let (voters_up_to_date, voters_catching_up) = status.count_voters(group);
         Self {
             group: group.group,
             leader: status.leader(group.group),
             term: group.term,
-            applied: group.applied_index,
+            applied_index: group.applied_index,
             voters: group.voters.len(),
-            voters_current,
-            voters_behind,
+            voters_up_to_date,
+            voters_catching_up,
         }
     }
 
     /// Returns how many more replicas may fail without loss of quorum.
     pub fn tolerated_failures(&self) -> usize {
-        self.voters_current.saturating_sub(self.voters / 2 + 1)
+        self.voters_up_to_date.saturating_sub(self.voters / 2 + 1)
     }
 
     /// Returns the leader's process name, or `NONE`.
@@ -49,20 +49,20 @@ impl MetadataGroup {
 
     /// Formats the number of up-to-date voters, such as `2 of 3, 1 catching up`.
     pub fn voters_text(&self) -> String {
-        let behind = match self.voters_behind {
+        let suffix = match self.voters_catching_up {
             0 => String::new(),
-            behind => format!(", {behind} catching up"),
+            count => format!(", {count} catching up"),
         };
-        format!("{} of {}{behind}", self.voters_current, self.voters)
+        format!("{} of {}{suffix}", self.voters_up_to_date, self.voters)
     }
 
     pub fn as_json(&self) -> Value {
         json!({
-            "group": self.group.to_string(), "leader": self.leader_text(), "term": self.term, "applied": self.applied,
+            "group": self.group.to_string(), "leader": self.leader_text(), "term": self.term, "applied": self.applied_index,
             "voters": self.voters_text(), "may_lose": self.tolerated_failures(),
             // Numeric equivalents of the text fields above.
-            "group_id": self.group.0, "leader_id": self.leader, "voters_total": self.voters, "voters_there": self.voters_current,
-            "voters_behind": self.voters_behind,
+            "group_id": self.group.0, "leader_id": self.leader, "voters_total": self.voters, "voters_there": self.voters_up_to_date,
+            "voters_behind": self.voters_catching_up,
         })
     }
 }
@@ -99,7 +99,7 @@ mod tests {
                 },
             )
         };
-        let shown = |replicas: &[(u64, u64, u64)]| {
+        let leader_lines = |replicas: &[(u64, u64, u64)]| {
             let replicas = replicas.iter().copied().map(replica).collect();
             let status = MetadataStatus {
                 replicas,
@@ -108,9 +108,12 @@ mod tests {
             let describe = |group: MetadataGroup| format!("{} {}", group.leader_text(), group.term);
             groups(&status).map(describe).collect::<Vec<_>>()
         };
-        assert_eq!(shown(&[(1, 2, 7), (2, 2, 7), (3, 3, 6)]), ["meta-2 7"]);
         assert_eq!(
-            shown(&[(1, 2, 7), (3, 2, 7)]),
+            leader_lines(&[(1, 2, 7), (2, 2, 7), (3, 3, 6)]),
+            ["meta-2 7"]
+        );
+        assert_eq!(
+            leader_lines(&[(1, 2, 7), (3, 2, 7)]),
             ["NONE 7"],
             "the leader is unreachable"
         );
@@ -122,23 +125,23 @@ mod tests {
             group: MetaGroupId(2),
             leader: Some(3),
             term: 7,
-            applied: 9,
+            applied_index: 9,
             voters: 3,
-            voters_current: 2,
-            voters_behind: 1,
+            voters_up_to_date: 2,
+            voters_catching_up: 1,
         };
         let expected = json!({
             "group": MetaGroupId(2).to_string(), "leader": "meta-3", "term": 7, "applied": 9, "may_lose": 0,
             "voters": "2 of 3, 1 catching up", "group_id": 2, "leader_id": 3, "voters_total": 3, "voters_there": 2, "voters_behind": 1,
         });
         assert_eq!(group.as_json(), expected);
-        let leaderless = MetadataGroup {
+        let leaderless_json = MetadataGroup {
             leader: None,
             ..group
         }
         .as_json();
         assert_eq!(
-            (&leaderless["leader"], &leaderless["leader_id"]),
+            (&leaderless_json["leader"], &leaderless_json["leader_id"]),
             (&json!("NONE"), &Value::Null)
         );
     }

@@ -19,51 +19,51 @@ use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{Level, MetaGroupId, NodeId, Scaled};
 use tokio::time::{Instant, sleep, timeout};
 
-const HEARTBEAT_POLL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
 
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
 pub struct TimeBudget {
     /// How long before the start of the collection a heartbeat may have arrived and still count.
-    pub heartbeat_age: Duration,
+    pub max_heartbeat_age: Duration,
     /// How long to wait for such a heartbeat from every node, and for a response from every
     /// metadata group.
-    pub responses: Duration,
+    pub response_timeout: Duration,
     /// Limit for scanning the stripes with misplaced shards, which the tolerance depends on.
-    pub misplaced_stripes: Duration,
+    pub misplaced_scan_timeout: Duration,
     /// Limit for scanning all stripes while placement groups are degraded. Affects only the count
     /// of degraded stripes.
-    pub all_stripes: Duration,
+    pub full_scan_timeout: Duration,
 }
 
 impl TimeBudget {
     /// For an operator who waits for exact numbers.
     pub fn thorough() -> Self {
-        let scan = Duration::from_secs(20).scaled();
+        let scan_timeout = Duration::from_secs(20).scaled();
         Self {
-            misplaced_stripes: scan,
-            all_stripes: scan,
-            ..Self::check()
+            misplaced_scan_timeout: scan_timeout,
+            full_scan_timeout: scan_timeout,
+            ..Self::for_check()
         }
     }
 
     /// For a monitoring system that needs a current tolerance within ten seconds.
-    pub fn check() -> Self {
+    pub fn for_check() -> Self {
         Self {
-            heartbeat_age: Duration::ZERO,
-            responses: Duration::from_secs(3).scaled(),
-            misplaced_stripes: Duration::from_secs(4).scaled(),
-            all_stripes: Duration::ZERO,
+            max_heartbeat_age: Duration::ZERO,
+            response_timeout: Duration::from_secs(3).scaled(),
+            misplaced_scan_timeout: Duration::from_secs(4).scaled(),
+            full_scan_timeout: Duration::ZERO,
         }
     }
 
     /// For periodic polling: a healthy cluster is reported without waiting.
     pub fn polling() -> Self {
         Self {
-            heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
-            misplaced_stripes: Duration::from_secs(2).scaled(),
-            all_stripes: Duration::from_millis(250).scaled(),
-            ..Self::check()
+            max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
+            misplaced_scan_timeout: Duration::from_secs(2).scaled(),
+            full_scan_timeout: Duration::from_millis(250).scaled(),
+            ..Self::for_check()
         }
     }
 }
@@ -88,41 +88,47 @@ pub struct Health {
     /// Metadata groups that served no read in time.
     pub unavailable_groups: Vec<MetaGroupId>,
     /// Undelivered events, by target.
-    pub events: BTreeMap<String, Backlog>,
+    pub event_backlogs: BTreeMap<String, Backlog>,
 }
 
 impl Health {
     /// Queries the cluster. Fails if group 0 is unavailable.
     pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
-        let (heartbeats, replicas, responding, events) = futures::join!(
+        let (heartbeats, replicas, responsiveness, events) = futures::join!(
             await_heartbeats(metadata, budget),
             metadata.status(),
-            join_all(
-                groups
-                    .iter()
-                    .map(|group| is_responsive(metadata, *group, budget.responses))
-            ),
-            timeout(budget.responses, events::backlogs(metadata)),
+            join_all(groups.iter().map(|group| is_responsive(
+                metadata,
+                *group,
+                budget.response_timeout
+            ))),
+            timeout(budget.response_timeout, events::fetch_backlogs(metadata)),
         );
         let (status, silent_nodes) = heartbeats?;
         let mut health = Self::new(status, silent_nodes, replicas?);
-        health.events = events.unwrap_or_default();
-        let mut available = Vec::new();
-        for (group, responded) in groups.into_iter().zip(responding) {
-            let list = if responded {
-                &mut available
+        health.event_backlogs = events.unwrap_or_default();
+        let mut available_groups = Vec::new();
+        for (group, has_responded) in groups.into_iter().zip(responsiveness) {
+            let group_list = if has_responded {
+                &mut available_groups
             } else {
                 &mut health.unavailable_groups
             };
-            list.push(group);
+            group_list.push(group);
         }
-        let (misplaced, all) = (budget.misplaced_stripes, budget.all_stripes);
-        let mut stripes =
-            StripeRedundancy::scan(metadata, &health.effective_map, &available, misplaced, all)
-                .await;
+        let (misplaced_scan_timeout, full_scan_timeout) =
+            (budget.misplaced_scan_timeout, budget.full_scan_timeout);
+        let mut stripes = StripeRedundancy::scan(
+            metadata,
+            &health.effective_map,
+            &available_groups,
+            misplaced_scan_timeout,
+            full_scan_timeout,
+        )
+        .await;
         if !health.unavailable_groups.is_empty() {
-            (stripes.complete, stripes.counts_exact) = (false, false);
+            (stripes.is_complete, stripes.has_exact_counts) = (false, false);
         }
         Ok(health.with_stripes(stripes))
     }
@@ -133,32 +139,34 @@ impl Health {
         silent_nodes: BTreeSet<NodeId>,
         metadata: MetadataStatus,
     ) -> Self {
-        let mut effective = effective_map(&status);
-        let silent = effective
+        let mut map = effective_map(&status);
+        let silent_entries = map
             .nodes
             .iter_mut()
             .filter(|(id, _)| silent_nodes.contains(id));
-        silent.for_each(|(_, node)| node.state = NodeState::Down);
+        silent_entries.for_each(|(_, node)| node.state = NodeState::Down);
         Self {
-            tolerance: effective.tolerance(),
+            tolerance: map.tolerance(),
             stripes: StripeRedundancy {
-                complete: true,
-                counts_exact: true,
+                is_complete: true,
+                has_exact_counts: true,
                 ..StripeRedundancy::default()
             },
             unavailable_groups: Vec::new(),
-            events: BTreeMap::new(),
+            event_backlogs: BTreeMap::new(),
             status,
             silent_nodes,
-            effective_map: effective,
+            effective_map: map,
             metadata,
         }
     }
 
     /// Adds the result of a scan, which can only lower the tolerance.
     pub fn with_stripes(self, stripes: StripeRedundancy) -> Self {
-        let readable = self.tolerance.filter(|_| stripes.unreadable == 0);
-        let tolerance = readable.map(|groups| groups.lowest(stripes.worst.unwrap_or(groups)));
+        let map_tolerance = self.tolerance.filter(|_| stripes.unreadable == 0);
+        let tolerance = map_tolerance.map(|group_tolerance| {
+            group_tolerance.min_with(stripes.worst_tolerance.unwrap_or(group_tolerance))
+        });
         Self {
             stripes,
             tolerance,
@@ -168,7 +176,7 @@ impl Health {
 
     /// Whether a node that is up in the map has been silent for too long.
     pub fn is_suspected(&self, node: NodeId) -> bool {
-        self.silent_nodes.contains(&node) || self.status.suspected.contains(&node)
+        self.silent_nodes.contains(&node) || self.status.suspected_nodes.contains(&node)
     }
 
     /// How many more metadata replicas may be lost; `None` if a group is unavailable.
@@ -184,7 +192,7 @@ impl Health {
         metadata.unreachable.is_empty()
             && metadata
                 .groups()
-                .all(|group| metadata.voters(group).0 == group.voters.len())
+                .all(|group| metadata.count_voters(group).0 == group.voters.len())
     }
 }
 
@@ -199,14 +207,14 @@ async fn await_heartbeats(
         // Measured before the query, so that a slow response cannot make an old heartbeat count.
         let elapsed = start.elapsed();
         let status = cluster_status(metadata).await?;
-        let silent = silent_nodes(
+        let silent_node_ids = silent_nodes(
             &status,
-            elapsed + budget.heartbeat_age,
+            elapsed + budget.max_heartbeat_age,
             metadata.level() > Level::FIRST,
         );
-        if silent.is_empty() || elapsed > budget.responses {
-            return Ok((status, silent));
+        if silent_node_ids.is_empty() || elapsed > budget.response_timeout {
+            return Ok((status, silent_node_ids));
         }
-        sleep(HEARTBEAT_POLL.scaled()).await;
+        sleep(HEARTBEAT_POLL_INTERVAL.scaled()).await;
     }
 }

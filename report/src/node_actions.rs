@@ -6,14 +6,14 @@
 
 use crate::ReportError;
 use crate::health::{is_unreadable, planned_node_tolerance};
-use crate::stripes::{misplaced_on, stored_bytes};
+use crate::stripes::{count_misplaced_shards, stored_bytes};
 use crate::units::ByteSize;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_placement::{ClusterMap, NodeState, TargetState, free_capacity, next_moves};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity, next_moves};
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 use thiserror::Error;
 
 /// Maximum percentage of the remaining capacity that an action may fill.
@@ -21,16 +21,16 @@ const FILL_PERCENT_MAX: u64 = 90;
 
 /// The flag that an operator must pass to confirm a risky action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Override {
+pub enum OverrideFlag {
     /// Accepts reduced redundancy or space, or the loss of a dead node's copies.
     Force,
     /// Accepts the loss of objects.
     AcceptLoss,
 }
 
-impl Override {
+impl OverrideFlag {
     /// Returns the name of the corresponding field in the gateway's API.
-    pub fn field(self) -> &'static str {
+    pub fn api_field_name(self) -> &'static str {
         match self {
             Self::Force => "force",
             Self::AcceptLoss => "accept_loss",
@@ -38,7 +38,7 @@ impl Override {
     }
 
     /// Returns the hint appended to command-line error messages.
-    fn advice(self) -> &'static str {
+    fn cli_hint(self) -> &'static str {
         match self {
             Self::Force => ", or pass --force",
             Self::AcceptLoss => "; pass --accept-loss to proceed anyway",
@@ -50,12 +50,12 @@ impl Override {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum NodeActionError {
     /// The action is risky and needs confirmation.
-    #[error("{reason}{}", flag.advice())]
+    #[error("{reason}{}", flag.cli_hint())]
     NeedsOverride {
         /// The risk, and what to do instead.
         reason: String,
         /// The flag that confirms it.
-        flag: Override,
+        flag: OverrideFlag,
     },
     /// The action is not possible yet.
     #[error("{reason}: {retry_hint}, or pass --wait")]
@@ -71,12 +71,12 @@ pub enum NodeActionError {
     Rejected(#[from] ClusterRejection),
     /// A request to the cluster failed.
     #[error(transparent)]
-    Unknown(#[from] ReportError),
+    RequestFailed(#[from] ReportError),
 }
 
 impl From<MetadataError> for NodeActionError {
     fn from(error: MetadataError) -> Self {
-        Self::Unknown(error.into())
+        Self::RequestFailed(error.into())
     }
 }
 
@@ -84,7 +84,7 @@ async fn commit_cluster_command(
     metadata: &Metadata,
     command: ClusterCommand,
 ) -> Result<(), NodeActionError> {
-    metadata.cluster(command).await??;
+    metadata.cluster_command(command).await??;
     Ok(())
 }
 
@@ -94,9 +94,9 @@ pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, Node
     commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
-        "{node_list} admitted: {} of {} slots will move; `tenfour status` shows the progress",
+        "{node_list} let in: {} of {} slots will move; `tenfour status` shows the progress",
         pending_slots(&map),
-        slots(&map)
+        total_slots(&map)
     ))
 }
 
@@ -106,83 +106,91 @@ pub async fn drain(
     node: NodeId,
     force: bool,
 ) -> Result<String, NodeActionError> {
-    let number = node.0;
+    let node_number = node.0;
     let needs_override = |reason: String| NodeActionError::NeedsOverride {
         reason,
-        flag: Override::Force,
+        flag: OverrideFlag::Force,
     };
     let map = metadata.refresh_map().await?;
     node_state(&map, node)?;
     let mut drained_map = (*map).clone();
-    let targets = drained_map
-        .targets
+    let disks = drained_map
+        .disks
         .values_mut()
-        .filter(|target| target.node == node);
-    targets.for_each(|target| target.state = TargetState::Draining);
+        .filter(|disk| disk.node == node);
+    disks.for_each(|disk| disk.state = DiskState::Draining);
     let (current_tolerance, drained_tolerance) = (
         planned_node_tolerance(&map),
         planned_node_tolerance(&drained_map),
     );
     if drained_tolerance < current_tolerance && !force {
         return Err(needs_override(format!(
-            "without node {number}, some objects would survive the loss of {} nodes instead of \
+            "without node {node_number}, some objects would survive the loss of {} nodes instead of \
              {}: add a node first",
             drained_tolerance.map_or("no more".to_owned(), |tolerance| tolerance.to_string()),
             current_tolerance.unwrap_or(0)
         )));
     }
-    let (stored, capacity_bytes) = (stored_bytes(metadata).await?, capacity(&drained_map));
-    if stored > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
+    let (used_bytes, capacity_bytes) =
+        (stored_bytes(metadata).await?, usable_capacity(&drained_map));
+    if used_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
         return Err(needs_override(format!(
             "the other nodes have a capacity of {}, but {} are stored: add a node first",
             ByteSize(capacity_bytes),
-            ByteSize(stored)
+            ByteSize(used_bytes)
         )));
     }
     commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
-    let slot_count = map.slots_referencing(&targets_of(&map, node)) as u64;
+    let slot_count = map.slots_referencing(&node_disks(&map, node)) as u64;
     Ok(format!(
-        "draining node {number}: {slot_count} of {} slots will move, about {}; it keeps serving \
+        "draining node {node_number}: {slot_count} of {} slots will move, about {}; it keeps serving \
          until they are complete on other nodes",
-        slots(&map),
-        ByteSize(stored / (slots(&map) as u64).max(1) * slot_count)
+        total_slots(&map),
+        ByteSize(used_bytes / (total_slots(&map) as u64).max(1) * slot_count)
     ))
 }
 
 /// Replaces `old_node` with `new_node`, which must be waiting for admission.
 pub async fn replace(
     metadata: &Metadata,
-    old: NodeId,
-    new: NodeId,
+    old_node: NodeId,
+    new_node: NodeId,
 ) -> Result<String, NodeActionError> {
     let map = metadata.refresh_map().await?;
-    node_state(&map, old)?;
-    if node_state(&map, new)? != NodeState::Up {
+    node_state(&map, old_node)?;
+    if node_state(&map, new_node)? != NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
             "node {} is not responding: start it first",
-            new.0
+            new_node.0
         )));
     }
-    let slot_count = map.slots_referencing(&targets_of(&map, old)) as u64;
-    let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * slot_count;
-    let new_targets = map.targets.values().filter(|target| target.node == new);
-    let capacity_bytes = new_targets
-        .map(|target| u64::from(target.weight) << 30)
+    let slot_count = map.slots_referencing(&node_disks(&map, old_node)) as u64;
+    let bytes = stored_bytes(metadata).await? / (total_slots(&map) as u64).max(1) * slot_count;
+    let new_disks = map.disks.values().filter(|disk| disk.node == new_node);
+    let capacity_bytes = new_disks
+        .map(|disk| u64::from(disk.weight) << 30)
         .sum::<u64>();
     if bytes > capacity_bytes / 100 * FILL_PERCENT_MAX {
         return Err(NodeActionError::Impossible(format!(
             "node {} has a capacity of {}, but node {} holds {}",
-            new.0,
+            new_node.0,
             ByteSize(capacity_bytes),
-            old.0,
+            old_node.0,
             ByteSize(bytes)
         )));
     }
-    commit_cluster_command(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
+    commit_cluster_command(
+        metadata,
+        ClusterCommand::ReplaceNode {
+            from: old_node,
+            to: new_node,
+        },
+    )
+    .await?;
     Ok(format!(
         "node {} is replacing node {}: {slot_count} slots, about {}",
-        new.0,
-        old.0,
+        new_node.0,
+        old_node.0,
         ByteSize(bytes)
     ))
 }
@@ -209,22 +217,22 @@ pub async fn declare_lost(
     node: NodeId,
     accept_loss: bool,
 ) -> Result<String, NodeActionError> {
-    let number = node.0;
+    let node_number = node.0;
     let map = metadata.refresh_map().await?;
     if node_state(&map, node)? == NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
-            "node {number} is up: drain it instead (`tenfour admin node drain {number}`); --force \
+            "node {node_number} is up: drain it instead (`tenfour admin node drain {node_number}`); --force \
              is only for a node that is lost with its disks"
         )));
     }
     if is_unreadable(&map) && !accept_loss {
         let reason = format!(
-            "without node {number}, some objects have fewer than ten shards and would be lost \
+            "without node {node_number}, some objects have fewer than ten shards and would be lost \
              permanently. Start the other nodes that are down first"
         );
         return Err(NodeActionError::NeedsOverride {
             reason,
-            flag: Override::AcceptLoss,
+            flag: OverrideFlag::AcceptLoss,
         });
     }
     // Mark the node out first, or the slots of one disk could move to another disk of the same
@@ -237,42 +245,43 @@ pub async fn declare_lost(
         },
     )
     .await?;
-    for target in targets_of(&map, node) {
-        commit_cluster_command(metadata, ClusterCommand::PoisonTarget { target }).await?;
+    for disk in node_disks(&map, node) {
+        commit_cluster_command(metadata, ClusterCommand::PoisonDisk { disk }).await?;
     }
     Ok(format!(
-        "node {number} is declared lost: its shards are being rebuilt on the other nodes"
+        "node {node_number} is declared lost: its shards are being rebuilt on the other nodes"
     ))
 }
 
 /// Closes a node that no placement group uses, so that no new object can have a shard on it.
 /// Returns its disks.
-pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, NodeActionError> {
-    let number = node.0;
+pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, NodeActionError> {
+    let node_number = node.0;
     let map = metadata.refresh_map().await?;
     let state = node_state(&map, node)?;
-    let targets = targets_of(&map, node);
-    let slots = map.slots_referencing(&targets);
-    if slots > 0 {
-        let needed = format!("node {number} is still used by {slots} placement group slots");
+    let disks = node_disks(&map, node);
+    let slot_count = map.slots_referencing(&disks);
+    if slot_count > 0 {
+        let usage_text =
+            format!("node {node_number} is still used by {slot_count} placement group slots");
         return Err(if is_leaving(&map, node) {
             NodeActionError::NotYet {
-                reason: format!("{needed}: they are being moved"),
+                reason: format!("{usage_text}: they are being moved"),
                 retry_hint: "try again later",
             }
         } else if state == NodeState::Up {
             NodeActionError::Impossible(format!(
-                "{needed}: drain it first with `tenfour admin node drain {number}`"
+                "{usage_text}: drain it first with `tenfour admin node drain {node_number}`"
             ))
         } else {
             NodeActionError::Impossible(format!(
-                "{needed}: start it and drain it or, if its disks are lost, run `tenfour admin \
-                 node remove {number} --force`"
+                "{usage_text}: start it and drain it or, if its disks are lost, run `tenfour admin \
+                 node remove {node_number} --force`"
             ))
         });
     }
     commit_cluster_command(metadata, ClusterCommand::CloseNode { node }).await?;
-    Ok(targets)
+    Ok(disks)
 }
 
 /// Fails if these disks hold misplaced shards, for example as substitutes for a node that is
@@ -280,9 +289,9 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
-    targets: &[TargetId],
+    disks: &[DiskId],
 ) -> Result<(), NodeActionError> {
-    match misplaced_on(metadata, targets).await? {
+    match count_misplaced_shards(metadata, disks).await? {
         0 => Ok(()),
         count => {
             let reason = format!(
@@ -309,8 +318,8 @@ pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, 
 
 /// Closes and removes a node, if that is possible without waiting.
 pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
-    let targets = close(metadata, node).await?;
-    ensure_no_misplaced_shards(metadata, node, &targets).await?;
+    let disks = close(metadata, node).await?;
+    ensure_no_misplaced_shards(metadata, node, &disks).await?;
     remove_closed(metadata, node).await
 }
 
@@ -321,9 +330,9 @@ pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
         .get(&node)
         .is_none_or(|node| node.state == NodeState::Out)
         || map
-            .targets
+            .disks
             .values()
-            .all(|target| target.node != node || target.state != TargetState::Up)
+            .all(|disk| disk.node != node || disk.state != DiskState::Up)
 }
 
 /// Returns a node's state, or an error if the node is unknown.
@@ -337,10 +346,10 @@ pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActio
     })
 }
 
-pub fn targets_of(map: &ClusterMap, node: NodeId) -> Vec<TargetId> {
-    map.targets
+pub fn node_disks(map: &ClusterMap, node: NodeId) -> Vec<DiskId> {
+    map.disks
         .iter()
-        .filter(|(_, target)| target.node == node)
+        .filter(|(_, disk)| disk.node == node)
         .map(|(id, _)| *id)
         .collect()
 }
@@ -360,54 +369,51 @@ pub fn describe_nodes(nodes: &[NodeId]) -> String {
     )
 }
 
-fn slots(map: &ClusterMap) -> usize {
+fn total_slots(map: &ClusterMap) -> usize {
     map.groups.len() * TOTAL_SHARDS
 }
 
 /// Returns the usable capacity of the disks that accept shards, taking their weights as GiB.
-fn capacity(map: &ClusterMap) -> u64 {
-    let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (_, target) in map
-        .targets
-        .iter()
-        .filter(|(id, _)| map.accepts_shards(**id))
-    {
-        *nodes.entry(target.node).or_default() += u64::from(target.weight) << 30;
+fn usable_capacity(map: &ClusterMap) -> u64 {
+    let mut bytes_per_node: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for (_, disk) in map.disks.iter().filter(|(id, _)| map.accepts_shards(**id)) {
+        *bytes_per_node.entry(disk.node).or_default() += u64::from(disk.weight) << 30;
     }
-    free_capacity(&nodes.into_values().collect::<Vec<_>>()).shard_bytes
+    free_capacity(&bytes_per_node.into_values().collect::<Vec<_>>()).shard_bytes
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, Target};
+    use tenfour_placement::{Disk, Node};
 
     #[test]
     fn down_node_is_not_leaving() {
-        let leaving = |state, target| {
+        let is_leaving_with = |state, disk_state| {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "rack-1".to_owned(),
                 state,
             };
-            let target = Target {
+            let disk = Disk {
                 node: NodeId(1),
                 weight: 1,
-                state: target,
+                state: disk_state,
             };
             let map = ClusterMap {
                 nodes: [(NodeId(1), node)].into(),
-                targets: [(TargetId(1), target)].into(),
+                disks: [(DiskId(1), disk)].into(),
                 ..ClusterMap::default()
             };
             is_leaving(&map, NodeId(1))
         };
         assert!(
-            !leaving(NodeState::Up, TargetState::Up) && !leaving(NodeState::Down, TargetState::Up)
+            !is_leaving_with(NodeState::Up, DiskState::Up)
+                && !is_leaving_with(NodeState::Down, DiskState::Up)
         );
         assert!(
-            leaving(NodeState::Out, TargetState::Up)
-                && leaving(NodeState::Down, TargetState::Draining)
+            is_leaving_with(NodeState::Out, DiskState::Up)
+                && is_leaving_with(NodeState::Down, DiskState::Draining)
         );
     }
 
@@ -421,11 +427,11 @@ mod tests {
             .to_string()
         };
         assert_eq!(
-            needs_override(Override::Force),
+            needs_override(OverrideFlag::Force),
             "add a node first, or pass --force"
         );
         assert_eq!(
-            needs_override(Override::AcceptLoss),
+            needs_override(OverrideFlag::AcceptLoss),
             "add a node first; pass --accept-loss to proceed anyway"
         );
     }

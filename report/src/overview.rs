@@ -1,8 +1,8 @@
 //! The cluster overview shown by `tenfour status` and the console's first page.
 
-use crate::disks::offline_disks;
-use crate::health::state_of;
-use crate::lifecycle::Lifecycle;
+use crate::disks::describe_offline_disks;
+use crate::health::state_label;
+use crate::lifecycle::LifecycleProgress;
 use crate::metadata_groups::groups;
 use crate::model::{Health, TimeBudget};
 use crate::rebalancing::{RemainingMoves, pending_nodes};
@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{Locations, Splits};
 use tenfour_metadata_client::api::{Backups, LevelStatus};
-use tenfour_placement::{Node, Target, TargetState};
-use tenfour_types::{NodeId, TargetId};
+use tenfour_placement::{Disk, DiskState, Node};
+use tenfour_types::{DiskId, NodeId};
 
 /// How thoroughly the stripes are scanned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,10 +33,10 @@ pub struct Overview {
     /// Nodes, disks, stripes and metadata replicas.
     pub health: Health,
     /// The feature levels of the cluster and its processes.
-    pub level: LevelStatus,
+    pub feature_level: LevelStatus,
     pub backups: Backups,
     /// Progress of lifecycle expiration.
-    pub lifecycle: Lifecycle,
+    pub lifecycle: LifecycleProgress,
     /// Progress of rebalancing.
     pub remaining_moves: RemainingMoves,
     /// The metadata group split in progress, if any.
@@ -57,15 +57,16 @@ impl Overview {
             } else {
                 TimeBudget::polling()
             };
-            let (health, level, backups, lifecycle, splits, locations) = futures::join!(
+            let (health, feature_level, backups, lifecycle, splits, locations) = futures::join!(
                 Health::collect(metadata, budget),
                 metadata.refresh_level(),
                 backups::fetch(metadata),
-                Lifecycle::fetch(metadata),
+                LifecycleProgress::fetch(metadata),
                 splitting::fetch(metadata),
                 locations::fetch(metadata),
             );
-            let (health, level, splits, locations) = (health?, level?, splits?, locations?);
+            let (health, feature_level, splits, locations) =
+                (health?, feature_level?, splits?, locations?);
             let status = &health.status;
             let remaining_moves =
                 if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
@@ -73,17 +74,17 @@ impl Overview {
                 } else {
                     // Includes garbage that is not collected yet, which is acceptable for an
                     // estimate.
-                    let stored = status
-                        .targets
+                    let stored_bytes = status
+                        .disks
                         .values()
                         .flatten()
-                        .map(|target| target.used_bytes)
+                        .map(|disk| disk.used_bytes)
                         .sum();
-                    RemainingMoves::estimated(metadata, &status.map, stored).await?
+                    RemainingMoves::estimated(metadata, &status.map, stored_bytes).await?
                 };
             Ok(Self {
                 health,
-                level,
+                feature_level,
                 backups,
                 lifecycle,
                 remaining_moves,
@@ -115,17 +116,17 @@ impl Overview {
             "health": verdict.as_json(),
             "cluster": status.cluster.to_string(),
             "epoch": map.epoch.0,
-            "level": self.level.level,
+            "level": self.feature_level.level,
             "groups": map.groups.len(),
             "groups_at_full_width": effective_map.groups_at_full_width(),
             "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
             "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
             "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),
-            "stripes_below_full_width": stripes.below,
+            "stripes_below_full_width": stripes.degraded,
             "stripes_unreadable": stripes.unreadable,
-            "worst_stripe_survives": stripes.worst.map(|worst| worst.nodes),
-            "stripes_counted_all": stripes.complete,
-            "stripe_counts_exact": stripes.counts_exact,
+            "worst_stripe_survives": stripes.worst_tolerance.map(|worst| worst.nodes),
+            "stripes_counted_all": stripes.is_complete,
+            "stripe_counts_exact": stripes.has_exact_counts,
             "space": space::as_json(status),
             "repair": repair,
             "garbage": garbage::as_json(status),
@@ -135,56 +136,56 @@ impl Overview {
             "leases": gateways::as_json(status),
             "metadata_backup": backups::as_json(&self.backups),
             "lifecycle": self.lifecycle.as_json(),
-            "events": events::as_json(&self.health.events),
+            "events": events::as_json(&self.health.event_backlogs),
             "metadata_split": splitting::as_json(&self.splits),
             "metadata_move": locations::as_json(self.locations.as_ref()),
             "metadata_groups": groups(&self.health.metadata).map(|group| group.as_json()).collect::<Vec<_>>(),
-            "disks_out": offline_disks(status),
-            "nodes": map.nodes.iter().map(|(id, node)| self.node(*id, node)).collect::<Vec<_>>(),
+            "disks_out": describe_offline_disks(status),
+            "nodes": map.nodes.iter().map(|(id, node)| self.node_json(*id, node)).collect::<Vec<_>>(),
         })
     }
 
-    fn node(&self, id: NodeId, node: &Node) -> Value {
+    fn node_json(&self, id: NodeId, node: &Node) -> Value {
         let (status, map) = (&self.health.status, &self.health.status.map);
-        let targets = map.targets.iter().filter(|(_, target)| target.node == id);
+        let disks = map.disks.iter().filter(|(_, disk)| disk.node == id);
         json!({
-            "id": id.0, "state": state_of(map, id), "suspected": self.health.is_suspected(id), "rack": node.rack,
+            "id": id.0, "state": state_label(map, id), "suspected": self.health.is_suspected(id), "rack": node.rack,
             "silent_ms": status.silent_ms.get(&id), "used_percent": SpaceUsage::for_node(status, id).used_percent(),
             "endpoints": node.endpoints, "shards_left": status.repair.get(&id).map_or(0, |repair| repair.shards_left),
-            "targets": targets.map(|(id, target)| self.target(*id, target)).collect::<Vec<_>>(),
+            "targets": disks.map(|(id, disk)| self.disk_json(*id, disk)).collect::<Vec<_>>(),
         })
     }
 
     /// Fields reported by the node are null until its first heartbeat.
-    fn target(&self, id: TargetId, target: &Target) -> Value {
-        let reported = self
+    fn disk_json(&self, id: DiskId, disk: &Disk) -> Value {
+        let disk_status = self
             .health
             .status
-            .targets
-            .get(&target.node)
+            .disks
+            .get(&disk.node)
             .into_iter()
             .flatten()
-            .find(|reported| reported.target == id);
+            .find(|disk_status| disk_status.disk == id);
         let offline_disk = self
             .health
             .status
-            .disks_out
-            .get(&target.node)
+            .offline_disks
+            .get(&disk.node)
             .into_iter()
             .flatten()
-            .find(|offline_disk| offline_disk.target == id);
-        let state = match target.state {
-            TargetState::Up => "up",
-            TargetState::Held => "waiting",
-            TargetState::Draining => "draining",
-            TargetState::Out => "out",
-            TargetState::Poisoned => "lost",
+            .find(|offline_disk| offline_disk.disk == id);
+        let state = match disk.state {
+            DiskState::Up => "up",
+            DiskState::Held => "waiting",
+            DiskState::Draining => "draining",
+            DiskState::Out => "out",
+            DiskState::Poisoned => "lost",
         };
         json!({
-            "id": id.0, "state": state, "healthy": reported.map(|reported| reported.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_late),
-            "folder": offline_disk.map(|offline_disk| &offline_disk.folder).filter(|dir| !dir.is_empty()), "why": offline_disk.map(|offline_disk| &offline_disk.why),
-            "used_bytes": reported.map(|reported| reported.used_bytes), "capacity_bytes": reported.map(|reported| reported.capacity_bytes),
-            "shards": reported.map(|reported| reported.shards),
+            "id": id.0, "state": state, "healthy": disk_status.map(|reported| reported.healthy), "late": offline_disk.is_some_and(|offline_disk| offline_disk.is_opening),
+            "folder": offline_disk.map(|offline_disk| &offline_disk.dir).filter(|dir| !dir.is_empty()), "why": offline_disk.map(|offline_disk| &offline_disk.reason),
+            "used_bytes": disk_status.map(|reported| reported.used_bytes), "capacity_bytes": disk_status.map(|reported| reported.capacity_bytes),
+            "shards": disk_status.map(|reported| reported.shards),
         })
     }
 }

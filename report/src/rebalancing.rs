@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::Rebalancing;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_placement::{ClusterMap, TargetState, next_moves};
+use tenfour_placement::{ClusterMap, DiskState, next_moves};
 use tenfour_types::NodeId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
@@ -16,13 +16,13 @@ use tenfour_types::limits::TOTAL_SHARDS;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemainingMoves {
     /// Slots whose shards are being moved.
-    pub moving: usize,
+    pub moving_slots: usize,
     /// Slots that have not started moving.
-    pub waiting: usize,
+    pub waiting_slots: usize,
     /// Upper estimate of the bytes left to move, based on the average slot size.
     pub bytes: u64,
     /// The configured rate limit and the measured rate.
-    pub rebalancing: Rebalancing,
+    pub rates: Rebalancing,
 }
 
 impl RemainingMoves {
@@ -35,60 +35,60 @@ impl RemainingMoves {
     pub async fn estimated(
         metadata: &Metadata,
         map: &ClusterMap,
-        stored: u64,
+        total_bytes: u64,
     ) -> Result<Self, ReportError> {
-        Self::build(metadata, map, Some(stored)).await
+        Self::build(metadata, map, Some(total_bytes)).await
     }
 
     async fn build(
         metadata: &Metadata,
         map: &ClusterMap,
-        stored: Option<u64>,
+        total_bytes: Option<u64>,
     ) -> Result<Self, ReportError> {
-        let (moving, waiting) = (map.slots_moving(), next_moves(map, 0).remaining);
-        if moving + waiting == 0 {
+        let (moving_slots, waiting_slots) = (map.slots_moving(), next_moves(map, 0).remaining);
+        if moving_slots + waiting_slots == 0 {
             return Ok(Self::default());
         }
-        let rebalancing = fetch_rates(metadata).await?;
-        let slots = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
-        let stored = match stored {
-            Some(stored) => stored,
+        let rates = fetch_rates(metadata).await?;
+        let total_slots = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
+        let total_bytes = match total_bytes {
+            Some(total_bytes) => total_bytes,
             None => stored_bytes(metadata).await?,
         };
-        let bytes = stored / slots * (moving + waiting) as u64;
+        let bytes = total_bytes / total_slots * (moving_slots + waiting_slots) as u64;
         Ok(Self {
-            moving,
-            waiting,
+            moving_slots,
+            waiting_slots,
             bytes,
-            rebalancing,
+            rates,
         })
     }
 
     /// Estimates the remaining time from the last minute's rate, if that is known.
-    fn seconds(&self) -> Option<u64> {
-        self.bytes.checked_div(self.rebalancing.bytes_per_second?)
+    fn seconds_left(&self) -> Option<u64> {
+        self.bytes.checked_div(self.rates.bytes_per_second?)
     }
 
     /// Returns the line for `tenfour status`.
     pub fn to_text(&self) -> String {
-        if self.moving + self.waiting == 0 {
+        if self.moving_slots + self.waiting_slots == 0 {
             return "rebalancing: nothing to move".to_owned();
         }
-        let time = match (self.rebalancing.pace.slots, self.seconds()) {
-            (Some(0), _) if self.waiting > 0 => {
+        let time_text = match (self.rates.limits.slots, self.seconds_left()) {
+            (Some(0), _) if self.waiting_slots > 0 => {
                 "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
             (_, None) => "time left unknown".to_owned(),
             (_, Some(seconds)) => format!("about {} left", format_remaining(seconds)),
         };
-        let rate = self
-            .rebalancing
+        let rate_text = self
+            .rates
             .bytes_per_second
             .map_or(String::new(), |rate| format!(" at {}/s", ByteSize(rate)));
         format!(
-            "rebalancing: {} slots moving, {} queued, about {}{rate}; {time}",
-            self.moving,
-            self.waiting,
+            "rebalancing: {} slots moving, {} queued, about {}{rate_text}; {time_text}",
+            self.moving_slots,
+            self.waiting_slots,
             ByteSize(self.bytes)
         )
     }
@@ -96,8 +96,8 @@ impl RemainingMoves {
     /// Returns the machine-readable form.
     pub fn as_json(&self) -> serde_json::Value {
         json!({
-            "slots_moving": self.moving, "slots_waiting": self.waiting, "bytes_left": self.bytes,
-            "bytes_per_second": self.rebalancing.bytes_per_second, "seconds_left": self.seconds(), "paused": self.rebalancing.pace.slots == Some(0),
+            "slots_moving": self.moving_slots, "slots_waiting": self.waiting_slots, "bytes_left": self.bytes,
+            "bytes_per_second": self.rates.bytes_per_second, "seconds_left": self.seconds_left(), "paused": self.rates.limits.slots == Some(0),
         })
     }
 }
@@ -107,7 +107,7 @@ impl RemainingMoves {
 pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
-        Ok(_) | Err(MetadataError::Level { .. }) => Ok(Rebalancing::default()),
+        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(Rebalancing::default()),
         Err(error) => Err(error.into()),
     }
 }
@@ -115,11 +115,11 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
 /// Returns the nodes with disks that are waiting for admission.
 pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
     let pending_disks = map
-        .targets
+        .disks
         .values()
-        .filter(|target| target.state == TargetState::Held);
+        .filter(|disk| disk.state == DiskState::Held);
     pending_disks
-        .map(|target| target.node)
+        .map(|disk| disk.node)
         .collect::<BTreeSet<_>>()
         .into_iter()
         .collect()
@@ -149,24 +149,24 @@ mod tests {
             "rebalancing: nothing to move"
         );
         let mut remaining = RemainingMoves {
-            moving: 3,
-            waiting: 4,
+            moving_slots: 3,
+            waiting_slots: 4,
             bytes: 600 << 20,
-            rebalancing: Rebalancing::default(),
+            rates: Rebalancing::default(),
         };
         let text = "rebalancing: 3 slots moving, 4 queued, about 600MiB";
         assert_eq!(remaining.to_text(), format!("{text}; time left unknown"));
-        remaining.rebalancing.bytes_per_second = Some(2 << 20);
+        remaining.rates.bytes_per_second = Some(2 << 20);
         assert_eq!(
             remaining.to_text(),
             format!("{text} at 2MiB/s; about 5 min left")
         );
-        remaining.rebalancing.pace = RebalanceRate {
+        remaining.rates.limits = RebalanceRate {
             slots: Some(0),
             bytes_per_second: None,
         };
         assert!(remaining.to_text().contains("PAUSED"));
-        remaining.waiting = 0;
+        remaining.waiting_slots = 0;
         assert!(
             remaining.to_text().ends_with("about 5 min left"),
             "moves in progress continue while paused"

@@ -24,12 +24,14 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
         return Some(0);
     }
     let shard_bytes = total.bytes_rebuilt.checked_div(total.shards_rebuilt)?;
-    let active = status
+    let active_nodes = status
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0 && progress.bytes_per_second > 0);
-    let average_rate = total.bytes_per_second.checked_div(active.count() as u64)?;
-    let seconds = |progress: &RepairProgress| {
+    let average_rate = total
+        .bytes_per_second
+        .checked_div(active_nodes.count() as u64)?;
+    let node_seconds_left = |progress: &RepairProgress| {
         // Assume the average rate for a node that is between rounds.
         let rate = if progress.bytes_per_second > 0 {
             progress.bytes_per_second
@@ -45,30 +47,30 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0)
-        .filter_map(seconds)
+        .filter_map(node_seconds_left)
         .max()
 }
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let total = sum(status);
-    let nodes = status
+    let node_count = status
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0)
         .count();
-    let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
-    let current = match total.shards_left {
+    let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
+    let activity = match total.shards_left {
         0 => "nothing to do".to_owned(),
-        left => format!(
-            "{left} shards left on {nodes} nodes, {:.1} MiB/s now",
-            mib(total.bytes_per_second)
+        shards_left => format!(
+            "{shards_left} shards left on {node_count} nodes, {:.1} MiB/s now",
+            to_mib(total.bytes_per_second)
         ),
     };
     format!(
-        "repair: {current}; rebuilt since the nodes started: {} shards, {:.1} MiB",
+        "repair: {activity}; rebuilt since the nodes started: {} shards, {:.1} MiB",
         total.shards_rebuilt,
-        mib(total.bytes_rebuilt)
+        to_mib(total.bytes_rebuilt)
     )
 }
 
@@ -94,29 +96,29 @@ mod tests {
             bytes_read: 0,
             bytes_per_second,
         };
-        let left = |nodes: &[RepairProgress]| {
+        let estimate = |nodes: &[RepairProgress]| {
             let repair = (1..).map(NodeId).zip(nodes.iter().copied()).collect();
             seconds_left(&ClusterStatus {
                 repair,
                 ..ClusterStatus::default()
             })
         };
-        assert_eq!(left(&[]), Some(0));
+        assert_eq!(estimate(&[]), Some(0));
         assert_eq!(
-            left(&[node(100, 1000), node(100, 500), node(0, 0)]),
+            estimate(&[node(100, 1000), node(100, 500), node(0, 0)]),
             Some(200)
         );
         assert_eq!(
-            left(&[node(100, 1000), node(300, 0)]),
+            estimate(&[node(100, 1000), node(300, 0)]),
             Some(300),
             "an idle node is assumed to have the average rate"
         );
-        assert_eq!(left(&[node(100, 0)]), None, "no node is rebuilding");
-        let none_rebuilt = RepairProgress {
+        assert_eq!(estimate(&[node(100, 0)]), None, "no node is rebuilding");
+        let fresh_progress = RepairProgress {
             shards_rebuilt: 0,
             bytes_rebuilt: 0,
             ..node(100, 1000)
         };
-        assert_eq!(left(&[none_rebuilt]), None);
+        assert_eq!(estimate(&[fresh_progress]), None);
     }
 }

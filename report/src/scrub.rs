@@ -7,24 +7,24 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
     let (fulfilled, ended_seconds_ago) = (u64::MAX, Some(0));
     let mut total = ScrubProgress {
-        fulfilled,
+        completed_request: fulfilled,
         ended_seconds_ago,
         ..ScrubProgress::default()
     };
     for progress in status.scrub.values() {
-        total.fulfilled = total.fulfilled.min(progress.fulfilled);
-        total.running += progress.running;
+        total.completed_request = total.completed_request.min(progress.completed_request);
+        total.disks_in_progress += progress.disks_in_progress;
         total.bytes_read += progress.bytes_read;
         total.bytes_to_read += progress.bytes_to_read;
         total.ended_seconds_ago = total
             .ended_seconds_ago
             .zip(progress.ended_seconds_ago)
-            .map(|(longest, ago)| longest.max(ago));
-        total.whole += progress.whole;
+            .map(|(max_age, age)| max_age.max(age));
+        total.intact += progress.intact;
         total.damaged += progress.damaged;
         total.unreadable += progress.unreadable;
         total.missing += progress.missing;
-        total.left += progress.left;
+        total.pending_rebuilds += progress.pending_rebuilds;
     }
     total
 }
@@ -36,24 +36,24 @@ pub fn bad_shards(total: &ScrubProgress) -> u64 {
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(total: &ScrubProgress) -> String {
-    let current = match total.running {
+    let activity = match total.disks_in_progress {
         0 => "resting".to_owned(),
-        disks => {
+        disk_count => {
             let percent = 100 * total.bytes_read / total.bytes_to_read.max(1);
-            format!("scanning {disks} disks, {percent} % done")
+            format!("scanning {disk_count} disks, {percent} % done")
         }
     };
-    let last = match total.ended_seconds_ago {
+    let last_cycle = match total.ended_seconds_ago {
         None => "not every disk has been scanned yet".to_owned(),
-        Some(ago) => format!(
+        Some(age) => format!(
             "every disk was fully scanned within the last {}",
-            format_age(ago)
+            format_age(age)
         ),
     };
     format!(
-        "scrub: {current}; {last}; bad shards since the nodes started: {}, awaiting repair: {}",
+        "scrub: {activity}; {last_cycle}; bad shards since the nodes started: {}, awaiting repair: {}",
         bad_shards(total),
-        total.left
+        total.pending_rebuilds
     )
 }
 
@@ -69,9 +69,9 @@ fn format_age(seconds: u64) -> String {
 /// Returns the machine-readable form.
 pub fn as_json(total: &ScrubProgress) -> Value {
     json!({
-        "disks_reading": total.running, "bytes_read": total.bytes_read, "bytes_to_read": total.bytes_to_read,
-        "ended_seconds_ago": total.ended_seconds_ago, "shards_whole": total.whole, "shards_damaged": total.damaged,
-        "shards_unreadable": total.unreadable, "shards_missing": total.missing, "shards_left": total.left,
+        "disks_reading": total.disks_in_progress, "bytes_read": total.bytes_read, "bytes_to_read": total.bytes_to_read,
+        "ended_seconds_ago": total.ended_seconds_ago, "shards_whole": total.intact, "shards_damaged": total.damaged,
+        "shards_unreadable": total.unreadable, "shards_missing": total.missing, "shards_left": total.pending_rebuilds,
     })
 }
 
@@ -81,28 +81,28 @@ mod tests {
 
     #[test]
     fn line_shows_progress_last_cycle_and_bad_shards() {
-        let quiet = ScrubProgress {
+        let idle_progress = ScrubProgress {
             ended_seconds_ago: Some(200_000),
             ..ScrubProgress::default()
         };
         assert_eq!(
-            to_text(&quiet),
+            to_text(&idle_progress),
             "scrub: resting; every disk was fully scanned within the last 3 days; bad shards \
              since the nodes started: 0, awaiting repair: 0"
         );
         let (bytes_read, bytes_to_read) = (50, 200);
-        let busy = ScrubProgress {
-            running: 2,
+        let busy_progress = ScrubProgress {
+            disks_in_progress: 2,
             bytes_read,
             bytes_to_read,
             damaged: 2,
             missing: 1,
-            left: 1,
-            ..quiet
+            pending_rebuilds: 1,
+            ..idle_progress
         };
         let text = to_text(&ScrubProgress {
             ended_seconds_ago: None,
-            ..busy
+            ..busy_progress
         });
         assert_eq!(
             text,

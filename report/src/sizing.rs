@@ -4,23 +4,23 @@ use tenfour_placement::Tolerance;
 
 /// Returns one warning for each kind of loss that the cluster does not survive. `replica_count` is
 /// the number of metadata replicas, if known.
-pub fn warnings(tolerance: Tolerance, replicas: Option<usize>) -> Vec<String> {
+pub fn warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<String> {
     let mut warnings = Vec::new();
     if tolerance.nodes == 0 {
-        let disks = match tolerance.disks {
+        let disk_tolerance_text = match tolerance.disks {
             0 => "It does not survive the loss of a disk either".to_owned(),
             1 => "It survives the loss of any 1 disk".to_owned(),
             disks => format!("It survives the loss of any {disks} disks"),
         };
         warnings.push(format!(
             "warning: this cluster does not survive the loss of a host: that takes four or more \
-             hosts with a node, since a stripe can lose only 4 of its 14 shards. {disks}."
+             hosts with a node, since a stripe can lose only 4 of its 14 shards. {disk_tolerance_text}."
         ));
     }
-    if let Some(replicas @ 1..=2) = replicas {
+    if let Some(replica_count @ 1..=2) = replica_count {
         warnings.push(format!(
             "warning: the metadata does not survive the loss of a replica or its disk: that takes \
-             three replicas, and this cluster has {replicas}."
+             three replicas, and this cluster has {replica_count}."
         ));
     }
     warnings

@@ -6,10 +6,10 @@
 use crate::units::ByteSize;
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_placement::{ClusterMap, NodeState, TargetState, free_capacity_by_disk};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{DiskId, NodeId};
 
 /// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty, because a record that does not fit
 /// at the end of a segment goes into the next.
@@ -23,39 +23,36 @@ pub struct SpaceUsage<'a> {
     /// Total bytes available for shards.
     pub capacity_bytes: u64,
     /// The disk with the highest fill ratio, and its node.
-    pub fullest: Option<(NodeId, &'a TargetStatus)>,
+    pub fullest_disk: Option<(NodeId, &'a DiskStatus)>,
 }
 
 impl<'a> SpaceUsage<'a> {
     /// Sums the usage of the disks that accept shards, excluding those that are draining, out or
     /// waiting for admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
-        Self::sum(status, |node, target| {
-            accepts_shards(&status.map, node, target)
-        })
+        Self::sum(status, |node, disk| accepts_shards(&status.map, node, disk))
     }
 
     /// Sums the usage of one node's disks.
     pub fn for_node(status: &'a ClusterStatus, node: NodeId) -> Self {
-        Self::sum(status, |reported, _| reported == node)
+        Self::sum(status, |reporting_node, _| reporting_node == node)
     }
 
     /// Sums the nodes' latest reports.
-    fn sum(status: &'a ClusterStatus, include: impl Fn(NodeId, TargetId) -> bool) -> Self {
-        let reported = status.targets.iter();
-        let targets =
-            reported.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
+    fn sum(status: &'a ClusterStatus, is_included: impl Fn(NodeId, DiskId) -> bool) -> Self {
+        let reports = status.disks.iter();
+        let disks = reports.flat_map(|(node, disks)| disks.iter().map(|disk| (*node, disk)));
         let mut usage = Self::default();
-        for (node, target) in
-            targets.filter(|(node, target)| target.healthy && include(*node, target.target))
+        for (node, disk) in
+            disks.filter(|(node, disk)| disk.healthy && is_included(*node, disk.disk))
         {
-            usage.used_bytes += target.used_bytes;
-            usage.capacity_bytes += target.capacity_bytes;
+            usage.used_bytes += disk.used_bytes;
+            usage.capacity_bytes += disk.capacity_bytes;
             if usage
-                .fullest
-                .is_none_or(|(_, fullest)| fill_ratio(target) > fill_ratio(fullest))
+                .fullest_disk
+                .is_none_or(|(_, fullest_disk)| fill_ratio(disk) > fill_ratio(fullest_disk))
             {
-                usage.fullest = Some((node, target));
+                usage.fullest_disk = Some((node, disk));
             }
         }
         usage
@@ -63,112 +60,111 @@ impl<'a> SpaceUsage<'a> {
 
     /// Returns the percentage used, or `None` if no disk is in service.
     pub fn used_percent(&self) -> Option<f64> {
-        self.fullest
+        self.fullest_disk
             .map(|_| used_fraction(self.used_bytes, self.capacity_bytes) * 100.0)
     }
 }
 
-fn accepts_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
+fn accepts_shards(map: &ClusterMap, node: NodeId, disk: DiskId) -> bool {
     map.nodes
         .get(&node)
         .is_some_and(|node| node.state != NodeState::Out)
         && map
-            .targets
-            .get(&target)
-            .is_some_and(|target| target.state == TargetState::Up)
+            .disks
+            .get(&disk)
+            .is_some_and(|disk| disk.state == DiskState::Up)
 }
 
 /// Bytes of objects that can still be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ObjectSpace {
     /// Bytes until PUTs are rejected.
-    pub total: u64,
+    pub total_bytes: u64,
     /// The part of `total_bytes` that can be stored with the same node tolerance as when no disk is
     /// full.
-    pub at_full_width: u64,
+    pub full_width_bytes: u64,
 }
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
-    let node_free_bytes = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
-        let writable = targets
+    let node_free_bytes = |(node, targets): (&NodeId, &Vec<DiskStatus>)| {
+        let writable_disks = targets
             .iter()
-            .filter(|target| target.healthy && accepts_shards(&status.map, *node, target.target));
-        Some(writable.map(free_bytes).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
+            .filter(|disk| disk.healthy && accepts_shards(&status.map, *node, disk.disk));
+        Some(writable_disks.map(free_bytes).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
     };
     let space = free_capacity_by_disk(
         &status
-            .targets
+            .disks
             .iter()
             .filter_map(node_free_bytes)
             .collect::<Vec<_>>(),
     );
     // Ten of fourteen shards are data.
-    let objects = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
+    let to_object_bytes = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     ObjectSpace {
-        total: objects(space.shard_bytes),
-        at_full_width: objects(space.full_tolerance_bytes),
+        total_bytes: to_object_bytes(space.shard_bytes),
+        full_width_bytes: to_object_bytes(space.full_tolerance_bytes),
     }
 }
 
 /// Returns a disk's free bytes, minus the allowance for unused segment ends.
-fn free_bytes(target: &TargetStatus) -> u64 {
-    let unusable = target.capacity_bytes / UNUSABLE_DIVISOR;
-    target
-        .capacity_bytes
-        .saturating_sub(target.used_bytes)
-        .saturating_sub(unusable)
+fn free_bytes(disk: &DiskStatus) -> u64 {
+    let unusable_bytes = disk.capacity_bytes / UNUSABLE_DIVISOR;
+    disk.capacity_bytes
+        .saturating_sub(disk.used_bytes)
+        .saturating_sub(unusable_bytes)
 }
 
 /// Returns a disk's fill ratio, from 0 to 1. A disk with zero capacity counts as full.
-fn fill_ratio(target: &TargetStatus) -> f64 {
-    used_fraction(target.used_bytes, target.capacity_bytes)
+fn fill_ratio(disk: &DiskStatus) -> f64 {
+    used_fraction(disk.used_bytes, disk.capacity_bytes)
 }
 
-fn used_fraction(used: u64, capacity: u64) -> f64 {
-    if capacity == 0 {
+fn used_fraction(used_bytes: u64, capacity_bytes: u64) -> f64 {
+    if capacity_bytes == 0 {
         1.0
     } else {
-        used as f64 / capacity as f64
+        used_bytes as f64 / capacity_bytes as f64
     }
 }
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let space = SpaceUsage::for_cluster(status);
-    let (Some(percent), Some((node, target))) = (space.used_percent(), space.fullest) else {
+    let (Some(percent), Some((node, disk))) = (space.used_percent(), space.fullest_disk) else {
         return "space: no disk in service has reported yet".to_owned();
     };
-    let left = object_bytes_left(status);
-    let objects = match (left.total, left.at_full_width) {
+    let object_space = object_bytes_left(status);
+    let capacity_text = match (object_space.total_bytes, object_space.full_width_bytes) {
         (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
-        (all, full_width) if full_width == all => {
-            format!("room for about {} of objects", ByteSize(all))
+        (total_bytes, full_width_bytes) if full_width_bytes == total_bytes => {
+            format!("room for about {} of objects", ByteSize(total_bytes))
         }
-        (all, full_width) => {
+        (total_bytes, full_width_bytes) => {
             format!(
                 "room for about {} of objects, {} of it at full width",
-                ByteSize(all),
-                ByteSize(full_width)
+                ByteSize(total_bytes),
+                ByteSize(full_width_bytes)
             )
         }
     };
     format!(
-        "space: {percent:.1} % of {} used, {objects}; the fullest disk, {} of {node}: {:.1} %",
+        "space: {percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node}: {:.1} %",
         ByteSize(space.capacity_bytes),
-        target.target,
-        fill_ratio(target) * 100.0
+        disk.disk,
+        fill_ratio(disk) * 100.0
     )
 }
 
 /// Returns the machine-readable form.
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let (space, left) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
+    let (space, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({
         "used_bytes": space.used_bytes, "capacity_bytes": space.capacity_bytes,
-        "object_bytes_left": left.total, "object_bytes_left_at_full_width": left.at_full_width,
-        "fullest": space.fullest.map(|(node, target)| json!({
-            "node": node.0, "target": target.target.0, "used_percent": fill_ratio(target) * 100.0,
+        "object_bytes_left": object_space.total_bytes, "object_bytes_left_at_full_width": object_space.full_width_bytes,
+        "fullest": space.fullest_disk.map(|(node, target)| json!({
+            "node": node.0, "target": target.disk.0, "used_percent": fill_ratio(target) * 100.0,
         })),
     })
 }
@@ -177,13 +173,13 @@ pub fn as_json(status: &ClusterStatus) -> Value {
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tenfour_placement::{Node, Target};
+    use tenfour_placement::{Disk, Node};
 
     #[test]
     fn ineligible_disks_add_no_capacity_and_fullest_is_named() {
         let gib = 1 << 30;
-        let reported = |id, capacity_gib: u64, healthy| TargetStatus {
-            target: TargetId(id),
+        let disk_status = |id, capacity_gib: u64, healthy| DiskStatus {
+            disk: DiskId(id),
             healthy,
             shards: 1,
             used_bytes: gib / 2,
@@ -195,7 +191,7 @@ mod tests {
             rack: "r".to_owned(),
             endpoints: Vec::new(),
         };
-        let target = |node, state| Target {
+        let disk = |node, state| Disk {
             node: NodeId(node),
             weight: 1,
             state,
@@ -208,31 +204,31 @@ mod tests {
             ]
             .map(|(id, state)| (NodeId(id), node(state)))
             .into(),
-            targets: [
-                (1, target(1, TargetState::Up)),
-                (2, target(1, TargetState::Up)),
-                (3, target(2, TargetState::Up)),
-                (4, target(2, TargetState::Draining)),
-                (5, target(3, TargetState::Up)),
+            disks: [
+                (1, disk(1, DiskState::Up)),
+                (2, disk(1, DiskState::Up)),
+                (3, disk(2, DiskState::Up)),
+                (4, disk(2, DiskState::Draining)),
+                (5, disk(3, DiskState::Up)),
             ]
-            .map(|(id, target)| (TargetId(id), target))
+            .map(|(id, disk)| (DiskId(id), disk))
             .into(),
             ..ClusterMap::default()
         };
-        let targets = [
+        let disks = [
             (
                 NodeId(1),
-                vec![reported(1, 10, true), reported(2, 100, false)],
+                vec![disk_status(1, 10, true), disk_status(2, 100, false)],
             ),
             (
                 NodeId(2),
-                vec![reported(3, 4, true), reported(4, 100, true)],
+                vec![disk_status(3, 4, true), disk_status(4, 100, true)],
             ),
-            (NodeId(3), vec![reported(5, 100, true)]),
+            (NodeId(3), vec![disk_status(5, 100, true)]),
         ];
         let status = ClusterStatus {
             map: Arc::new(map),
-            targets: targets.into(),
+            disks: disks.into(),
             ..ClusterStatus::default()
         };
         let text = to_text(&status);
@@ -252,20 +248,20 @@ mod tests {
     fn free_space_on_too_few_disks_is_unusable() {
         let mut map = ClusterMap::default();
         let status = |map: &ClusterMap, used: [u64; 14]| {
-            let target = |(id, used_bytes): (u32, u64)| TargetStatus {
-                target: TargetId(id),
+            let disk = |(id, used_mib): (u32, u64)| DiskStatus {
+                disk: DiskId(id),
                 healthy: true,
                 shards: 1,
-                used_bytes: used_bytes << 20,
+                used_bytes: used_mib << 20,
                 capacity_bytes: if id <= 11 { 640 << 20 } else { 3 << 30 },
                 flushes: 0,
             };
-            let reported = (1..)
+            let reports = (1..)
                 .zip(used)
-                .map(|reported| (NodeId(reported.0), vec![target(reported)]));
+                .map(|node_usage| (NodeId(node_usage.0), vec![disk(node_usage)]));
             ClusterStatus {
                 map: Arc::new(map.clone()),
-                targets: reported.collect(),
+                disks: reports.collect(),
                 ..ClusterStatus::default()
             }
         };
@@ -276,36 +272,36 @@ mod tests {
                 endpoints: Vec::new(),
             };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
-        let empty = object_bytes_left(&status(&map, [0; 14]));
+        let empty_space = object_bytes_left(&status(&map, [0; 14]));
         assert_eq!(
-            (empty.total >> 20, empty.at_full_width),
-            (6300, empty.total),
+            (empty_space.total_bytes >> 20, empty_space.full_width_bytes),
+            (6300, empty_space.total_bytes),
             "nearly 640 MiB for each of the ten data shards"
         );
-        let full = status(&map, [635; 14]);
+        let full_status = status(&map, [635; 14]);
         assert_eq!(
-            object_bytes_left(&full),
+            object_bytes_left(&full_status),
             ObjectSpace {
-                total: 0,
-                at_full_width: 0
+                total_bytes: 0,
+                full_width_bytes: 0
             }
         );
         assert!(
-            to_text(&full).contains("NO space for objects"),
+            to_text(&full_status).contains("NO space for objects"),
             "{}",
-            to_text(&full)
+            to_text(&full_status)
         );
-        let five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
-        let text = to_text(&status(&map, five_full));
+        let used_mib_with_five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
+        let text = to_text(&status(&map, used_mib_with_five_full));
         assert!(
             text.contains("of objects, 0B of it at full width"),
             "{text}"

@@ -14,7 +14,7 @@ use tenfour_types::{BucketId, MetaGroupId};
 pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),
-        Ok(_) | Err(MetadataError::Level { .. }) => Ok(Splits::default()),
+        Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(Splits::default()),
         Err(error) => Err(error.into()),
     }
 }
@@ -25,7 +25,7 @@ pub fn to_text(splits: &Splits) -> Option<String> {
         parent,
         child,
         phase,
-        copied,
+        replicas_with_copy: copied,
     } = splits.current.as_ref()?;
     let progress = match phase {
         SplitPhase::Copying => format!("{} replicas have a copy", copied.len()),
@@ -43,22 +43,22 @@ pub fn to_text(splits: &Splits) -> Option<String> {
 
 /// Returns the machine-readable form.
 pub fn as_json(splits: &Splits) -> Value {
-    let current = splits.current.as_ref().map(|split| {
+    let split_json = splits.current.as_ref().map(|split| {
         let phase = match split.phase {
             SplitPhase::Copying => "copying",
             SplitPhase::Bootstrapping => "founding",
             SplitPhase::Trimming => "trimming",
         };
-        json!({ "parent": split.parent.0, "child": split.child.0, "phase": phase, "copied": split.copied })
+        json!({ "parent": split.parent.0, "child": split.child.0, "phase": phase, "copied": split.replicas_with_copy })
     });
-    json!({ "current": current, "objects_max": splits.objects_max })
+    json!({ "current": split_json, "objects_max": splits.objects_max })
 }
 
 /// Returns each group's object count, or an empty map while usage is still being counted.
-pub async fn objects(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
+pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
-    let mut objects: BTreeMap<MetaGroupId, u64> = metadata
+    let mut object_counts: BTreeMap<MetaGroupId, u64> = metadata
         .index_groups()
         .into_iter()
         .map(|group| (group, 0))
@@ -73,11 +73,11 @@ pub async fn objects(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, 
             let IndexResponse::Usage(Some(usage)) = response.response else {
                 return Ok(BTreeMap::new());
             };
-            *objects.entry(group).or_default() +=
+            *object_counts.entry(group).or_default() +=
                 usage.iter().map(|usage| usage.used.objects).sum::<u64>();
         }
     }
-    Ok(objects)
+    Ok(object_counts)
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
             parent,
             child,
             phase: SplitPhase::Copying,
-            copied,
+            replicas_with_copy: copied,
         });
         let splits = Splits {
             current,

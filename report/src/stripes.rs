@@ -8,7 +8,7 @@ use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::record::record_bytes;
-use tenfour_types::{MetaGroupId, Scaled, StripeId, StripeRow, TargetId};
+use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Rows per query: the maximum for one response. That many rows take at most about 1.5 MB of a 4
@@ -22,26 +22,26 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
-        let mut after = None;
-        while let Some(page) = page(
+        let mut cursor = None;
+        while let Some(page) = fetch_page(
             metadata,
             group,
             IndexQuery::Stripes {
-                after,
+                after: cursor,
                 limit: ROWS_PER_QUERY,
             },
         )
         .await?
         {
-            after = page.last().map(|row| row.id);
+            cursor = page.last().map(|row| row.id);
             rows.extend(page);
         }
     }
     rows.sort_by_key(|row| row.id);
-    rows.dedup_by(|other, row| {
-        let is_same = other.id == row.id;
+    rows.dedup_by(|duplicate, row| {
+        let is_same = duplicate.id == row.id;
         if is_same {
-            row.live_bytes = row.live_bytes.saturating_add(other.live_bytes);
+            row.live_bytes = row.live_bytes.saturating_add(duplicate.live_bytes);
         }
         is_same
     });
@@ -53,18 +53,18 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     let mut bytes = 0;
     let deadline = Instant::now() + COUNT_TIMEOUT.scaled();
     for group in metadata.index_groups() {
-        let mut after = None;
-        while let Some(rows) = page(
+        let mut cursor = None;
+        while let Some(rows) = fetch_page(
             metadata,
             group,
             IndexQuery::Stripes {
-                after,
+                after: cursor,
                 limit: ROWS_PER_QUERY,
             },
         )
         .await?
         {
-            after = rows.last().map(|row| row.id);
+            cursor = rows.last().map(|row| row.id);
             bytes += rows
                 .iter()
                 .map(|row| (record_bytes(row.shard_bytes()) * TOTAL_SHARDS) as u64)
@@ -78,25 +78,28 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
 }
 
 /// Counts the misplaced shards on these disks.
-pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<usize, ReportError> {
+pub async fn count_misplaced_shards(
+    metadata: &Metadata,
+    disks: &[DiskId],
+) -> Result<usize, ReportError> {
     loop {
         let (mut count, groups) = (0, metadata.index_groups());
         for group in &groups {
-            let mut after = None;
-            while let Some(rows) = page(
+            let mut cursor = None;
+            while let Some(rows) = fetch_page(
                 metadata,
                 *group,
                 IndexQuery::StripesWithOverrides {
-                    after,
+                    after: cursor,
                     limit: ROWS_PER_QUERY,
                 },
             )
             .await?
             {
-                after = rows.last().map(|row| row.id);
+                cursor = rows.last().map(|row| row.id);
                 let overrides = rows.iter().flat_map(|row| &row.overrides);
                 count += overrides
-                    .filter(|entry| targets.contains(&entry.target))
+                    .filter(|entry| disks.contains(&entry.disk))
                     .count();
             }
         }
@@ -109,13 +112,13 @@ pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<u
 }
 
 /// Runs a query for stripe rows. Returns `None` for an empty page.
-pub async fn page(
+pub async fn fetch_page(
     metadata: &Metadata,
     group: MetaGroupId,
     query: IndexQuery,
 ) -> Result<Option<Vec<StripeRow>>, ReportError> {
     let IndexResponse::Stripes(page) = metadata.query(group, query).await?.response else {
-        return Err(ReportError::Unexpected(group.to_string()));
+        return Err(ReportError::UnexpectedResponse(group.to_string()));
     };
     Ok(Some(page).filter(|page| !page.is_empty()))
 }
@@ -127,7 +130,7 @@ pub(crate) async fn is_responsive(
     group: MetaGroupId,
     time_limit: Duration,
 ) -> bool {
-    let read = metadata.query(
+    let probe = metadata.query(
         group,
         IndexQuery::StripesWithOverrides {
             after: None,
@@ -135,7 +138,7 @@ pub(crate) async fn is_responsive(
         },
     );
     matches!(
-        timeout(time_limit, read).await,
+        timeout(time_limit, probe).await,
         Ok(Ok(_) | Err(MetadataError::GroupSplit))
     )
 }
@@ -144,18 +147,18 @@ pub(crate) async fn is_responsive(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StripeRedundancy {
     /// Number of stripes scanned; `None` if the whole table was not scanned.
-    pub stripes: Option<u64>,
+    pub scanned: Option<u64>,
     /// Stripes with a missing or misplaced shard.
-    pub below: u64,
+    pub degraded: u64,
     /// The subset of `degraded` that cannot be read now.
     pub unreadable: u64,
     /// The lowest tolerance among the degraded stripes that are readable.
-    pub worst: Option<Tolerance>,
+    pub worst_tolerance: Option<Tolerance>,
     /// Whether all stripes with misplaced shards were scanned. If not, the cluster's tolerance may
     /// be lower than reported.
-    pub complete: bool,
+    pub is_complete: bool,
     /// If false, `degraded` and `unreadable` are lower bounds.
-    pub counts_exact: bool,
+    pub has_exact_counts: bool,
 }
 
 impl StripeRedundancy {
@@ -168,45 +171,45 @@ impl StripeRedundancy {
         misplaced_timeout: Duration,
         full_scan_timeout: Duration,
     ) -> Self {
-        let query = |after| IndexQuery::StripesWithOverrides {
-            after,
+        let query = |cursor| IndexQuery::StripesWithOverrides {
+            after: cursor,
             limit: ROWS_PER_QUERY,
         };
-        let misplaced = Self::count(metadata, map, groups, query, misplaced_timeout).await;
+        let misplaced_scan = Self::run_pass(metadata, map, groups, query, misplaced_timeout).await;
         let is_full_width = map.groups_at_full_width() == map.groups.len();
         if is_full_width || full_scan_timeout.is_zero() {
             return Self {
-                stripes: None,
-                counts_exact: is_full_width && misplaced.complete,
-                ..misplaced
+                scanned: None,
+                has_exact_counts: is_full_width && misplaced_scan.is_complete,
+                ..misplaced_scan
             };
         }
-        let query = |after| IndexQuery::Stripes {
-            after,
+        let query = |cursor| IndexQuery::Stripes {
+            after: cursor,
             limit: ROWS_PER_QUERY,
         };
-        let full_scan = Self::count(metadata, map, groups, query, full_scan_timeout).await;
-        if full_scan.complete {
+        let full_scan = Self::run_pass(metadata, map, groups, query, full_scan_timeout).await;
+        if full_scan.is_complete {
             return Self {
-                counts_exact: true,
+                has_exact_counts: true,
                 ..full_scan
             };
         }
         Self {
-            stripes: None,
-            below: full_scan.below.max(misplaced.below),
-            unreadable: full_scan.unreadable.max(misplaced.unreadable),
-            worst: full_scan
-                .worst
+            scanned: None,
+            degraded: full_scan.degraded.max(misplaced_scan.degraded),
+            unreadable: full_scan.unreadable.max(misplaced_scan.unreadable),
+            worst_tolerance: full_scan
+                .worst_tolerance
                 .into_iter()
-                .chain(misplaced.worst)
-                .reduce(Tolerance::lowest),
-            ..misplaced
+                .chain(misplaced_scan.worst_tolerance)
+                .reduce(Tolerance::min_with),
+            ..misplaced_scan
         }
     }
 
     /// Runs one pass. An error or the time limit leaves the result incomplete.
-    async fn count(
+    async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,
         groups: &[MetaGroupId],
@@ -216,56 +219,64 @@ impl StripeRedundancy {
         let mut totals = Self::default();
         let deadline = Instant::now() + timeout;
         for group in groups {
-            let mut after = None;
+            let mut cursor = None;
             loop {
-                let Ok(Ok(rows)) = timeout_at(deadline, page(metadata, *group, query(after))).await
+                let Ok(Ok(rows)) =
+                    timeout_at(deadline, fetch_page(metadata, *group, query(cursor))).await
                 else {
                     return totals;
                 };
                 let Some(rows) = rows else { break };
-                after = rows.last().map(|row| row.id);
+                cursor = rows.last().map(|row| row.id);
                 rows.iter().for_each(|row| totals.add(map, row));
             }
         }
         Self {
-            complete: true,
+            is_complete: true,
             ..totals
         }
     }
 
     fn add(&mut self, map: &ClusterMap, row: &StripeRow) {
-        *self.stripes.get_or_insert(0) += 1;
+        *self.scanned.get_or_insert(0) += 1;
         if map.redundancy(row).is_full() {
             return;
         }
-        self.below += 1;
+        self.degraded += 1;
         match map.stripe_tolerance(row) {
             None => self.unreadable += 1,
-            Some(tolerance) => self.worst = Some(tolerance.lowest(self.worst.unwrap_or(tolerance))),
+            Some(tolerance) => {
+                self.worst_tolerance =
+                    Some(tolerance.min_with(self.worst_tolerance.unwrap_or(tolerance)));
+            }
         }
     }
 }
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(redundancy: &StripeRedundancy) -> String {
-    let total = redundancy
-        .stripes
+    let total_text = redundancy
+        .scanned
         .map_or(String::new(), |stripes| format!(" of {stripes}"));
-    let worst = match (redundancy.below, redundancy.unreadable, redundancy.worst) {
+    let worst_text = match (
+        redundancy.degraded,
+        redundancy.unreadable,
+        redundancy.worst_tolerance,
+    ) {
         (0, ..) => String::new(),
         (_, 0, Some(Tolerance { nodes, disks })) => {
             format!("; the worst survives the loss of {nodes} more nodes or {disks} more disks")
         }
         (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
     };
-    let rest = if redundancy.counts_exact {
+    let caveat = if redundancy.has_exact_counts {
         ""
     } else {
         " (not all stripes were counted)"
     };
     format!(
-        "stripes below full width: {}{total}{worst}{rest}",
-        redundancy.below
+        "stripes below full width: {}{total_text}{worst_text}{caveat}",
+        redundancy.degraded
     )
 }
 
@@ -275,34 +286,35 @@ mod tests {
 
     #[test]
     fn degraded_stripes_are_reported_with_tolerance() {
-        let width = |below, unreadable, worst: Option<usize>| StripeRedundancy {
-            stripes: Some(9),
-            below,
-            unreadable,
-            worst: worst.map(|nodes| Tolerance { nodes, disks: 2 }),
-            complete: true,
-            counts_exact: true,
-        };
+        let redundancy =
+            |degraded, unreadable, worst_node_tolerance: Option<usize>| StripeRedundancy {
+                scanned: Some(9),
+                degraded,
+                unreadable,
+                worst_tolerance: worst_node_tolerance.map(|nodes| Tolerance { nodes, disks: 2 }),
+                is_complete: true,
+                has_exact_counts: true,
+            };
         assert_eq!(
-            to_text(&width(0, 0, None)),
+            to_text(&redundancy(0, 0, None)),
             "stripes below full width: 0 of 9"
         );
-        let text = to_text(&width(4, 0, Some(1)));
+        let text = to_text(&redundancy(4, 0, Some(1)));
         assert_eq!(
             text,
             "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes or 2 \
              more disks"
         );
-        let text = to_text(&width(4, 3, Some(0)));
+        let text = to_text(&redundancy(4, 3, Some(0)));
         assert_eq!(
             text,
             "stripes below full width: 4 of 9; 3 of them cannot be read now"
         );
-        let partial = StripeRedundancy {
-            stripes: None,
-            counts_exact: false,
-            ..width(0, 0, None)
+        let partial_result = StripeRedundancy {
+            scanned: None,
+            has_exact_counts: false,
+            ..redundancy(0, 0, None)
         };
-        assert!(to_text(&partial).ends_with("(not all stripes were counted)"));
+        assert!(to_text(&partial_result).ends_with("(not all stripes were counted)"));
     }
 }

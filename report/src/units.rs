@@ -41,18 +41,18 @@ impl ByteSize {
 impl FromStr for ByteSize {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let malformed = || UnitError::Size(text.to_owned());
+        let parse_error = || UnitError::Size(text.to_owned());
         let trimmed = text.trim();
         let (number, factor) = UNITS
             .iter()
             .find_map(|(unit, factor)| trimmed.strip_suffix(unit).map(|number| (number, *factor)))
             .unwrap_or((trimmed, 1));
-        let number: f64 = number.trim().parse().map_err(|_| malformed())?;
+        let number: f64 = number.trim().parse().map_err(|_| parse_error())?;
         let bytes = number * factor as f64;
         if bytes.is_finite() && (0.0..9e18).contains(&bytes) {
             Ok(Self(bytes as u64))
         } else {
-            Err(malformed())
+            Err(parse_error())
         }
     }
 }
@@ -73,10 +73,10 @@ impl fmt::Display for ByteSize {
 
 impl Serialize for ByteSize {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let exact = UNITS
+        let exact_unit = UNITS
             .iter()
             .find(|(_, factor)| self.0 >= *factor && self.0.is_multiple_of(*factor));
-        let (unit, factor) = exact.unwrap_or(&("B", 1));
+        let (unit, factor) = exact_unit.unwrap_or(&("B", 1));
         serializer.collect_str(&format_args!("{}{unit}", self.0 / factor))
     }
 }
@@ -109,7 +109,7 @@ impl Default for Period {
 }
 
 /// Longest unit first, except that `ms` must be matched before `s`.
-const PERIODS: [(&str, u64); 5] = [
+const PERIOD_UNITS: [(&str, u64); 5] = [
     ("days", 86_400_000),
     ("h", 3_600_000),
     ("min", 60_000),
@@ -120,29 +120,29 @@ const PERIODS: [(&str, u64); 5] = [
 impl FromStr for Period {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let malformed = || UnitError::Period(text.to_owned());
+        let parse_error = || UnitError::Period(text.to_owned());
         let trimmed = text.trim();
         if trimmed == "0" {
             return Ok(Self(Duration::ZERO));
         }
-        let split = PERIODS
+        let number_and_factor = PERIOD_UNITS
             .iter()
             .find_map(|(unit, factor)| Some((trimmed.strip_suffix(unit)?, *factor)));
-        let (number, factor) = split.ok_or_else(malformed)?;
+        let (number, factor) = number_and_factor.ok_or_else(parse_error)?;
         let ms = number
             .trim()
             .parse::<u64>()
             .ok()
             .and_then(|number| number.checked_mul(factor));
         ms.map(|ms| Self(Duration::from_millis(ms)))
-            .ok_or_else(malformed)
+            .ok_or_else(parse_error)
     }
 }
 
 impl fmt::Display for Period {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis() as u64;
-        match PERIODS
+        match PERIOD_UNITS
             .iter()
             .filter(|(unit, _)| *unit != "ms")
             .find(|(_, factor)| ms.is_multiple_of(*factor))
@@ -171,8 +171,8 @@ impl<'de> Deserialize<'de> for Period {
 }
 
 /// Formats the approximate time since `timestamp_ms`, given in milliseconds since the Unix epoch.
-pub fn age(moment_ms: u64) -> String {
-    format_elapsed(now_ms().saturating_sub(moment_ms) / 1000)
+pub fn format_age_since(timestamp_ms: u64) -> String {
+    format_elapsed(now_ms().saturating_sub(timestamp_ms) / 1000)
 }
 
 /// Returns this machine's time in milliseconds since the Unix epoch.

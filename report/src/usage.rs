@@ -13,7 +13,7 @@ use tenfour_types::{BucketId, BucketName};
 #[derive(Clone, Debug)]
 pub struct BucketUsageReport {
     pub bucket: Bucket,
-    pub used: Usage,
+    pub usage: Usage,
     pub quota: Quota,
 }
 
@@ -22,26 +22,26 @@ pub struct BucketUsageReport {
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,
-    only: Option<&BucketName>,
+    name_filter: Option<&BucketName>,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let buckets = config
         .buckets
         .values()
-        .filter(|bucket| only.is_none_or(|name| bucket.name == *name));
+        .filter(|bucket| name_filter.is_none_or(|name| bucket.name == *name));
     fetch_for(metadata, config, buckets.collect()).await
 }
 
 /// Like `fetch`, for up to `limit` buckets whose names sort after `after`.
-pub async fn page(
+pub async fn fetch_page(
     metadata: &Metadata,
     config: &Config,
     after: Option<&BucketName>,
     limit: usize,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
-    let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+    let start_bound = after.map_or(Bound::Unbounded, Bound::Excluded);
     let buckets = config
         .buckets
-        .range::<BucketName, _>((from, Bound::Unbounded))
+        .range::<BucketName, _>((start_bound, Bound::Unbounded))
         .map(|(_, bucket)| bucket);
     fetch_for(metadata, config, buckets.take(limit).collect()).await
 }
@@ -52,14 +52,14 @@ async fn fetch_for(
     buckets: Vec<&Bucket>,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let ids: Vec<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
-    let to_report = |(bucket, used): (&Bucket, Usage)| {
-        let quota = Quota::from_settings(&config.settings_of(bucket.id));
+    let to_report = |(bucket, usage): (&Bucket, Usage)| {
+        let quota = Quota::from_settings(&config.bucket_settings(bucket.id));
         BucketUsageReport {
             bucket: bucket.clone(),
-            used,
+            usage,
             quota,
         }
     };
-    let used = metadata.usage(&ids).await?;
-    Ok(used.map(|used| buckets.into_iter().zip(used).map(to_report).collect()))
+    let usages = metadata.usage(&ids).await?;
+    Ok(usages.map(|usages| buckets.into_iter().zip(usages).map(to_report).collect()))
 }

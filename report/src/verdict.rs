@@ -1,8 +1,8 @@
 //! Rates a [`Health`] as a state, a one-sentence summary, and a list of other findings.
 
-use crate::disks::offline_disks;
+use crate::disks::describe_offline_disks;
 use crate::gateways::{GatewayLease, describe_silent, leases};
-use crate::health::state_of;
+use crate::health::state_label;
 use crate::model::Health;
 use crate::rebalancing::describe_pending_nodes;
 use crate::space::{SpaceUsage, object_bytes_left};
@@ -48,7 +48,7 @@ pub struct Verdict {
     /// The state of the worst finding.
     pub state: State,
     /// The worst finding.
-    pub sentence: String,
+    pub summary: String,
     /// The other findings, worst first.
     pub findings: Vec<String>,
     /// One line for each disk, node, gateway or event target that needs attention.
@@ -70,21 +70,21 @@ impl Verdict {
         findings.extend(checks.iter().filter_map(|check| check(health)));
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
         findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
-        let (state, sentence) = findings.remove(0);
+        let (state, summary) = findings.remove(0);
         let (status, map) = (&health.status, &health.status.map);
-        let disks = offline_disks(status)
+        let disks = describe_offline_disks(status)
             .into_iter()
             .map(|disk| format!("disk out of service: {disk}"));
         let details = disks
-            .chain(describe_taken_out(map))
+            .chain(describe_out_nodes(map))
             .chain(describe_pending_nodes(map));
         let details = details
             .chain(describe_silent(status))
-            .chain(events::to_text(&health.events))
+            .chain(events::to_text(&health.event_backlogs))
             .collect();
         Self {
             state,
-            sentence,
+            summary,
             findings: findings.into_iter().map(|(_, text)| text).collect(),
             details,
         }
@@ -98,14 +98,14 @@ impl Verdict {
             .chain(&self.details)
             .map(|line| capitalize(line))
             .collect();
-        json!({ "state": self.state.name(), "sentence": self.sentence, "notes": notes })
+        json!({ "state": self.state.name(), "sentence": self.summary, "notes": notes })
     }
 }
 
 fn capitalize(line: &str) -> String {
-    let mut rest = line.chars();
-    rest.next().map_or_else(String::new, |first| {
-        first.to_uppercase().chain(rest).collect()
+    let mut chars = line.chars();
+    chars.next().map_or_else(String::new, |first| {
+        first.to_uppercase().chain(chars).collect()
     })
 }
 
@@ -126,15 +126,15 @@ fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
         .collect()
 }
 
-fn describe_taken_out(map: &ClusterMap) -> Vec<String> {
-    let line = |NodeId(number): NodeId| {
+fn describe_out_nodes(map: &ClusterMap) -> Vec<String> {
+    let describe_node = |NodeId(number): NodeId| {
         format!(
             "node {number} was taken out, and its shards are being rebuilt on the others: run \
              `tenfour admin node return {number}` if its disks are intact, otherwise `tenfour \
              admin node remove {number}`"
         )
     };
-    out_nodes(map).into_iter().map(line).collect()
+    out_nodes(map).into_iter().map(describe_node).collect()
 }
 
 fn check_nodes(health: &Health) -> Finding {
@@ -150,7 +150,7 @@ fn check_nodes(health: &Health) -> Finding {
              `tenfour admin lay-groups`.";
         return (State::Warning, text.to_owned());
     }
-    let is_member = |id: &NodeId| !matches!(state_of(map, *id), "waiting" | "empty" | "out");
+    let is_member = |id: &NodeId| !matches!(state_label(map, *id), "waiting" | "empty" | "out");
     let members: Vec<NodeId> = map.nodes.keys().copied().filter(is_member).collect();
     let is_down = |id: &NodeId| {
         effective_map
@@ -158,37 +158,43 @@ fn check_nodes(health: &Health) -> Finding {
             .get(id)
             .is_some_and(|node| node.state == NodeState::Down)
     };
-    let down: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
-    let (out, removed) = (offline_disks(status).len(), out_nodes(map));
-    let planned = map.planned_tolerance().unwrap_or_default();
-    let is_all_up = down.is_empty() && out == 0 && removed.is_empty();
+    let down_nodes: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
+    let (offline_disk_count, out_node_ids) = (describe_offline_disks(status).len(), out_nodes(map));
+    let planned_tolerance = map.planned_tolerance().unwrap_or_default();
+    let is_all_up = down_nodes.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
     let state = match tolerance {
         None => State::Critical,
-        Some(Tolerance { nodes: 0, .. }) if planned.nodes > 0 => State::Critical,
-        Some(Tolerance { disks: 0, .. }) if planned.disks > 0 || !is_all_up => State::Critical,
-        Some(current) if !is_all_up || !current.covers(planned) => State::Warning,
+        Some(Tolerance { nodes: 0, .. }) if planned_tolerance.nodes > 0 => State::Critical,
+        Some(Tolerance { disks: 0, .. }) if planned_tolerance.disks > 0 || !is_all_up => {
+            State::Critical
+        }
+        Some(current_tolerance)
+            if !is_all_up || !current_tolerance.is_at_least(planned_tolerance) =>
+        {
+            State::Warning
+        }
         Some(_) => State::Ok,
     };
-    let count = members.len();
-    let subject = match (&down[..], out, &removed[..]) {
-        ([], 0, []) if count == 1 => "The only node is up".to_owned(),
-        ([], 0, []) => format!("All {count} nodes are up"),
-        ([], 0, [one]) => format!("{count} nodes are up, and {one} is out"),
-        ([], 0, several) => {
+    let member_count = members.len();
+    let subject = match (&down_nodes[..], offline_disk_count, &out_node_ids[..]) {
+        ([], 0, []) if member_count == 1 => "The only node is up".to_owned(),
+        ([], 0, []) => format!("All {member_count} nodes are up"),
+        ([], 0, [node]) => format!("{member_count} nodes are up, and {node} is out"),
+        ([], 0, nodes) => {
             format!(
-                "{count} nodes are up, and {} are out ({})",
-                several.len(),
-                join_with_commas(several)
+                "{member_count} nodes are up, and {} are out ({})",
+                nodes.len(),
+                join_with_commas(nodes)
             )
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
-        ([], out, _) => format!("{out} disks are out of service"),
-        ([one], ..) => format!("Of {count} nodes, {one} is not responding"),
-        (several, ..) => {
+        ([], disk_count, _) => format!("{disk_count} disks are out of service"),
+        ([node], ..) => format!("Of {member_count} nodes, {node} is not responding"),
+        (nodes, ..) => {
             format!(
-                "Of {count} nodes, {} are not responding ({})",
-                several.len(),
-                join_with_commas(several)
+                "Of {member_count} nodes, {} are not responding ({})",
+                nodes.len(),
+                join_with_commas(nodes)
             )
         }
     };
@@ -197,45 +203,56 @@ fn check_nodes(health: &Health) -> Finding {
             "some objects cannot be read: too few of their shards are available".to_owned()
         }
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
-        Some(current) => describe_tolerance(*current, planned, is_all_up),
+        Some(current_tolerance) => {
+            describe_tolerance(*current_tolerance, planned_tolerance, is_all_up)
+        }
     };
-    let repair = match (
+    let repair_text = match (
         state,
         repair::sum(status).shards_left,
         repair::seconds_left(status),
     ) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
         (_, _, Some(seconds)) => format!("; repair needs about {} more", format_remaining(seconds)),
-        (_, left, None) => format!("; repair has {left} shards left"),
+        (_, shards_left, None) => format!("; repair has {shards_left} shards left"),
     };
-    (state, format!("{subject}; {tolerance_text}{repair}."))
+    (state, format!("{subject}; {tolerance_text}{repair_text}."))
 }
 
-fn describe_tolerance(current: Tolerance, planned: Tolerance, is_all_up: bool) -> String {
-    let more = if is_all_up { "" } else { " more" };
-    let any = |count, unit| {
+fn describe_tolerance(
+    current_tolerance: Tolerance,
+    planned_tolerance: Tolerance,
+    is_all_up: bool,
+) -> String {
+    let qualifier = if is_all_up { "" } else { " more" };
+    let format_count = |count, unit| {
         format!(
-            "any {count}{more} {unit}{}",
+            "any {count}{qualifier} {unit}{}",
             if count == 1 { "" } else { "s" }
         )
     };
-    match (current.nodes, current.disks) {
-        (0, 0) if is_all_up && planned.disks == 0 => "no node or disk may be lost".to_owned(),
+    match (current_tolerance.nodes, current_tolerance.disks) {
+        (0, 0) if is_all_up && planned_tolerance.disks == 0 => {
+            "no node or disk may be lost".to_owned()
+        }
         (0, 0) => "no further node or disk may be lost".to_owned(),
-        (0, disks) => format!("{} may be lost, but no node", any(disks, "disk")),
-        (nodes, disks) if nodes == disks => format!("any {nodes}{more} may be lost"),
+        (0, disks) => format!("{} may be lost, but no node", format_count(disks, "disk")),
+        (nodes, disks) if nodes == disks => format!("any {nodes}{qualifier} may be lost"),
         (nodes, disks) => format!(
             "{} or {} may be lost",
-            any(nodes, "node"),
-            any(disks, "disk")
+            format_count(nodes, "node"),
+            format_count(disks, "disk")
         ),
     }
 }
 
 fn check_metadata(health: &Health) -> Option<Finding> {
-    let silent = join_with_commas(&health.metadata.unreachable);
+    let unreachable_replicas = join_with_commas(&health.metadata.unreachable);
     Some(
-        match (health.metadata.tolerated_failures(), silent.is_empty()) {
+        match (
+            health.metadata.tolerated_failures(),
+            unreachable_replicas.is_empty(),
+        ) {
             (None, _) => {
                 let text =
                     "A metadata group has no majority of its replicas: start those that are down.";
@@ -253,7 +270,9 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             }
             (Some(0), false) => (
                 State::Critical,
-                format!("No other metadata replica may be lost: {silent} is not responding."),
+                format!(
+                    "No other metadata replica may be lost: {unreachable_replicas} is not responding."
+                ),
             ),
             (Some(0), true) if health.has_all_replicas() => (
                 State::Warning,
@@ -265,7 +284,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             ),
             (Some(_), false) => (
                 State::Warning,
-                format!("A metadata replica is not responding: {silent}."),
+                format!("A metadata replica is not responding: {unreachable_replicas}."),
             ),
             (Some(_), true) if health.has_all_replicas() => return None,
             (Some(_), true) => (
@@ -278,19 +297,20 @@ fn check_metadata(health: &Health) -> Option<Finding> {
 
 fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let usage = SpaceUsage::for_cluster(status);
-    usage.fullest?;
-    let left = object_bytes_left(status);
-    let stored = usage.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
-    let percent = (u128::from(left.total) * 100 / u128::from(left.total + stored).max(1)) as u64;
+    usage.fullest_disk?;
+    let object_space = object_bytes_left(status);
+    let stored_bytes = usage.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
+    let percent = (u128::from(object_space.total_bytes) * 100
+        / u128::from(object_space.total_bytes + stored_bytes).max(1)) as u64;
     let low_space = || format!("{percent} % of the capacity for objects is free");
     let (state, text) = match percent {
-        _ if left.total == 0 => (
+        _ if object_space.total_bytes == 0 => (
             State::Critical,
             "There is no space for objects, so PUTs are rejected".to_owned(),
         ),
         ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space()),
         CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space()),
-        _ if left.at_full_width == 0 => (
+        _ if object_space.full_width_bytes == 0 => (
             State::Warning,
             "Some disks are full, so new objects survive fewer losses".to_owned(),
         ),
@@ -303,9 +323,9 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
 }
 
 fn check_gateways(health: &Health) -> Option<Finding> {
-    let (silent, running): (Vec<_>, Vec<_>) =
+    let (silent_leases, live_leases): (Vec<_>, Vec<_>) =
         leases(&health.status).partition(GatewayLease::is_silent);
-    let (state, text) = match (silent.len(), running.len()) {
+    let (state, text) = match (silent_leases.len(), live_leases.len()) {
         (0, 0) => (
             State::Warning,
             "No gateway is running, so no requests are served.".to_owned(),
@@ -315,11 +335,11 @@ fn check_gateways(health: &Health) -> Option<Finding> {
             State::Critical,
             "No gateway is responding, so no requests are served.".to_owned(),
         ),
-        (silent, running) => (
+        (silent_count, live_count) => (
             State::Warning,
             format!(
-                "Gateways are not responding: {silent} of {}.",
-                silent + running
+                "Gateways are not responding: {silent_count} of {}.",
+                silent_count + live_count
             ),
         ),
     };
@@ -328,21 +348,21 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 
 /// Reports conditions under which the reported tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
-    if !health.stripes.complete {
+    if !health.stripes.is_complete {
         let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses \
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
     // Repair's count includes shards that it only moves, so the count is reported only when no
     // shard is moving.
-    let is_settled = health.stripes.below == 0
+    let is_settled = health.stripes.degraded == 0
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
-    let left = repair::sum(&health.status).shards_left;
+    let shards_left = repair::sum(&health.status).shards_left;
     let text = format!(
-        "{left} missing or damaged shards are being rebuilt; until then their objects survive \
+        "{shards_left} missing or damaged shards are being rebuilt; until then their objects survive \
          fewer losses."
     );
-    (is_settled && left > 0).then_some((State::Warning, text))
+    (is_settled && shards_left > 0).then_some((State::Warning, text))
 }
 
 fn check_garbage(health: &Health) -> Option<Finding> {
@@ -350,15 +370,15 @@ fn check_garbage(health: &Health) -> Option<Finding> {
          `tenfour admin collect resume`.";
     health
         .status
-        .collect
+        .gc
         .values()
-        .any(|node| node.targets_barred > 0)
+        .any(|progress| progress.disks_suspended > 0)
         .then(|| (State::Warning, text.to_owned()))
 }
 
 fn check_events(health: &Health) -> Option<Finding> {
     let is_failing = health
-        .events
+        .event_backlogs
         .values()
         .any(|backlog| !backlog.error.is_empty());
     is_failing.then(|| {
@@ -381,10 +401,10 @@ mod tests {
     };
     use tenfour_metadata_client::api::index::Backlog;
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
-    use tenfour_placement::{Node, Target, TargetState, plan};
+    use tenfour_placement::{Disk, DiskState, Node, plan};
     use tenfour_types::metrics::DiskMetrics;
-    use tenfour_types::shard_service::TargetStatus;
-    use tenfour_types::{LeaseId, MetaGroupId, TargetId};
+    use tenfour_types::shard_service::DiskStatus;
+    use tenfour_types::{DiskId, LeaseId, MetaGroupId};
 
     const GIB: u64 = 1 << 30;
 
@@ -396,7 +416,7 @@ mod tests {
         };
         let map = Arc::make_mut(&mut status.map);
         for id in 1..=disks {
-            let (node, target) = (NodeId((id - 1) % nodes + 1), TargetId(id));
+            let (node, disk_id) = (NodeId((id - 1) % nodes + 1), DiskId(id));
             map.nodes.insert(
                 node,
                 Node {
@@ -405,29 +425,33 @@ mod tests {
                     state: NodeState::Up,
                 },
             );
-            map.targets.insert(
-                target,
-                Target {
+            map.disks.insert(
+                disk_id,
+                Disk {
                     node,
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
-            let disk = TargetStatus {
-                target,
+            let disk = DiskStatus {
+                disk: disk_id,
                 healthy: true,
                 shards: 1,
                 used_bytes,
                 capacity_bytes: 100 * GIB,
                 flushes: 0,
             };
-            status.targets.entry(node).or_default().push(disk);
+            status.disks.entry(node).or_default().push(disk);
         }
         map.groups = plan(map, 4);
         status
     }
 
-    fn with_nodes(mut status: ClusterStatus, count: u32, state: NodeState) -> ClusterStatus {
+    fn with_nodes_in_state(
+        mut status: ClusterStatus,
+        count: u32,
+        state: NodeState,
+    ) -> ClusterStatus {
         let nodes = Arc::make_mut(&mut status.map).nodes.values_mut();
         nodes
             .take(count as usize)
@@ -435,11 +459,11 @@ mod tests {
         status
     }
 
-    fn first_disk(status: &mut ClusterStatus) -> &mut TargetStatus {
-        &mut status.targets.get_mut(&NodeId(1)).unwrap()[0]
+    fn first_disk(status: &mut ClusterStatus) -> &mut DiskStatus {
+        &mut status.disks.get_mut(&NodeId(1)).unwrap()[0]
     }
 
-    fn replicas(reachable: u64) -> MetadataStatus {
+    fn replicas(reachable_count: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
             leader: Some(1),
@@ -450,7 +474,7 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let one = |replica: u64| {
+        let replica_status = |replica: u64| {
             let address = ([127, 0, 0, 1], replica as u16).into();
             (
                 address,
@@ -460,12 +484,12 @@ mod tests {
                 },
             )
         };
-        let silent = (reachable + 1..=3)
+        let silent_addresses = (reachable_count + 1..=3)
             .map(|replica| ([127, 0, 0, 1], replica as u16).into())
             .collect();
         MetadataStatus {
-            replicas: (1..=reachable).map(one).collect(),
-            unreachable: silent,
+            replicas: (1..=reachable_count).map(replica_status).collect(),
+            unreachable: silent_addresses,
         }
     }
 
@@ -475,18 +499,24 @@ mod tests {
 
     fn rate(status: ClusterStatus) -> (State, String) {
         let verdict = Verdict::new(&health(status));
-        (verdict.state, verdict.sentence)
+        (verdict.state, verdict.summary)
     }
 
     #[test]
-    fn sentence_names_missing_nodes_and_the_tolerance() {
-        let down = |count| rate(with_nodes(cluster(14, 14, GIB), count, NodeState::Down));
+    fn summary_names_missing_nodes_and_the_tolerance() {
+        let rate_with_nodes_down = |count| {
+            rate(with_nodes_in_state(
+                cluster(14, 14, GIB),
+                count,
+                NodeState::Down,
+            ))
+        };
         assert_eq!(
-            down(0),
+            rate_with_nodes_down(0),
             (State::Ok, "All 14 nodes are up; any 4 may be lost.".into())
         );
         assert_eq!(
-            down(1),
+            rate_with_nodes_down(1),
             (
                 State::Warning,
                 "Of 14 nodes, n1 is not responding; any 3 more may be lost.".into()
@@ -494,15 +524,15 @@ mod tests {
         );
         let expected = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); no further node or disk may be \
              lost.";
-        assert_eq!(down(4), (State::Critical, expected.into()));
+        assert_eq!(rate_with_nodes_down(4), (State::Critical, expected.into()));
         assert!(
-            matches!(down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
+            matches!(rate_with_nodes_down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
         );
         assert!(rate(ClusterStatus::default()).1.contains("lay-groups"));
     }
 
     #[test]
-    fn sentence_gives_the_disk_tolerance_where_it_differs() {
+    fn summary_gives_the_disk_tolerance_where_it_differs() {
         let ok = |text: &str| (State::Ok, text.to_owned());
         assert_eq!(
             rate(cluster(1, 4, GIB)),
@@ -516,16 +546,16 @@ mod tests {
             rate(cluster(4, 16, GIB)),
             ok("All 4 nodes are up; any 1 node or any 4 disks may be lost.")
         );
-        let mut host = cluster(1, 4, GIB);
-        first_disk(&mut host).healthy = false;
-        assert_eq!(rate(host).0, State::Critical);
+        let mut single_host = cluster(1, 4, GIB);
+        first_disk(&mut single_host).healthy = false;
+        assert_eq!(rate(single_host).0, State::Critical);
     }
 
     #[test]
     fn dead_disk_is_reported_after_its_rebuild_until_it_is_replaced() {
         let mut status = cluster(14, 28, GIB);
         let map = Arc::make_mut(&mut status.map);
-        map.targets.get_mut(&TargetId(1)).unwrap().state = TargetState::Poisoned;
+        map.disks.get_mut(&DiskId(1)).unwrap().state = DiskState::Poisoned;
         map.groups = plan(map, 4);
         assert_eq!(
             rate(status.clone()).0,
@@ -533,26 +563,30 @@ mod tests {
             "a poisoned disk counts even if its node reports it as healthy"
         );
         first_disk(&mut status).healthy = false;
-        let in_dir = |dir: &str| {
-            let reason = OfflineDisk {
-                target: TargetId(1),
-                folder: dir.to_owned(),
+        let health_with_disk_in = |dir: &str| {
+            let offline_report = OfflineDisk {
+                disk: DiskId(1),
+                dir: dir.to_owned(),
                 ..OfflineDisk::default()
             };
             health(ClusterStatus {
-                disks_out: [(NodeId(1), vec![reason])].into(),
+                offline_disks: [(NodeId(1), vec![offline_report])].into(),
                 ..status.clone()
             })
         };
-        let (dead, replaced) = (in_dir("/mnt/1"), in_dir(""));
+        let (dead_disk_health, replaced_disk_health) =
+            (health_with_disk_in("/mnt/1"), health_with_disk_in(""));
         assert_eq!(
-            (Verdict::new(&dead).state, offline_disks(&dead.status).len()),
+            (
+                Verdict::new(&dead_disk_health).state,
+                describe_offline_disks(&dead_disk_health.status).len()
+            ),
             (State::Warning, 1)
         );
         assert_eq!(
             (
-                Verdict::new(&replaced).state,
-                offline_disks(&replaced.status).len()
+                Verdict::new(&replaced_disk_health).state,
+                describe_offline_disks(&replaced_disk_health.status).len()
             ),
             (State::Ok, 0)
         );
@@ -561,12 +595,12 @@ mod tests {
     #[test]
     fn hung_disk_counts_as_lost() {
         let mut status = cluster(14, 14, GIB);
-        let timing = DiskMetrics {
-            target: TargetId(1),
+        let disk_metrics = DiskMetrics {
+            disk: DiskId(1),
             busy_ms: 3_600_000,
             ..DiskMetrics::default()
         };
-        status.figures.insert(NodeId(1), vec![timing]);
+        status.disk_metrics.insert(NodeId(1), vec![disk_metrics]);
         assert_eq!(
             health(status).tolerance,
             Some(Tolerance { nodes: 3, disks: 3 })
@@ -574,14 +608,14 @@ mod tests {
     }
 
     #[test]
-    fn disk_filled_by_other_files_is_100_percent_used_and_stops_a_small_cluster() {
+    fn disk_filled_by_other_files_is_100_percent_used_and_leaves_a_small_cluster_no_space() {
         let mut status = cluster(1, 4, GIB);
         first_disk(&mut status).capacity_bytes = GIB / 2;
-        let one_full = health(status.clone());
-        assert_eq!(object_bytes_left(&one_full.status).total, 0);
-        assert_eq!(Verdict::new(&one_full).state, State::Critical);
+        let full_disk_health = health(status.clone());
+        assert_eq!(object_bytes_left(&full_disk_health.status).total_bytes, 0);
+        assert_eq!(Verdict::new(&full_disk_health).state, State::Critical);
         status
-            .targets
+            .disks
             .values_mut()
             .flatten()
             .for_each(|disk| disk.capacity_bytes = GIB / 2);
@@ -616,16 +650,16 @@ mod tests {
                 );
             }),
             (State::Warning, |health| {
-                health.status.collect.insert(
+                health.status.gc.insert(
                     NodeId(1),
                     GcProgress {
-                        targets_barred: 1,
+                        disks_suspended: 1,
                         ..GcProgress::default()
                     },
                 );
             }),
             (State::Warning, |health| {
-                health.events.insert(
+                health.event_backlogs.insert(
                     "hook".to_owned(),
                     Backlog {
                         error: "refused".into(),
@@ -639,16 +673,20 @@ mod tests {
             fault(&mut health);
             assert_eq!(Verdict::new(&health).state, expected, "fault {number}");
         }
-        let silent = Health::new(cluster(14, 14, GIB), [NodeId(2)].into(), replicas(3));
-        assert_eq!(Verdict::new(&silent).state, State::Warning);
+        let silent_node_health = Health::new(cluster(14, 14, GIB), [NodeId(2)].into(), replicas(3));
+        assert_eq!(Verdict::new(&silent_node_health).state, State::Warning);
     }
 
     #[test]
     fn node_that_was_taken_out_is_reported_until_an_operator_decides() {
-        let verdict = Verdict::new(&health(with_nodes(cluster(14, 14, GIB), 1, NodeState::Out)));
+        let verdict = Verdict::new(&health(with_nodes_in_state(
+            cluster(14, 14, GIB),
+            1,
+            NodeState::Out,
+        )));
         assert_eq!(verdict.state, State::Warning);
         assert_eq!(
-            verdict.sentence,
+            verdict.summary,
             "13 nodes are up, and n1 is out; any 3 more may be lost."
         );
         assert!(
@@ -659,7 +697,7 @@ mod tests {
 
     #[test]
     fn verdict_includes_repair_time() {
-        let mut status = with_nodes(cluster(14, 14, GIB), 1, NodeState::Down);
+        let mut status = with_nodes_in_state(cluster(14, 14, GIB), 1, NodeState::Down);
         let progress = RepairProgress {
             shards_left: 600,
             shards_rebuilt: 1,
@@ -668,10 +706,10 @@ mod tests {
             bytes_per_second: 2000,
         };
         status.repair.insert(NodeId(2), progress);
-        let (_, sentence) = rate(status);
+        let (_, summary) = rate(status);
         assert!(
-            sentence.ends_with("any 3 more may be lost; repair needs about 5 min more."),
-            "{sentence}"
+            summary.ends_with("any 3 more may be lost; repair needs about 5 min more."),
+            "{summary}"
         );
     }
 
@@ -679,7 +717,7 @@ mod tests {
     fn worst_finding_comes_first() {
         let verdict = Verdict::new(&health(cluster(14, 14, 99 * GIB)));
         assert_eq!(verdict.state, State::Critical);
-        assert!(verdict.sentence.contains(" for objects"), "{verdict:?}");
+        assert!(verdict.summary.contains(" for objects"), "{verdict:?}");
         assert_eq!(
             verdict.findings,
             ["All 14 nodes are up; any 4 may be lost."]

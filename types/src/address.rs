@@ -60,16 +60,17 @@ impl HostName {
 /// Whether `text` is a valid host name. A name whose last label is numeric is rejected as a
 /// malformed IP address.
 pub fn is_host_name(text: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    let last = text
+    let is_allowed_byte =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    let last_label = text
         .trim_end_matches('.')
         .rsplit('.')
         .next()
         .unwrap_or_default();
     text.len() <= NAME_BYTES_MAX
-        && text.bytes().all(is_plain)
+        && text.bytes().all(is_allowed_byte)
         && !text.starts_with(['.', '-'])
-        && last.bytes().any(|byte| !byte.is_ascii_digit())
+        && last_label.bytes().any(|byte| !byte.is_ascii_digit())
 }
 
 impl<A: Into<SocketAddr>> From<A> for HostPort {
@@ -82,7 +83,7 @@ impl FromStr for HostPort {
     type Err = HostPortError;
 
     fn from_str(text: &str) -> Result<Self, HostPortError> {
-        let error = || HostPortError {
+        let make_error = || HostPortError {
             text: text.to_owned(),
         };
         let text = text.trim();
@@ -92,9 +93,13 @@ impl FromStr for HostPort {
         let (name, port) = text
             .rsplit_once(':')
             .filter(|(name, _)| is_host_name(name))
-            .ok_or_else(error)?;
+            .ok_or_else(make_error)?;
         let is_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-        let port = port.parse().ok().filter(|_| is_numeric).ok_or_else(error)?;
+        let port = port
+            .parse()
+            .ok()
+            .filter(|_| is_numeric)
+            .ok_or_else(make_error)?;
         Ok(Self::Name(HostName {
             name: name.to_ascii_lowercase(),
             port,
@@ -152,8 +157,8 @@ mod tests {
                 text.contains("meta"),
                 "{text}"
             );
-            let sent = postcard::to_stdvec(&address).unwrap();
-            assert_eq!(postcard::from_bytes::<HostPort>(&sent).unwrap(), address);
+            let encoded = postcard::to_stdvec(&address).unwrap();
+            assert_eq!(postcard::from_bytes::<HostPort>(&encoded).unwrap(), address);
         }
         assert_eq!(
             " Meta-1.LAN:9101\t"

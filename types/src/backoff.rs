@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Backoff {
     initial: Duration,
     max: Duration,
-    next: Duration,
+    current_limit: Duration,
 }
 
 impl Backoff {
@@ -19,27 +19,27 @@ impl Backoff {
         Self {
             initial,
             max,
-            next: initial,
+            current_limit: initial,
         }
     }
 
     /// Returns the next delay: between half and all of the current limit, chosen by `random`, a
     /// uniformly random number.
     pub fn next_delay(&mut self, random: u32) -> Duration {
-        let limit: Duration = self.next;
-        self.next = (limit * 2).min(self.max);
+        let limit: Duration = self.current_limit;
+        self.current_limit = (limit * 2).min(self.max);
         limit / 2 + jitter(limit / 2, random)
     }
 
     /// Restarts from the initial delay. Call after a success.
     pub fn reset(&mut self) {
-        self.next = self.initial;
+        self.current_limit = self.initial;
     }
 }
 
 /// Returns a fraction of `duration`, chosen by `random`, a uniformly random number.
-pub fn jitter(time: Duration, random: u32) -> Duration {
-    time.mul_f64(f64::from(random) / f64::from(u32::MAX))
+pub fn jitter(duration: Duration, random: u32) -> Duration {
+    duration.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]

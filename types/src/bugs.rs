@@ -37,7 +37,7 @@ pub enum Bug {
     NoPin,
     /// An object's bytes are subtracted from a stripe twice, so the stripe is freed while other
     /// objects still use it.
-    CreditTwice,
+    SubtractTwice,
     /// A version is deleted although it is locked.
     NoObjectLock,
     /// A delete marker is not stored, so the version it should hide reappears.
@@ -77,7 +77,7 @@ impl Bug {
         Self::BufferReuse,
         Self::CollectByClock,
         Self::NoPin,
-        Self::CreditTwice,
+        Self::SubtractTwice,
         Self::NoObjectLock,
         Self::MarkerLost,
         Self::ExpireByName,
@@ -110,7 +110,7 @@ impl Bug {
             Self::BufferReuse => "buffer-reuse",
             Self::CollectByClock => "collect-by-clock",
             Self::NoPin => "no-pin",
-            Self::CreditTwice => "credit-twice",
+            Self::SubtractTwice => "credit-twice",
             Self::NoObjectLock => "no-object-lock",
             Self::MarkerLost => "marker-lost",
             Self::ExpireByName => "expire-by-name",
@@ -141,20 +141,20 @@ mod planted {
     use std::sync::atomic::{AtomicU8, Ordering};
 
     const NONE: u8 = 0;
-    const NOT_READ: u8 = u8::MAX;
-    static PLANTED: AtomicU8 = AtomicU8::new(NOT_READ);
+    const UNINITIALIZED: u8 = u8::MAX;
+    static PLANTED: AtomicU8 = AtomicU8::new(UNINITIALIZED);
 
     /// Whether `bug` is the one planted in this process.
     pub fn is_planted(bug: Bug) -> bool {
-        let mut planted = PLANTED.load(Ordering::Relaxed);
-        if planted == NOT_READ {
+        let mut planted_code = PLANTED.load(Ordering::Relaxed);
+        if planted_code == UNINITIALIZED {
             let selected = std::env::var(ENV_VAR)
                 .ok()
                 .and_then(|name| Bug::from_name(&name).ok());
             plant(selected);
-            planted = selected.map_or(NONE, |bug| bug as u8);
+            planted_code = selected.map_or(NONE, |bug| bug as u8);
         }
-        planted == bug as u8
+        planted_code == bug as u8
     }
 
     /// Selects the planted bug for this process.

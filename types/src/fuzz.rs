@@ -21,16 +21,16 @@ pub fn messages(bytes: &[u8]) -> bool {
 /// S3 over RDMA: greetings, logins, frames (as given, and with a valid MAC around arbitrary bytes),
 /// requests and responses.
 pub fn native(bytes: &[u8]) -> bool {
-    let greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
-    let login = Login::from_bytes(bytes).is_ok_and(|login| {
+    let is_greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
+    let is_login = Login::from_bytes(bytes).is_ok_and(|login| {
         let day = day_number(&login.date).filter(|_| login.is_well_formed());
         assert!(day.is_none_or(|day| day_number(&format_date(day)) == Some(day)));
         round_trips::<Login>(bytes)
     });
-    let response = round_trips::<LoginResponse>(bytes);
-    greeting
-        | login
-        | response
+    let is_login_response = round_trips::<LoginResponse>(bytes);
+    is_greeting
+        | is_login
+        | is_login_response
         | check_frame(bytes)
         | round_trips::<ToGateway>(bytes)
         | round_trips::<ToClient>(bytes)
@@ -39,26 +39,28 @@ pub fn native(bytes: &[u8]) -> bool {
 /// Checks that a frame is accepted only once, in sequence, and with the right key.
 fn check_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
-    let [key, other] = KEYS;
+    let [key, other_key] = KEYS;
     let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
     sealer.advance();
     assert!(
-        opener.open(&sealed(&sealer, bytes)).is_err(),
+        opener.open(&seal_frame(&sealer, bytes)).is_err(),
         "an out-of-order frame was accepted"
     );
-    let sealed = sealed(&Sealer::new(key), bytes);
-    assert_eq!(opener.open(&sealed), Ok((bytes, &[][..])));
-    assert!(opener.open(&sealed).is_err() && frame::open(&other, 0, &sealed).is_err());
-    frame::open(&key, 0, bytes).is_ok_and(|(message, after)| {
-        assert_eq!(bytes.len(), HEADER_BYTES + message.len() + after.len());
+    let sealed_frame = seal_frame(&Sealer::new(key), bytes);
+    assert_eq!(opener.open(&sealed_frame), Ok((bytes, &[][..])));
+    assert!(
+        opener.open(&sealed_frame).is_err() && frame::open(&other_key, 0, &sealed_frame).is_err()
+    );
+    frame::open(&key, 0, bytes).is_ok_and(|(message, trailing)| {
+        assert_eq!(bytes.len(), HEADER_BYTES + message.len() + trailing.len());
         true
     })
 }
 
-fn sealed(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
+fn seal_frame(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
     sealer
         .header(message)
-        .map(|head| [&head[..], message].concat())
+        .map(|header| [&header[..], message].concat())
         .unwrap_or_default()
 }
 
@@ -79,26 +81,26 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     let headers: Vec<(&str, String)> = lines
         .map(|(name, value)| (name, value.to_owned()))
         .collect();
-    let connect = Connect::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_connect = Connect::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(Connect::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
-    let connected = Connected::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_connected = Connected::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(
             Connected::from_headers(&parsed.to_prepare_headers()[..]),
             Ok(parsed)
         );
         true
     });
-    let prepare = Prepare::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_prepare = Prepare::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(Prepare::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
-    let ready = Ready::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_ready = Ready::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(Ready::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
-    is_token | connect | connected | prepare | ready
+    is_token | is_connect | is_connected | is_prepare | is_ready
 }
 
 /// Manifests and stripe rows.
@@ -114,13 +116,13 @@ pub fn names(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
     };
-    let upload = text.parse::<UploadId>().is_ok_and(|id| {
+    let is_upload_id = text.parse::<UploadId>().is_ok_and(|id| {
         assert_eq!(id.to_string(), text, "upload id must be canonical");
         true
     });
-    let bucket = BucketName::new(text).is_ok_and(|name| name.as_str() == text);
-    let key = ObjectKey::new(text).is_ok_and(|key| key.as_str() == text);
-    upload | bucket | key
+    let is_bucket_name = BucketName::new(text).is_ok_and(|name| name.as_str() == text);
+    let is_object_key = ObjectKey::new(text).is_ok_and(|key| key.as_str() == text);
+    is_upload_id | is_bucket_name | is_object_key
 }
 
 /// Checks that a decoded value re-encodes to no more bytes, and decodes to the same value again.
@@ -147,10 +149,11 @@ mod replay;
 mod tests {
     use super::replay::replay;
     use super::*;
-    use crate::shard_service::{Copies, CopyKey, ShardError, ShardRef, ShardTable, TargetStatus};
+    use crate::shard_service::{Copies, CopyKey, DiskStatus, ShardError, ShardRef, ShardTable};
     use crate::{
-        Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId,
-        Headers, LeaseId, MetaGroupId, NodeId, Override, PartRef, Remote, ShardIndex, TargetId,
+        Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, DiskId, ETag, Epoch, Extent,
+        Headers, LeaseId, MetaGroupId, NodeId, Override, PartRef, PlacementGroupId, Remote,
+        ShardIndex,
     };
 
     fn stripe() -> StripeId {
@@ -166,7 +169,7 @@ mod tests {
         ShardRef {
             stripe: stripe(),
             index,
-            target: TargetId(7),
+            disk: DiskId(7),
             digest: Digest([5; 16]),
         }
     }
@@ -178,8 +181,8 @@ mod tests {
             bytes: 1 << 20,
             key: u64::MAX,
         };
-        let status = TargetStatus {
-            target: TargetId(7),
+        let status = DiskStatus {
+            disk: DiskId(7),
             healthy: true,
             shards: 300,
             used_bytes: 1 << 33,
@@ -195,7 +198,7 @@ mod tests {
             node: NodeId(3),
             will_store: true,
         };
-        let fetcher = Hello {
+        let read_only_hello = Hello {
             will_store: false,
             ..hello.clone()
         };
@@ -205,7 +208,7 @@ mod tests {
             shard: shard(2),
             offset: 16 << 10,
             bytes: 5000,
-            into: remote,
+            destination: remote,
         };
         let fetch_at_epoch = ToNode::FetchAtEpoch {
             epoch: Epoch(9),
@@ -213,67 +216,67 @@ mod tests {
             shard: shard(2),
             offset: 0,
             bytes: 64,
-            into: remote,
+            destination: remote,
         };
         let (epoch, offset, bytes) = (Epoch(9), 0, 64);
-        let unverified = ToNode::FetchUnverified {
+        let fetch_unverified = ToNode::FetchUnverified {
             epoch,
             request,
             shard: shard(2),
             offset,
             bytes,
-            into: remote,
+            destination: remote,
         };
         let row = StripeRow {
             id: stripe(),
-            group: GroupId(300),
+            group: PlacementGroupId(300),
             epoch,
             data_bytes: 640,
             live_bytes: 640,
             digests: [Digest([5; 16]); 14],
             overrides: vec![Override {
                 index: ShardIndex::new(3).unwrap(),
-                target: TargetId(7),
+                disk: DiskId(7),
             }],
         };
         let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
-        let compute = ToNode::Reconstruct {
+        let reconstruct = ToNode::Reconstruct {
             request,
             row,
             index,
-            into: remote,
+            destination: remote,
         };
-        let rejected = Err(ShardError::StaleEpoch);
+        let stale_epoch = Err(ShardError::StaleEpoch);
         let ShardRef {
             stripe,
             index,
             digest,
             ..
         } = shard(13);
-        let name = CopyKey {
+        let copy_key = CopyKey {
             stripe,
             index,
             digest,
         };
         let copies = Copies {
-            entries: vec![(name, 4096); 2],
-            next: Some(name),
+            entries: vec![(copy_key, 4096); 2],
+            next: Some(copy_key),
         };
         let seeds = [
             ("hello", hello.to_bytes()),
-            ("hello-of-a-fetcher", fetcher.to_bytes()),
+            ("hello-of-a-fetcher", read_only_hello.to_bytes()),
             ("fetch", fetch.to_bytes()),
             ("fetch-by", fetch_at_epoch.to_bytes()),
-            ("fetch-unverified", unverified.to_bytes()),
-            ("compute", compute.to_bytes()),
+            ("fetch-unverified", fetch_unverified.to_bytes()),
+            ("compute", reconstruct.to_bytes()),
             ("verify", ToNode::Verify { request, shards }.to_bytes()),
             ("ask-status", ToNode::Status { request }.to_bytes()),
             (
                 "ask-copies",
                 ToNode::ListCopies {
                     request,
-                    target: TargetId(7),
-                    after: Some(name),
+                    disk: DiskId(7),
+                    after: Some(copy_key),
                     limit: 9,
                 }
                 .to_bytes(),
@@ -299,7 +302,7 @@ mod tests {
                 FromNode::Stored {
                     slot: 2,
                     result: Ok(()),
-                    next: remote,
+                    next_grant: remote,
                 }
                 .to_bytes(),
             ),
@@ -307,8 +310,8 @@ mod tests {
                 "refused",
                 FromNode::Stored {
                     slot: 300,
-                    result: rejected,
-                    next: remote,
+                    result: stale_epoch,
+                    next_grant: remote,
                 }
                 .to_bytes(),
             ),
@@ -332,7 +335,7 @@ mod tests {
                 "verified",
                 FromNode::Verified {
                     request,
-                    results: vec![Ok(()), rejected],
+                    results: vec![Ok(()), stale_epoch],
                 }
                 .to_bytes(),
             ),
@@ -340,7 +343,7 @@ mod tests {
                 "status",
                 FromNode::Status {
                     request,
-                    targets: vec![status],
+                    disks: vec![status],
                 }
                 .to_bytes(),
             ),
@@ -394,7 +397,7 @@ mod tests {
             region,
             proof,
         };
-        let error = || Refusal {
+        let slow_down_error = || Refusal {
             code: "SlowDown".into(),
             message: "later".into(),
             retry: Retry::Later,
@@ -406,22 +409,25 @@ mod tests {
             id: 7,
             slot: None,
             fabric: "shm".into(),
-            result: Err::<Response, _>(error()),
+            result: Err::<Response, _>(slow_down_error()),
         };
         let seeds = [
             ("greeting", Greeting::new([7; 32]).encode().to_vec()),
             ("login", login.to_bytes()),
             ("proved", LoginResponse::Accepted([5; 32]).to_bytes()),
-            ("not-believed", LoginResponse::Rejected(error()).to_bytes()),
+            (
+                "not-believed",
+                LoginResponse::Rejected(slow_down_error()).to_bytes(),
+            ),
             (
                 "frame",
-                sealed(&sealer, &encode_request(Operation::Head(Read::default()))),
+                seal_frame(&sealer, &encode_request(Operation::Head(Read::default()))),
             ),
             (
                 "get",
                 encode_request(Operation::Get {
                     read: Read::default(),
-                    into: Some(remote),
+                    destination: Some(remote),
                 }),
             ),
             ("put", encode_request(put)),
@@ -434,7 +440,7 @@ mod tests {
                 ToClient::Welcome(Welcome {
                     slots,
                     requests_max: 64,
-                    carrier: "tcp".into(),
+                    transport: "tcp".into(),
                 })
                 .to_bytes(),
             ),
@@ -449,7 +455,7 @@ mod tests {
             ),
             ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
             ("reply", reply.to_bytes()),
-            ("closing", ToClient::Closing(error()).to_bytes()),
+            ("closing", ToClient::Closing(slow_down_error()).to_bytes()),
         ];
         replay("types_native", native, &seeds);
     }
@@ -461,12 +467,12 @@ mod tests {
         let (session, psn) = (SessionId([0xab; 16]), Psn::new(0xa1_b2c3));
         let mut gid = [0; 16];
         gid[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 7]);
-        let pair = QueuePairToken::new(0x3344, gid, 1, 0);
-        let staging = QueuePairToken {
+        let queue_pair_token = QueuePairToken::new(0x3344, gid, 1, 0);
+        let staging_token = QueuePairToken {
             key: 77,
             address: 1 << 40,
             bytes: 4096,
-            ..pair
+            ..queue_pair_token
         };
         let (address, bytes, key) = (0x7f12_a400_0000, 1 << 20, 77);
         let dc = DcDescriptor {
@@ -476,10 +482,10 @@ mod tests {
             lid: 0,
             target: 0x12ab,
             gid: Some(gid),
-            appended: None,
+            appended_buffer: None,
         };
-        let longer = DcDescriptor {
-            appended: Some((address, 1 << 20)),
+        let dc_with_buffer = DcDescriptor {
+            appended_buffer: Some((address, 1 << 20)),
             ..dc
         };
         let rc = RcToken {
@@ -488,7 +494,7 @@ mod tests {
             bytes: 1 << 20,
             key,
         };
-        let lines = |headers: HeaderList| {
+        let format_headers = |headers: HeaderList| {
             let lines = headers
                 .iter()
                 .map(|(name, value)| format!("{name}: {value}\n"));
@@ -496,7 +502,7 @@ mod tests {
         };
         let (cookie, op, target) = (0xdead_beef, Op::Put, "/bucket/a%20key".to_owned());
         let prepare = Prepare {
-            queue_pair: pair,
+            queue_pair: queue_pair_token,
             psn,
             cookie,
             op,
@@ -506,18 +512,18 @@ mod tests {
         };
         let seeds = [
             ("dc", dc.to_string().into_bytes()),
-            ("dc-with-buffer", format!("{longer};").into_bytes()),
+            ("dc-with-buffer", format!("{dc_with_buffer};").into_bytes()),
             ("rc", rc.to_string().into_bytes()),
-            ("queue-pair", pair.to_string().into_bytes()),
+            ("queue-pair", queue_pair_token.to_string().into_bytes()),
             (
                 "queue-pair-with-buffer",
-                format!("{pair}:7f12a4000000:100000").into_bytes(),
+                format!("{queue_pair_token}:7f12a4000000:100000").into_bytes(),
             ),
             (
                 "connect",
-                lines(
+                format_headers(
                     Connect {
-                        queue_pair: pair,
+                        queue_pair: queue_pair_token,
                         psn,
                     }
                     .to_headers(),
@@ -525,22 +531,22 @@ mod tests {
             ),
             (
                 "connected",
-                lines(
+                format_headers(
                     Connected {
                         session,
-                        queue_pair: pair,
+                        queue_pair: queue_pair_token,
                         psn,
                     }
                     .to_headers(),
                 ),
             ),
-            ("prepare", lines(prepare.to_headers())),
+            ("prepare", format_headers(prepare.to_headers())),
             (
                 "prepared",
-                lines(
+                format_headers(
                     Connected {
                         session,
-                        queue_pair: staging,
+                        queue_pair: staging_token,
                         psn,
                     }
                     .to_prepare_headers(),
@@ -548,7 +554,7 @@ mod tests {
             ),
             (
                 "ready",
-                lines(
+                format_headers(
                     Ready {
                         session,
                         cookie,
@@ -603,14 +609,14 @@ mod tests {
         }];
         let row = StripeRow {
             id: stripe(),
-            group: GroupId(77),
+            group: PlacementGroupId(77),
             epoch: Epoch(8),
             data_bytes: 10 << 20,
             live_bytes: 5000,
             digests: std::array::from_fn(|index| Digest([index as u8; 16])),
             overrides: vec![Override {
                 index: ShardIndex::new(13).unwrap(),
-                target: TargetId(1 << 30),
+                disk: DiskId(1 << 30),
             }],
         };
         let seeds = [

@@ -30,11 +30,11 @@ number_id!(
 );
 number_id!(
     /// One disk of one node. The id of a lost disk is never reused.
-    TargetId(u32), "t"
+    DiskId(u32), "t"
 );
 number_id!(
     /// A placement group: an ordered list of 14 disks.
-    GroupId(u32), "pg"
+    PlacementGroupId(u32), "pg"
 );
 number_id!(
     /// A Raft group of the metadata service. Group 0 holds the cluster state, and the others hold
@@ -154,10 +154,10 @@ impl StripeId {
     /// Encodes the id big-endian, so that byte order matches id order: group (2 bytes), lease (6),
     /// counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        let head = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
+        let prefix = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
         let mut out = [0; Self::BYTES];
         let (group_and_lease, counter) = out.split_at_mut(8);
-        group_and_lease.copy_from_slice(&head.to_be_bytes());
+        group_and_lease.copy_from_slice(&prefix.to_be_bytes());
         counter.copy_from_slice(&self.counter.to_be_bytes());
         out
     }
@@ -165,10 +165,10 @@ impl StripeId {
     /// The inverse of [`StripeId::to_bytes`].
     pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let value = u128::from_be_bytes(bytes);
-        let head = (value >> 64) as u64;
+        let prefix = (value >> 64) as u64;
         Self {
-            meta_group: MetaGroupId((head >> 48) as u16),
-            lease: LeaseId(head & LEASE_MASK),
+            meta_group: MetaGroupId((prefix >> 48) as u16),
+            lease: LeaseId(prefix & LEASE_MASK),
             counter: value as u64,
         }
     }
@@ -235,10 +235,10 @@ impl std::str::FromStr for UploadId {
             return Err(MALFORMED);
         }
         let (lease, sequence) = text.split_at(12);
-        let number = |digits| u64::from_str_radix(digits, 16).map_err(|_| MALFORMED);
+        let parse_hex = |digits| u64::from_str_radix(digits, 16).map_err(|_| MALFORMED);
         Ok(Self(CommandId {
-            lease: LeaseId(number(lease)?),
-            sequence: number(sequence)?,
+            lease: LeaseId(parse_hex(lease)?),
+            sequence: parse_hex(sequence)?,
         }))
     }
 }
@@ -287,23 +287,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn stripe_ids_survive_and_keep_their_order(a in any::<(u16, u64, u64)>(), b in any::<(u16, u64, u64)>()) {
-            let id = |(group, lease, counter): (u16, u64, u64)| StripeId {
+        fn stripe_ids_round_trip_and_preserve_order(a in any::<(u16, u64, u64)>(), b in any::<(u16, u64, u64)>()) {
+            let make_id = |(group, lease, counter): (u16, u64, u64)| StripeId {
                 meta_group: MetaGroupId(group), lease: LeaseId(lease & LEASE_MASK), counter,
             };
-            let (a, b) = (id(a), id(b));
+            let (a, b) = (make_id(a), make_id(b));
             prop_assert_eq!(StripeId::from_bytes(a.to_bytes()), a);
             prop_assert_eq!(a.cmp(&b), a.to_bytes().cmp(&b.to_bytes()));
         }
 
         #[test]
-        fn upload_ids_survive_as_text(lease in 0..=LEASE_MASK, sequence: u64) {
+        fn upload_ids_round_trip_as_text(lease in 0..=LEASE_MASK, sequence: u64) {
             let id = UploadId(CommandId { lease: LeaseId(lease), sequence });
             prop_assert_eq!(id.to_string().parse::<UploadId>(), Ok(id));
         }
 
         #[test]
-        fn no_text_makes_the_upload_id_parser_panic(text in ".*") {
+        fn upload_id_parser_never_panics(text in ".*") {
             let _ = text.parse::<UploadId>();
         }
     }

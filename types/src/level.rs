@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-static PROCESS_MAX: AtomicU16 = AtomicU16::new(Level::NEWEST.0);
+static PROCESS_MAX_LEVEL: AtomicU16 = AtomicU16::new(Level::NEWEST.0);
 
 /// A feature level. Processes of adjacent levels can run together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,12 +37,12 @@ impl Level {
 
     /// Returns the newest level that this process supports.
     pub fn process_max() -> Self {
-        Self(PROCESS_MAX.load(Ordering::Relaxed))
+        Self(PROCESS_MAX_LEVEL.load(Ordering::Relaxed))
     }
 
     /// Limits this process to this level, as if it were an older version.
     pub fn set_process_max(self) {
-        PROCESS_MAX.store(
+        PROCESS_MAX_LEVEL.store(
             self.0.clamp(Self::FIRST.0, Self::NEWEST.0),
             Ordering::Relaxed,
         );
@@ -77,7 +77,7 @@ pub const VERIFY_AT_READER: Level = Level(3);
 pub const REMOTE_RECONSTRUCTION: Level = Level(3);
 
 /// From this level on, objects have attributes and buckets may be versioned.
-pub const VERSIONS: Level = Level(3);
+pub const OBJECT_VERSIONING: Level = Level(3);
 
 /// From this level on, index checkpoints include the segment headers. An earlier version has to
 /// rebuild such an index.
@@ -95,11 +95,11 @@ pub const LARGE_RESPONSES: Level = Level(3);
 
 /// From this level on, a cluster may have more than 16,384 placement groups, since its map no
 /// longer has to fit into one message.
-pub const MANY_GROUPS: Level = LARGE_RESPONSES;
+pub const MANY_PLACEMENT_GROUPS: Level = LARGE_RESPONSES;
 
 /// From this level on, metadata groups may be hosted on a subset of the replicas, and move between
 /// them.
-pub const GROUPS_MOVE: Level = Level(3);
+pub const MOVABLE_GROUPS: Level = Level(3);
 
 /// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on
 /// their disks.
@@ -156,14 +156,15 @@ mod tests {
 
     #[test]
     fn appended_variants_belong_to_later_levels() {
-        let all = [
+        let samples = [
             Sample::Old {
                 long: [u64::MAX; 8],
             },
             Sample::Newer(vec![9; 99]),
             Sample::Newest,
         ];
-        let levels = |counts: VariantCounts| all.each_ref().map(|value| counts.level_of(value).0);
+        let levels =
+            |counts: VariantCounts| samples.each_ref().map(|value| counts.level_of(value).0);
         assert_eq!(levels(VariantCounts(&[3])), [1, 1, 1]);
         assert_eq!(levels(VariantCounts(&[1])), [1, 2, 2]);
         assert_eq!(levels(VariantCounts(&[1, 2])), [1, 2, 3]);

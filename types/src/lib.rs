@@ -37,8 +37,8 @@ pub use address::{HostName, HostPort, HostPortError, is_host_name};
 pub use codec::{DecodeError, Wire};
 pub use ids::key_slot;
 pub use ids::{
-    BucketId, ClusterId, CommandId, ConfigVersion, Digest, Epoch, GroupId, LeaseId, MetaGroupId,
-    NodeId, ShardIndex, StripeId, TargetId, UploadId,
+    BucketId, ClusterId, CommandId, ConfigVersion, Digest, DiskId, Epoch, LeaseId, MetaGroupId,
+    NodeId, PlacementGroupId, ShardIndex, StripeId, UploadId,
 };
 pub use level::Level;
 pub use log_limiter::{LogLimiter, REPEAT_INTERVAL};

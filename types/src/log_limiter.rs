@@ -26,10 +26,10 @@ impl LogLimiter {
     /// Returns `Some` if the line should be logged now, with the number of repeats suppressed since
     /// it was last logged.
     pub fn admit(&mut self, line: &str, now: Instant) -> Option<u64> {
-        let is_old =
+        let is_expired =
             |last: &LastLogged| now.saturating_duration_since(last.time) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
-            self.0.retain(|_, last| !is_old(last));
+            self.0.retain(|_, last| !is_expired(last));
         }
         let line = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX {
             line
@@ -37,7 +37,7 @@ impl LogLimiter {
             ""
         };
         match self.0.get_mut(line) {
-            Some(last) if !is_old(last) => {
+            Some(last) if !is_expired(last) => {
                 last.suppressed += 1;
                 None
             }
@@ -79,10 +79,10 @@ mod tests {
     #[test]
     fn distinct_lines_are_also_limited() {
         let (mut limiter, start) = (LogLimiter::default(), Instant::now());
-        let logged = (0..10_000)
+        let logged_count = (0..10_000)
             .filter(|line| limiter.admit(&format!("{line}"), start).is_some())
             .count();
-        assert_eq!(logged, TRACKED_LINES_MAX + 1);
+        assert_eq!(logged_count, TRACKED_LINES_MAX + 1);
         assert_eq!(limiter.admit("0", start + REPEAT_INTERVAL), Some(0));
         assert_eq!(
             limiter.admit("new", start + REPEAT_INTERVAL),

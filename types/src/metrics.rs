@@ -3,7 +3,7 @@
 //! Recording a sample takes a few atomic additions. The bucket bounds are not sent with the counts,
 //! so they must never change.
 
-use crate::{MetaGroupId, TargetId};
+use crate::{DiskId, MetaGroupId};
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,7 +20,7 @@ const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
 #[derive(Debug, Default)]
 pub struct Histogram {
     counts: [AtomicU64; BUCKETS],
-    nanos: AtomicU64,
+    total_nanos: AtomicU64,
 }
 
 impl Histogram {
@@ -31,7 +31,7 @@ impl Histogram {
         if let Some(count) = self.counts.get(bucket) {
             count.fetch_add(1, Ordering::Relaxed);
         }
-        self.nanos.fetch_add(nanos, Ordering::Relaxed);
+        self.total_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
     /// Returns the current counts.
@@ -39,7 +39,7 @@ impl Histogram {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         HistogramSnapshot {
             counts: self.counts.each_ref().map(load),
-            nanos: load(&self.nanos),
+            nanos: load(&self.total_nanos),
         }
     }
 }
@@ -76,14 +76,14 @@ impl HistogramSnapshot {
         let rank = self.count() as f64 * fraction;
         let (mut cumulative, mut lower_bound) = (0.0, 0);
         for (count, bound) in self.counts.iter().zip(BOUNDS_MICROS) {
-            let in_bucket = *count as f64;
-            if in_bucket > 0.0 && cumulative + in_bucket >= rank {
-                let bucket_fraction = (rank - cumulative) / in_bucket;
+            let bucket_count = *count as f64;
+            if bucket_count > 0.0 && cumulative + bucket_count >= rank {
+                let bucket_fraction = (rank - cumulative) / bucket_count;
                 return Some(
                     (lower_bound as f64 + (bound - lower_bound) as f64 * bucket_fraction) / 1e6,
                 );
             }
-            (cumulative, lower_bound) = (cumulative + in_bucket, bound);
+            (cumulative, lower_bound) = (cumulative + bucket_count, bound);
         }
         (self.count() > 0).then_some(lower_bound as f64 / 1e6)
     }
@@ -95,8 +95,8 @@ impl HistogramSnapshot {
             return self.clone();
         }
         let mut counts = self.counts;
-        for (count, before) in counts.iter_mut().zip(before.counts) {
-            *count = count.saturating_sub(before);
+        for (count, previous_count) in counts.iter_mut().zip(before.counts) {
+            *count = count.saturating_sub(previous_count);
         }
         Self {
             counts,
@@ -116,7 +116,7 @@ impl HistogramSnapshot {
 /// A disk's metrics since its node opened it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskMetrics {
-    pub target: TargetId,
+    pub disk: DiskId,
     /// Latency of batched record writes.
     pub writes: HistogramSnapshot,
     /// Latency of flushes, one per write.
@@ -153,17 +153,17 @@ mod tests {
         for micros in [0, 100, 101, 250, 30_000_000, 30_000_001, u64::MAX / 1000] {
             histogram.record(Duration::from_micros(micros));
         }
-        let times = histogram.snapshot();
+        let snapshot = histogram.snapshot();
         assert_eq!(
             (
-                times.counts[0],
-                times.counts[1],
-                times.counts[16],
-                times.counts[17]
+                snapshot.counts[0],
+                snapshot.counts[1],
+                snapshot.counts[16],
+                snapshot.counts[17]
             ),
             (2, 2, 1, 2)
         );
-        assert_eq!(times.count(), 7);
+        assert_eq!(snapshot.count(), 7);
     }
 
     #[test]
@@ -180,15 +180,21 @@ mod tests {
             histogram.record(Duration::from_millis(2));
         }
         histogram.record(Duration::from_millis(400));
-        let times = histogram.snapshot();
-        let (p50, p999) = (times.quantile(0.5).unwrap(), times.quantile(0.999).unwrap());
+        let snapshot = histogram.snapshot();
+        let (p50, p999) = (
+            snapshot.quantile(0.5).unwrap(),
+            snapshot.quantile(0.999).unwrap(),
+        );
         assert!(
             p50 > 0.001 && p50 < 0.0025 && p999 > 0.25 && p999 <= 0.5,
             "{p50} {p999}"
         );
-        assert!((times.mean().unwrap() - 0.00598).abs() < 1e-9);
+        assert!((snapshot.mean().unwrap() - 0.00598).abs() < 1e-9);
         histogram.record(Duration::from_secs(3600));
-        assert_eq!(histogram.snapshot().since(&times).quantile(0.5), Some(30.0));
+        assert_eq!(
+            histogram.snapshot().since(&snapshot).quantile(0.5),
+            Some(30.0)
+        );
     }
 
     #[test]

@@ -28,20 +28,20 @@ pub struct BucketName(Arc<str>);
 impl BucketName {
     /// Validates a bucket name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        let allowed = |byte: u8| {
+        let is_allowed_byte = |byte: u8| {
             byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'.' | b'-')
         };
         let is_valid_end = |byte: Option<&u8>| {
             byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
         };
         let bytes = name.as_bytes();
-        let valid = (3..=BUCKET_NAME_BYTES_MAX).contains(&bytes.len())
-            && bytes.iter().all(|&byte| allowed(byte))
+        let is_valid = (3..=BUCKET_NAME_BYTES_MAX).contains(&bytes.len())
+            && bytes.iter().all(|&byte| is_allowed_byte(byte))
             && is_valid_end(bytes.first())
             && is_valid_end(bytes.last())
             && !name.contains("..")
             && name.parse::<std::net::Ipv4Addr>().is_err();
-        if valid {
+        if is_valid {
             Ok(Self(name.into()))
         } else {
             Err(NameError::Bucket)
@@ -189,10 +189,10 @@ mod tests {
 
     #[test]
     fn bucket_names_follow_the_s3_rules() {
-        for good in ["abc", "my-bucket.v2", "0ab", &"a".repeat(63)] {
-            assert!(BucketName::new(good).is_ok(), "{good}");
+        for valid_name in ["abc", "my-bucket.v2", "0ab", &"a".repeat(63)] {
+            assert!(BucketName::new(valid_name).is_ok(), "{valid_name}");
         }
-        for bad in [
+        for invalid_name in [
             "ab",
             "Abc",
             "-abc",
@@ -204,7 +204,11 @@ mod tests {
             "a/b",
             &"a".repeat(64),
         ] {
-            assert_eq!(BucketName::new(bad), Err(NameError::Bucket), "{bad}");
+            assert_eq!(
+                BucketName::new(invalid_name),
+                Err(NameError::Bucket),
+                "{invalid_name}"
+            );
         }
     }
 

@@ -24,7 +24,7 @@ use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
     CRC_BLOCK_BYTES, CRC_BLOCKS_MAX, RECORD_ALIGN_BYTES, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX,
 };
-use crate::{Digest, Epoch, ShardIndex, StripeId, TargetId};
+use crate::{Digest, DiskId, Epoch, ShardIndex, StripeId};
 
 /// Length of the node's stamp.
 pub const STAMP_BYTES: usize = 64;
@@ -58,7 +58,7 @@ pub struct ShardHeader {
     /// The epoch of the map that chose the disk.
     pub epoch: Epoch,
     /// The disk that this copy is for.
-    pub target: TargetId,
+    pub disk: DiskId,
     /// [`shard_digest`] of stripe, index, length and table.
     pub digest: Digest,
 }
@@ -102,22 +102,22 @@ impl ShardHeader {
     /// code. Returns `false`, leaving `out` unspecified, if the lengths are inconsistent.
     #[must_use]
     pub fn write(&self, block_sums: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
-        let payload = self.payload_bytes as usize;
-        if out.len() != header_bytes(payload)
-            || block_sums.len() != payload.div_ceil(CRC_BLOCK_BYTES)
+        let payload_len = self.payload_bytes as usize;
+        if out.len() != header_bytes(payload_len)
+            || block_sums.len() != payload_len.div_ceil(CRC_BLOCK_BYTES)
         {
             return false;
         }
         out.fill(0);
         let mut header = [0; 64];
-        put(&mut header, 0, &self.stripe.to_bytes());
-        put(&mut header, 16, &[u8::from(self.index), VERSION]);
-        put(&mut header, 20, &self.payload_bytes.to_le_bytes());
-        put(&mut header, 24, &self.epoch.0.to_le_bytes());
-        put(&mut header, 32, &self.target.0.to_le_bytes());
-        put(&mut header, 40, &self.digest.0);
+        copy_at(&mut header, 0, &self.stripe.to_bytes());
+        copy_at(&mut header, 16, &[u8::from(self.index), VERSION]);
+        copy_at(&mut header, 20, &self.payload_bytes.to_le_bytes());
+        copy_at(&mut header, 24, &self.epoch.0.to_le_bytes());
+        copy_at(&mut header, 32, &self.disk.0.to_le_bytes());
+        copy_at(&mut header, 40, &self.digest.0);
         write_crc(&mut header, crc64);
-        put(out, STAMP_BYTES, &header);
+        copy_at(out, STAMP_BYTES, &header);
         let (_, table) = out.split_at_mut(TABLE_OFFSET);
         for (entry, sum) in table.as_chunks_mut::<8>().0.iter_mut().zip(block_sums) {
             *entry = sum.to_le_bytes();
@@ -139,7 +139,7 @@ impl ShardHeader {
             fields.u16()?;
             let payload_bytes = fields.u32()?;
             let epoch = Epoch(fields.u64()?);
-            let target = TargetId(fields.u32()?);
+            let disk = DiskId(fields.u32()?);
             fields.u32()?;
             let digest = Digest(fields.take()?);
             Some((
@@ -149,7 +149,7 @@ impl ShardHeader {
                     index,
                     payload_bytes,
                     epoch,
-                    target,
+                    disk,
                     digest,
                 },
             ))
@@ -162,10 +162,10 @@ impl ShardHeader {
                 newest: VERSION,
             });
         }
-        let payload = header.payload_bytes as usize;
-        let valid =
-            (1..=SHARD_BYTES_MAX).contains(&payload) && payload.is_multiple_of(SHARD_ALIGN_BYTES);
-        if valid { Ok(header) } else { Err(malformed) }
+        let payload_len = header.payload_bytes as usize;
+        let is_valid = (1..=SHARD_BYTES_MAX).contains(&payload_len)
+            && payload_len.is_multiple_of(SHARD_ALIGN_BYTES);
+        if is_valid { Ok(header) } else { Err(malformed) }
     }
 
     /// Parses the block table, given the start of a record, and verifies it against this header's
@@ -174,19 +174,24 @@ impl ShardHeader {
         let malformed = DecodeError::Malformed {
             name: "shard block table",
         };
-        let blocks = (self.payload_bytes as usize).div_ceil(CRC_BLOCK_BYTES);
+        let block_count = (self.payload_bytes as usize).div_ceil(CRC_BLOCK_BYTES);
         let table = record
-            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks)
+            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * block_count)
             .ok_or(malformed.clone())?;
-        let sums: Vec<u64> = table
+        let block_sums: Vec<u64> = table
             .as_chunks::<8>()
             .0
             .iter()
             .map(|entry| u64::from_le_bytes(*entry))
             .collect();
-        let valid = blocks <= CRC_BLOCKS_MAX
-            && shard_digest(self.stripe, self.index, self.payload_bytes, &sums) == self.digest;
-        if valid { Ok(sums) } else { Err(malformed) }
+        let is_valid = block_count <= CRC_BLOCKS_MAX
+            && shard_digest(self.stripe, self.index, self.payload_bytes, &block_sums)
+                == self.digest;
+        if is_valid {
+            Ok(block_sums)
+        } else {
+            Err(malformed)
+        }
     }
 
     /// Length of the whole record on disk.
@@ -204,12 +209,12 @@ impl Stamp {
             return false;
         };
         let mut stamp = [0; STAMP_BYTES];
-        put(&mut stamp, 0, &STAMP_MAGIC);
-        put(&mut stamp, 4, &u16::from(VERSION).to_le_bytes());
-        put(&mut stamp, 8, &self.segment.to_le_bytes());
-        put(&mut stamp, 16, &self.sequence.to_le_bytes());
-        put(&mut stamp, 24, &self.record_bytes.to_le_bytes());
-        put(&mut stamp, 28, &self.offset.to_le_bytes());
+        copy_at(&mut stamp, 0, &STAMP_MAGIC);
+        copy_at(&mut stamp, 4, &u16::from(VERSION).to_le_bytes());
+        copy_at(&mut stamp, 8, &self.segment.to_le_bytes());
+        copy_at(&mut stamp, 16, &self.sequence.to_le_bytes());
+        copy_at(&mut stamp, 24, &self.record_bytes.to_le_bytes());
+        copy_at(&mut stamp, 28, &self.offset.to_le_bytes());
         write_crc(&mut stamp, crc64);
         *dest = stamp;
         true
@@ -255,7 +260,7 @@ impl Stamp {
 
 /// Copies `bytes` into `out` at the given offset, truncating if they do not fit. The callers' fixed
 /// offsets ensure that they fit.
-fn put(out: &mut [u8], offset: usize, bytes: &[u8]) {
+fn copy_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
     for (dest, byte) in out.iter_mut().skip(offset).zip(bytes) {
         *dest = *byte;
     }

@@ -17,7 +17,7 @@ pub struct Remote {
 
 impl Remote {
     /// Returns the subrange of length `bytes` at `offset`, or `None` if it is out of bounds.
-    pub fn sub(self, offset: u32, bytes: u32) -> Option<Self> {
+    pub fn subrange(self, offset: u32, bytes: u32) -> Option<Self> {
         let end = offset.checked_add(bytes)?;
         let address = self.address.checked_add(u64::from(offset))?;
         (end <= self.bytes).then_some(Self {

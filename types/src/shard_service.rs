@@ -20,7 +20,7 @@
 //! fabric's largest SEND (16 KiB) and by the slots granted.
 
 use crate::{
-    ClusterId, Digest, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow, TargetId,
+    ClusterId, Digest, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow,
     Wire,
 };
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,7 @@ pub struct ShardRef {
     pub stripe: StripeId,
     pub index: ShardIndex,
     /// The disk that should hold the shard.
-    pub target: TargetId,
+    pub disk: DiskId,
     /// Distinguishes different contents under the same stripe and index.
     pub digest: Digest,
 }
@@ -108,7 +108,7 @@ pub enum ToNode {
         /// Length of the range, which must end at a block boundary or at the end of the payload.
         bytes: u32,
         /// Destination of the WRITE; exactly `bytes` long.
-        into: Remote,
+        destination: Remote,
     },
     /// Reads these shards from disk and verifies them.
     Verify {
@@ -135,7 +135,7 @@ pub enum ToNode {
         /// Length of the range, which must end at a block boundary or at the end of the payload.
         bytes: u32,
         /// Destination of the WRITE; exactly `bytes` long.
-        into: Remote,
+        destination: Remote,
     },
     /// Like `FetchAtEpoch`, but the sender verifies the blocks. The node checks the header and
     /// block table, and checks blocks only if the copy is marked damaged. If the sender's check
@@ -151,14 +151,14 @@ pub enum ToNode {
         /// Length of the range, which must end at a block boundary or at the end of the payload.
         bytes: u32,
         /// Destination of the WRITE; exactly `bytes` long.
-        into: Remote,
+        destination: Remote,
     },
     /// Lists the copies on a disk. Used when the metadata is lost. Nodes of earlier feature levels
     /// do not support this request.
     ListCopies {
         /// Echoed in the response.
         request: u32,
-        target: TargetId,
+        disk: DiskId,
         /// Start after this key, or at the first copy if `None`.
         after: Option<CopyKey>,
         /// Maximum number of copies; capped at [`COPIES_MAX`].
@@ -174,7 +174,7 @@ pub enum ToNode {
         row: Box<StripeRow>,
         index: ShardIndex,
         /// Destination of the WRITE; exactly the shard's length.
-        into: Remote,
+        destination: Remote,
     },
     /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than feature level 4 close
     /// the connection.
@@ -206,7 +206,7 @@ pub enum FromNode {
         /// `Ok` means durable. A rejected record leaves nothing behind.
         result: Result<(), ShardError>,
         /// The slot's next grant, which acts as a flow control credit. The old grant is revoked.
-        next: Remote,
+        next_grant: Remote,
     },
     /// Response to a fetch. On success, the blocks are already in the client's memory.
     Fetched {
@@ -226,7 +226,7 @@ pub enum FromNode {
     Status {
         /// Id of the request.
         request: u32,
-        targets: Vec<TargetStatus>,
+        disks: Vec<DiskStatus>,
     },
     /// Response to `ListCopies`.
     Copies {
@@ -250,7 +250,7 @@ impl Wire for FromNode {
 
 impl FromNode {
     /// Returns the id of the request, if this message is a response to one.
-    pub fn request(&self) -> Option<u32> {
+    pub fn request_id(&self) -> Option<u32> {
         match self {
             Self::Fetched { request, .. }
             | Self::Verified { request, .. }
@@ -316,14 +316,14 @@ pub enum ShardError {
     ChecksumMismatch,
     /// The disk is not on this node.
     #[error("no such disk on this node")]
-    UnknownTarget,
+    UnknownDisk,
     /// The disk was taken out of service after an error (failed flush, lost directory), or is being
     /// closed.
     #[error("the disk is out of service")]
-    TargetOut,
+    DiskOut,
     /// No space on the disk.
     #[error("the disk is full")]
-    TargetFull,
+    DiskFull,
     /// The disk has no shard with this stripe, index and digest.
     #[error("not found")]
     NotFound,
@@ -344,8 +344,8 @@ pub enum ShardError {
 
 /// The status of one disk, as `tenfour status` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TargetStatus {
-    pub target: TargetId,
+pub struct DiskStatus {
+    pub disk: DiskId,
     /// Whether the disk is in service, rather than failed.
     pub healthy: bool,
     /// Number of shards stored.
@@ -372,17 +372,17 @@ mod tests {
             counter: u64::MAX,
         };
         let index = ShardIndex::all().last().unwrap();
-        let name = CopyKey {
+        let copy_key = CopyKey {
             stripe,
             index,
             digest: Digest([255; DIGEST_BYTES]),
         };
-        let entries = vec![(name, u32::MAX); usize::from(COPIES_MAX)];
+        let entries = vec![(copy_key, u32::MAX); usize::from(COPIES_MAX)];
         let response = FromNode::Copies {
             request: u32::MAX,
             result: Ok(Copies {
                 entries,
-                next: Some(name),
+                next: Some(copy_key),
             }),
         };
         assert!(response.to_bytes().len() <= 16 << 10);

@@ -53,13 +53,13 @@ impl<K, V> Clone for Slot<K, V> {
 impl<K, V> Slot<K, V> {
     /// Returns the parent slots for a node with these slots: none if it is empty, and two if it
     /// must be split.
-    fn for_node(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
-        let second = if slots.len() > SLOTS_MAX {
+    fn parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
+        let upper_half = if slots.len() > SLOTS_MAX {
             slots.split_off(slots.len() / 2)
         } else {
             Vec::new()
         };
-        [slots, second].into_iter().filter_map(|slots| {
+        [slots, upper_half].into_iter().filter_map(|slots| {
             Some(Self {
                 key: Arc::clone(&slots.first()?.key),
                 content: Content::Node(Arc::new(slots)),
@@ -69,8 +69,12 @@ impl<K, V> Slot<K, V> {
 
     fn is_shared_with(&self, other: &Self) -> bool {
         match (&self.content, &other.content) {
-            (Content::Value(left_slot), Content::Value(other)) => Arc::ptr_eq(left_slot, other),
-            (Content::Node(left_slot), Content::Node(other)) => Arc::ptr_eq(left_slot, other),
+            (Content::Value(this_value), Content::Value(other_value)) => {
+                Arc::ptr_eq(this_value, other_value)
+            }
+            (Content::Node(this_node), Content::Node(other_node)) => {
+                Arc::ptr_eq(this_node, other_node)
+            }
             _ => false,
         }
     }
@@ -92,7 +96,7 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     else {
         return;
     };
-    let rebuilt = match child.len() {
+    let rebuild_range = match child.len() {
         SLOTS_MIN..=SLOTS_MAX => {
             *key = Arc::clone(&child[0].key);
             return;
@@ -100,13 +104,13 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
         0..SLOTS_MIN => index.saturating_sub(1)..(index.saturating_sub(1) + 2).min(slots.len()),
         _ => index..index + 1,
     };
-    let (start, mut merged) = (rebuilt.start, Vec::new());
-    for slot in slots.drain(rebuilt) {
+    let (start, mut merged) = (rebuild_range.start, Vec::new());
+    for slot in slots.drain(rebuild_range) {
         if let Content::Node(node) = slot.content {
             merged.extend(Arc::unwrap_or_clone(node));
         }
     }
-    slots.splice(start..start, Slot::for_node(merged));
+    slots.splice(start..start, Slot::parent_slots(merged));
 }
 
 fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
@@ -234,7 +238,7 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.len += usize::from(old.is_none());
         if self.root.len() > SLOTS_MAX {
             let slots = Arc::unwrap_or_clone(std::mem::take(&mut self.root));
-            self.root = Arc::new(Slot::for_node(slots).collect());
+            self.root = Arc::new(Slot::parent_slots(slots).collect());
         }
         old
     }
@@ -317,20 +321,21 @@ impl<K: Ord, V> SharedMap<K, V> {
         let (mut left, mut right) = (self.iter(), other.iter());
         std::iter::from_fn(move || {
             loop {
-                let (left_slot, other) = match (left.peek_slot(), right.peek_slot()) {
+                let (left_slot, right_slot) = match (left.peek_slot(), right.peek_slot()) {
                     (None, None) => return None,
-                    (Some(left_slot), Some(other)) if left_slot.is_shared_with(other) => {
+                    (Some(left_slot), Some(right_slot)) if left_slot.is_shared_with(right_slot) => {
                         left.skip_slot();
                         right.skip_slot();
                         continue;
                     }
                     // Only the side with the smaller key advances.
-                    (Some(left_slot), Some(other)) => match left_slot.key.cmp(&other.key) {
+                    (Some(left_slot), Some(right_slot)) => match left_slot.key.cmp(&right_slot.key)
+                    {
                         Ordering::Less => (Some(left_slot), None),
-                        Ordering::Equal => (Some(left_slot), Some(other)),
-                        Ordering::Greater => (None, Some(other)),
+                        Ordering::Equal => (Some(left_slot), Some(right_slot)),
+                        Ordering::Greater => (None, Some(right_slot)),
                     },
-                    only_one => only_one,
+                    unpaired => unpaired,
                 };
                 let is_node = |slot: Option<&Slot<K, V>>| {
                     matches!(
@@ -344,15 +349,15 @@ impl<K: Ord, V> SharedMap<K, V> {
                 if is_node(left_slot) {
                     left.descend();
                 }
-                if is_node(other) {
+                if is_node(right_slot) {
                     right.descend();
                 }
-                if is_node(left_slot) || is_node(other) {
+                if is_node(left_slot) || is_node(right_slot) {
                     continue;
                 }
                 let (old, new) = (
                     left_slot.and_then(|_| left.next()),
-                    other.and_then(|_| right.next()),
+                    right_slot.and_then(|_| right.next()),
                 );
                 let (key, _) = old.or(new)?;
                 let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
@@ -544,19 +549,19 @@ mod tests {
             steps in prop::collection::vec((0..2500u16, prop_oneof![1..4u16, 1..2500u16], 0..5u8), 1..10),
         ) {
             let mut versions = vec![(SharedMap::default(), Model::new())];
-            for (first, count, action) in steps {
+            for (first_key, count, action) in steps {
                 let (mut map, mut model) = versions[versions.len() - 1].clone();
-                for key in first..first + count {
+                for key in first_key..first_key + count {
                     match action {
                         0 | 1 => assert_eq!(map.remove(&key).map(|old| *old), model.remove(&key)),
                         2 => {
-                            let changed = map.get_mut(&key).map(|value| std::mem::replace(value, 9));
-                            assert_eq!(changed, model.get_mut(&key).map(|value| std::mem::replace(value, 9)));
+                            let old_value = map.get_mut(&key).map(|value| std::mem::replace(value, 9));
+                            assert_eq!(old_value, model.get_mut(&key).map(|value| std::mem::replace(value, 9)));
                         }
                         _ => assert_eq!(map.insert(key, action).map(|old| *old), model.insert(key, action)),
                     }
                 }
-                for key in [first, first + count / 2, first + count] {
+                for key in [first_key, first_key + count / 2, first_key + count] {
                     assert_eq!(map.get(&key), model.get(&key));
                     assert!(map.range(key..).eq(model.range(key..)));
                     let range = (Bound::Excluded(key), Bound::Included(key + 40));
@@ -564,15 +569,15 @@ mod tests {
                 }
                 versions.push((map, model));
             }
-            let (last, last_model) = &versions[versions.len() - 1];
+            let (last_map, last_model) = &versions[versions.len() - 1];
             for (map, model) in &versions {
                 assert!(map.len() == model.len() && map.iter().eq(model));
-                assert_eq!(map.diff(last).collect::<Vec<_>>(), expected_diff(model, last_model));
-                assert_eq!(last.diff(map).collect::<Vec<_>>(), expected_diff(last_model, model));
+                assert_eq!(map.diff(last_map).collect::<Vec<_>>(), expected_diff(model, last_model));
+                assert_eq!(last_map.diff(map).collect::<Vec<_>>(), expected_diff(last_model, model));
             }
-            let bytes = postcard::to_stdvec(last).unwrap();
+            let bytes = postcard::to_stdvec(last_map).unwrap();
             assert_eq!(bytes, postcard::to_stdvec(last_model).unwrap());
-            assert_eq!(&postcard::from_bytes::<SharedMap<u16, u8>>(&bytes).unwrap(), last);
+            assert_eq!(&postcard::from_bytes::<SharedMap<u16, u8>>(&bytes).unwrap(), last_map);
         }
     }
 

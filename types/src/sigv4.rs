@@ -31,8 +31,8 @@ impl SigningKey {
     fn from_parts<'a>(secret_key: &str, mut parts: impl Iterator<Item = &'a str>) -> Self {
         let secret = Zeroizing::new([b"AWS4", secret_key.as_bytes()].concat());
         let date = parts.next().unwrap_or_default();
-        let first = Self(hmac_sha256(&secret, date.as_bytes()).into());
-        parts.fold(first, |key, part| Self(key.sign(part.as_bytes()).into()))
+        let date_key = Self(hmac_sha256(&secret, date.as_bytes()).into());
+        parts.fold(date_key, |key, part| Self(key.sign(part.as_bytes()).into()))
     }
 
     /// Returns the signature of a string to sign.
@@ -87,12 +87,13 @@ impl CanonicalRequest<'_> {
             headers,
             payload_hash,
         } = self;
-        let lines: String = headers
+        let header_lines: String = headers
             .iter()
             .flat_map(|(name, value)| [*name, ":", *value, "\n"])
             .collect();
-        let names = self.signed_headers();
-        let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{payload_hash}");
+        let signed_headers = self.signed_headers();
+        let canonical =
+            format!("{method}\n{path}\n{query}\n{header_lines}\n{signed_headers}\n{payload_hash}");
         format!(
             "{ALGORITHM}\n{timestamp}\n{scope}\n{}",
             sha256_hex(canonical.as_bytes())
@@ -146,25 +147,32 @@ impl Signer<'_> {
 
 /// The string to sign for a chunk of a streamed body. `previous_signature` is the signature of the
 /// preceding chunk, or of the request's headers.
-pub fn chunk_string_to_sign(timestamp: &str, scope: &str, previous: &str, sha256: &[u8]) -> String {
-    let data = Hexadecimal(sha256);
-    format!("{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous}\n{EMPTY_SHA256}\n{data}")
+pub fn chunk_string_to_sign(
+    timestamp: &str,
+    scope: &str,
+    previous_signature: &str,
+    sha256: &[u8],
+) -> String {
+    let data_hash = Hexadecimal(sha256);
+    format!(
+        "{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous_signature}\n{EMPTY_SHA256}\n{data_hash}"
+    )
 }
 
 /// The string to sign for the trailers of a streamed body, which must be sorted by name.
 pub fn trailer_string_to_sign(
     timestamp: &str,
     scope: &str,
-    previous: &str,
+    previous_signature: &str,
     trailers: &[(String, String)],
 ) -> String {
-    let lines: String = trailers
+    let trailer_lines: String = trailers
         .iter()
         .flat_map(|(name, value)| [name.as_str(), ":", value, "\n"])
         .collect();
     format!(
-        "{ALGORITHM}-TRAILER\n{timestamp}\n{scope}\n{previous}\n{}",
-        sha256_hex(lines.as_bytes())
+        "{ALGORITHM}-TRAILER\n{timestamp}\n{scope}\n{previous_signature}\n{}",
+        sha256_hex(trailer_lines.as_bytes())
     )
 }
 
@@ -187,10 +195,13 @@ pub fn encode_path(path: &str) -> String {
     encode(path, b"/")
 }
 
-fn encode(text: &str, keep: &[u8]) -> String {
+fn encode(text: &str, unescaped_bytes: &[u8]) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) || keep.contains(&byte) {
+        if byte.is_ascii_alphanumeric()
+            || b"-_.~".contains(&byte)
+            || unescaped_bytes.contains(&byte)
+        {
             encoded.push(char::from(byte));
         } else {
             // Writing to a string cannot fail.
@@ -275,18 +286,18 @@ mod tests {
     #[test]
     fn chunk_matches_the_published_signature() {
         let scope = "20130524/us-east-1/s3/aws4_request";
-        let seed = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
+        let seed_signature = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
         let sha256 = digest::digest(&digest::SHA256, &vec![b'a'; 65_536]);
-        let text = chunk_string_to_sign(S3_TIME, scope, seed, sha256.as_ref());
+        let string_to_sign = chunk_string_to_sign(S3_TIME, scope, seed_signature, sha256.as_ref());
         let key = SigningKey::for_scope(S3_SECRET, scope);
-        let signature = key.sign(text.as_bytes());
+        let signature = key.sign(string_to_sign.as_bytes());
         assert_eq!(
             Hexadecimal(&signature).to_string(),
             "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"
         );
-        assert!(key.verify(text.as_bytes(), &signature));
+        assert!(key.verify(string_to_sign.as_bytes(), &signature));
         for bad_signature in [&[][..], &signature[..31], &[0; 32]] {
-            assert!(!key.verify(text.as_bytes(), bad_signature));
+            assert!(!key.verify(string_to_sign.as_bytes(), bad_signature));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Rows of the stripe table: the locations and digests of a stripe's 14 shards.
 
 use crate::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
-use crate::{Digest, Epoch, GroupId, ShardIndex, StripeId, TargetId, Wire};
+use crate::{Digest, DiskId, Epoch, PlacementGroupId, ShardIndex, StripeId, Wire};
 use serde::{Deserialize, Serialize};
 
 /// The location of a shard that is not on its home disk (the disk that its placement group
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Override {
     pub index: ShardIndex,
     /// The disk that holds the shard.
-    pub target: TargetId,
+    pub disk: DiskId,
 }
 
 /// One row of the stripe table.
@@ -18,7 +18,7 @@ pub struct Override {
 pub struct StripeRow {
     pub id: StripeId,
     /// The placement group. Shard *i* is on the group's disk *i*, unless it has an override.
-    pub group: GroupId,
+    pub group: PlacementGroupId,
     /// The map epoch at which the stripe was written.
     pub epoch: Epoch,
     /// Bytes of object data, from 1 to 10 × `SHARD_BYTES_MAX`. The rest of the data shards is zero
@@ -38,11 +38,11 @@ impl StripeRow {
         shard_bytes(self.data_bytes as usize)
     }
     /// Returns the disk of the shard's override, if it has one.
-    pub fn override_for(&self, index: ShardIndex) -> Option<TargetId> {
+    pub fn override_for(&self, index: ShardIndex) -> Option<DiskId> {
         self.overrides
             .iter()
             .find(|entry| entry.index == index)
-            .map(|entry| entry.target)
+            .map(|entry| entry.disk)
     }
 }
 

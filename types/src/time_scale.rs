@@ -44,11 +44,11 @@ impl TimeScale {
     }
 
     /// Multiplies `duration` by this factor.
-    pub fn apply(self, time: Duration) -> Duration {
+    pub fn apply(self, duration: Duration) -> Duration {
         if self == Self::default() {
-            time
+            duration
         } else {
-            time.mul_f64(self.0)
+            duration.mul_f64(self.0)
         }
     }
 }
@@ -119,11 +119,11 @@ mod tests {
         for invalid in ["", "0", "0.05", "-1", "1001", "NaN", "inf", "three"] {
             assert!(invalid.parse::<TimeScale>().is_err(), "{invalid}");
         }
-        let eight: TimeScale = "8".parse().unwrap();
+        let scale: TimeScale = "8".parse().unwrap();
         assert_eq!(
             (
-                eight.to_string().as_str(),
-                eight.apply(Duration::from_millis(5))
+                scale.to_string().as_str(),
+                scale.apply(Duration::from_millis(5))
             ),
             ("8", Duration::from_millis(40))
         );

@@ -81,10 +81,10 @@ impl std::str::FromStr for VersionRef {
             .split_at_checked(16)
             .filter(|_| is_id)
             .ok_or(VersionIdError)?;
-        let number = |digits| u64::from_str_radix(digits, 16).map_err(|_| VersionIdError);
+        let parse_hex = |digits| u64::from_str_radix(digits, 16).map_err(|_| VersionIdError);
         Ok(Self::Id(VersionId {
-            order: number(order)?,
-            nonce: number(nonce)?,
+            order: parse_hex(order)?,
+            nonce: parse_hex(nonce)?,
         }))
     }
 }
@@ -218,11 +218,14 @@ mod tests {
         };
         assert_eq!(id.to_string(), "0000000000000007ffffffffffffffff");
         assert_eq!(id.to_string().parse(), Ok(VersionRef::Id(id)));
-        let null = VersionId { order: 9, nonce: 0 };
-        assert_eq!(null.to_string(), "null");
+        let null_version = VersionId { order: 9, nonce: 0 };
+        assert_eq!(null_version.to_string(), "null");
         assert_eq!("null".parse(), Ok(VersionRef::Null));
-        assert_eq!(null.to_marker().parse(), Ok(VersionRef::Id(null)));
-        for bad in [
+        assert_eq!(
+            null_version.to_marker().parse(),
+            Ok(VersionRef::Id(null_version))
+        );
+        for invalid_id in [
             "",
             "Null",
             "7",
@@ -231,19 +234,23 @@ mod tests {
             &"é".repeat(16),
             &"+".repeat(32),
         ] {
-            assert_eq!(bad.parse::<VersionRef>(), Err(VersionIdError), "{bad}");
+            assert_eq!(
+                invalid_id.parse::<VersionRef>(),
+                Err(VersionIdError),
+                "{invalid_id}"
+            );
         }
     }
 
     #[test]
     fn retention_restricts_deletion_and_shortening() {
-        let current = |mode| Attributes {
+        let locked_attributes = |mode| Attributes {
             retention: Some(Retention { mode, until_ms: 10 }),
             ..Attributes::default()
         };
         let (governance_locked, compliance_locked) = (
-            current(RetentionMode::Governance),
-            current(RetentionMode::Compliance),
+            locked_attributes(RetentionMode::Governance),
+            locked_attributes(RetentionMode::Compliance),
         );
         assert_eq!(
             [9, 10].map(|now| governance_locked.is_deletable(now, false)),

@@ -77,9 +77,9 @@ mod tests {
             assert_eq!(WireEncryption::of_process(), mode);
         }
         WireEncryption::default().set_for_process();
-        let rejected = "on".parse::<WireEncryption>().unwrap_err().to_string();
+        let message = "on".parse::<WireEncryption>().unwrap_err().to_string();
         assert_eq!(
-            rejected,
+            message,
             "invalid encryption mode \"on\": must be auto, always or never"
         );
     }

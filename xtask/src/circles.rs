@@ -4,11 +4,11 @@
 //! ignored, as are unit tests. The check is textual: it follows paths that start with `crate`,
 //! `self`, `super` or a child's name, including through `pub use`.
 
-use crate::source::{files, split};
+use crate::source::{files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The simulated kernel is exempt: as in a real kernel, its modules depend on each other.
-const EXCLUDED: &[&str] = &["chaos/sim/kernel"];
+const EXCLUDED_CRATES: &[&str] = &["chaos/sim/kernel"];
 
 /// A module's path within its crate; empty for the crate root.
 type Module = Vec<String>;
@@ -33,34 +33,34 @@ impl Modules {
         {
             module.pop();
         }
-        let (code, _) = split(text);
+        let (code, _) = split_code_and_comments(text);
         let code = without_unit_tests(&code);
         let (uses, exports) = (
             self.uses.entry(module.clone()).or_default(),
             self.exports.entry(module).or_default(),
         );
-        let mut rest = String::new();
+        let mut code_without_uses = String::new();
         for statement in code.split_inclusive(';') {
             let Some(use_offset) = find_use(statement) else {
-                rest.push_str(statement);
+                code_without_uses.push_str(statement);
                 continue;
             };
-            rest.push_str(&statement[..use_offset]);
+            code_without_uses.push_str(&statement[..use_offset]);
             let is_public = statement[..use_offset].trim_end().ends_with("pub")
                 || statement[..use_offset].trim_end().ends_with(')');
-            let tree: String = statement[use_offset + 4..]
+            let use_tree: String = statement[use_offset + 4..]
                 .trim_end_matches(';')
                 .split_whitespace()
                 .collect::<Vec<_>>()
                 .join(" ");
-            for (path, name) in flatten_use_tree(&tree) {
+            for (path, name) in flatten_use_tree(&use_tree) {
                 if is_public {
                     exports.insert(name, path.clone());
                 }
                 uses.insert(path);
             }
         }
-        uses.extend(inline_paths(&rest));
+        uses.extend(inline_paths(&code_without_uses));
     }
 
     fn is_module(&self, path: &[String]) -> bool {
@@ -91,10 +91,10 @@ impl Modules {
             }
             rest = tail;
         }
-        let exported = rest
+        let reexported_path = rest
             .first()
             .and_then(|name| self.exports.get(&current_module)?.get(name));
-        exported
+        reexported_path
             .filter(|_| depth < 8)
             .and_then(|path| self.resolve(&current_module, path, depth + 1))
             .or(Some(current_module))
@@ -105,27 +105,43 @@ impl Modules {
         // For each parent module: which child uses which sibling, and through which import.
         let mut graphs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
-        for (from, uses) in &self.uses {
-            for to in uses.iter().filter_map(|path| self.resolve(from, path, 0)) {
-                let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
-                if let (Some(user), Some(used)) = (from.get(shared), to.get(shared)) {
-                    let users = graphs.entry(from[..shared].to_vec()).or_default();
-                    let reason = format!("{} uses {}", from.join("::"), to.join("::"));
-                    users
-                        .entry(user.clone())
+        for (importing_module, uses) in &self.uses {
+            for resolved_module in uses
+                .iter()
+                .filter_map(|path| self.resolve(importing_module, path, 0))
+            {
+                let common_prefix_len = importing_module
+                    .iter()
+                    .zip(&resolved_module)
+                    .take_while(|(a, b)| a == b)
+                    .count();
+                if let (Some(importer), Some(imported_module)) = (
+                    importing_module.get(common_prefix_len),
+                    resolved_module.get(common_prefix_len),
+                ) {
+                    let graph = graphs
+                        .entry(importing_module[..common_prefix_len].to_vec())
+                        .or_default();
+                    let description = format!(
+                        "{} uses {}",
+                        importing_module.join("::"),
+                        resolved_module.join("::")
+                    );
+                    graph
+                        .entry(importer.clone())
                         .or_default()
-                        .entry(used.clone())
-                        .or_insert(reason);
+                        .entry(imported_module.clone())
+                        .or_insert(description);
                 }
             }
         }
         let mut cycle_edges = Vec::new();
-        for users in graphs.values() {
-            for (user, used) in users {
-                let back_edges = used
+        for graph in graphs.values() {
+            for (importer, imports) in graph {
+                let back_edges = imports
                     .iter()
-                    .filter(|(name, _)| is_reachable(users, name, user));
-                cycle_edges.extend(back_edges.map(|(_, reason)| reason.clone()));
+                    .filter(|(name, _)| is_reachable(graph, name, importer));
+                cycle_edges.extend(back_edges.map(|(_, description)| description.clone()));
             }
         }
         cycle_edges
@@ -133,7 +149,7 @@ impl Modules {
 }
 
 /// Whether `from` uses `to`, directly or transitively.
-fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
+fn is_reachable(graph: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
     let (mut seen, mut pending) = (BTreeSet::new(), vec![from]);
     while let Some(next) = pending.pop() {
         if next == to {
@@ -141,10 +157,10 @@ fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, 
         }
         if seen.insert(next) {
             pending.extend(
-                users
+                graph
                     .get(next)
                     .into_iter()
-                    .flat_map(|used| used.keys().map(String::as_str)),
+                    .flat_map(|imports| imports.keys().map(String::as_str)),
             );
         }
     }
@@ -152,15 +168,17 @@ fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, 
 }
 
 fn without_unit_tests(code: &str) -> &str {
-    let end = code.match_indices("#[cfg(test)]").find(|(offset, mark)| {
-        let next = code[offset + mark.len()..].trim_start();
-        next.starts_with("mod ")
-            && next
-                .split(['{', ';'])
-                .next()
-                .is_some_and(|head| next[head.len()..].starts_with('{'))
-    });
-    end.map_or(code, |(offset, _)| &code[..offset])
+    let test_module_start = code
+        .match_indices("#[cfg(test)]")
+        .find(|(offset, attribute)| {
+            let following_code = code[offset + attribute.len()..].trim_start();
+            following_code.starts_with("mod ")
+                && following_code
+                    .split(['{', ';'])
+                    .next()
+                    .is_some_and(|head| following_code[head.len()..].starts_with('{'))
+        });
+    test_module_start.map_or(code, |(offset, _)| &code[..offset])
 }
 
 /// Returns the position of the `use` keyword in a statement.
@@ -169,8 +187,8 @@ fn find_use(statement: &str) -> Option<usize> {
         .match_indices("use ")
         .map(|(offset, _)| offset)
         .find(|&offset| {
-            let before = statement[..offset].chars().next_back();
-            before.is_none_or(char::is_whitespace) && !statement[offset..].contains("+ use<")
+            let previous_char = statement[..offset].chars().next_back();
+            previous_char.is_none_or(char::is_whitespace) && !statement[offset..].contains("+ use<")
         })
 }
 
@@ -188,22 +206,22 @@ fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
         return vec![(path, name.trim().to_owned())];
     };
     let inner = inner.rsplit_once('}').map_or(inner, |(inner, _)| inner);
-    let (mut depth, mut chunks) = (0, vec![String::new()]);
+    let (mut depth, mut subtrees) = (0, vec![String::new()]);
     for ch in inner.chars() {
         match ch {
             '{' => depth += 1,
             '}' => depth -= 1,
             ',' if depth == 0 => {
-                chunks.push(String::new());
+                subtrees.push(String::new());
                 continue;
             }
             _ => {}
         }
-        if let Some(chunk) = chunks.last_mut() {
+        if let Some(chunk) = subtrees.last_mut() {
             chunk.push(ch);
         }
     }
-    let items = chunks.iter().filter(|chunk| !chunk.trim().is_empty());
+    let items = subtrees.iter().filter(|chunk| !chunk.trim().is_empty());
     items
         .flat_map(|chunk| flatten_use_tree(&format!("{}{}", head.trim(), chunk.trim())))
         .collect()
@@ -232,7 +250,7 @@ fn crates() -> BTreeMap<String, Modules> {
         let is_test = file
             .split(['/', '.'])
             .any(|part| part == "tests" || part == "fuzz" || part.ends_with("_tests"));
-        if !is_test && !EXCLUDED.contains(&dir) {
+        if !is_test && !EXCLUDED_CRATES.contains(&dir) {
             crates.entry(dir.to_owned()).or_default().add(file, &text);
         }
     }
@@ -247,7 +265,7 @@ fn no_import_cycles() {
         modules
             .cycles()
             .into_iter()
-            .map(move |reason| format!("{dir}/src: {reason}"))
+            .map(move |description| format!("{dir}/src: {description}"))
     });
     let cycles: Vec<String> = cycles.collect();
     assert!(cycles.is_empty(), "\n  {}", cycles.join("\n  "));
@@ -255,7 +273,7 @@ fn no_import_cycles() {
 
 #[test]
 fn cycles_are_detected_in_every_import_form() {
-    let cycles = |files: &[(&str, &str)]| {
+    let count_cycle_edges = |files: &[(&str, &str)]| {
         let mut modules = Modules::default();
         files
             .iter()
@@ -263,53 +281,57 @@ fn cycles_are_detected_in_every_import_form() {
         modules.cycles().len()
     };
     assert_eq!(
-        cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
+        count_cycle_edges(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
         0
     );
     assert_eq!(
-        cycles(&[
+        count_cycle_edges(&[
             ("a.rs", "use crate::b::B;"),
             ("b.rs", "fn f() { super::a::g() }")
         ]),
         2
     );
     assert_eq!(
-        cycles(&[
+        count_cycle_edges(&[
             ("a.rs", "use crate::{c, b::{self, B}};"),
             ("b.rs", "use crate::a::A as It;")
         ]),
         2
     );
-    let exported = [
+    let reexport_cycle = [
         ("lib.rs", "pub use b::B;"),
         ("a.rs", "use crate::B;"),
         ("b.rs", "use crate::a::A;"),
     ];
     assert_eq!(
-        cycles(&exported),
+        count_cycle_edges(&reexport_cycle),
         2,
         "a cycle through a re-export of the parent"
     );
-    let below = [
+    let descendant_cycle = [
         ("a/mod.rs", "mod c;"),
         ("a/c.rs", "use crate::b::B;"),
         ("b.rs", "use crate::a::c::C;"),
     ];
-    assert_eq!(cycles(&below), 2, "a module includes its descendants");
     assert_eq!(
-        cycles(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
+        count_cycle_edges(&descendant_cycle),
+        2,
+        "a module includes its descendants"
+    );
+    assert_eq!(
+        count_cycle_edges(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
         0,
         "a parent and its child"
     );
-    let in_tests = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
+    let test_module = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
     assert_eq!(
-        cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", in_tests)]),
+        count_cycle_edges(&[("a.rs", "use crate::b::B;"), ("b.rs", test_module)]),
         0
     );
-    let three = [
+    let three_module_cycle = [
         ("a.rs", "use crate::b::B;"),
         ("b.rs", "use crate::c::C;"),
         ("c.rs", "use crate::a::A;"),
     ];
-    assert_eq!(cycles(&three), 3);
+    assert_eq!(count_cycle_edges(&three_module_cycle), 3);
 }

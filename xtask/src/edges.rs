@@ -108,29 +108,29 @@ fn violations(edges: &[Edge]) -> Vec<String> {
     let is_workspace_crate = |name: &str| {
         ALLOWED_DEPENDENCIES
             .iter()
-            .any(|(is_workspace_crate, _)| *is_workspace_crate == name)
+            .any(|(crate_name, _)| *crate_name == name)
     };
     let mut messages = Vec::new();
     for Edge { from, to } in edges {
-        let internal = ALLOWED_DEPENDENCIES
+        let allowed_dependencies = ALLOWED_DEPENDENCIES
             .iter()
             .find(|(name, _)| name == from)
             .map(|(_, allowed)| *allowed);
-        let external = RESTRICTED_DEPENDENCIES
+        let allowed_users = RESTRICTED_DEPENDENCIES
             .iter()
             .find(|(name, _)| name == to)
             .map(|(_, allowed)| *allowed);
-        match (internal, external) {
+        match (allowed_dependencies, allowed_users) {
             (None, _) => messages.push(format!("{from} is not in the table of crates")),
             (Some(allowed), _)
                 if is_workspace_crate(to) && !allowed.split(' ').any(|name| name == to) =>
             {
                 messages.push(format!("{from} must not depend on {to}"));
             }
-            (_, Some(users)) if !users.contains(&from.as_str()) => {
+            (_, Some(allowed_crates)) if !allowed_crates.contains(&from.as_str()) => {
                 messages.push(format!(
                     "{from} must not use {to}: only {} may",
-                    users.join(", ")
+                    allowed_crates.join(", ")
                 ));
             }
             _ if to == "tokio" && WITHOUT_TOKIO.contains(&from.as_str()) => {
@@ -244,7 +244,7 @@ fn allowed_dependencies_are_acyclic() {
             let is_listed_earlier = ALLOWED_DEPENDENCIES
                 .iter()
                 .take(position)
-                .any(|(earlier, _)| *earlier == dependency);
+                .any(|(earlier_name, _)| *earlier_name == dependency);
             assert!(
                 is_listed_earlier,
                 "{name} may depend on {dependency}, which is not listed before it"

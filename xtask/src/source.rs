@@ -52,7 +52,7 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
 }
 
 /// Splits a file into its code, without comments and literals, and its comments.
-pub fn split(text: &str) -> (String, String) {
+pub fn split_code_and_comments(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
     let mut rest = text;
     while let Some(ch) = rest.chars().next() {
@@ -89,18 +89,18 @@ fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
     if text.starts_with('"') {
         return Some(quoted_len(text, '"'));
     }
-    let hashes = text
+    let hash_count = text
         .strip_prefix('r')
         .map(|tail| tail.len() - tail.trim_start_matches('#').len());
-    if let Some(hashes) = hashes.filter(|_| !in_word || preceding_code.ends_with('b')) {
-        let open = 1 + hashes;
-        if text[open..].starts_with('"') {
-            let close = format!("\"{}", "#".repeat(hashes));
-            let body = open + 1;
+    if let Some(hash_count) = hash_count.filter(|_| !in_word || preceding_code.ends_with('b')) {
+        let quote_offset = 1 + hash_count;
+        if text[quote_offset..].starts_with('"') {
+            let terminator = format!("\"{}", "#".repeat(hash_count));
+            let body_offset = quote_offset + 1;
             return Some(
-                text[body..]
-                    .find(&close)
-                    .map_or(text.len(), |end| body + end + close.len()),
+                text[body_offset..]
+                    .find(&terminator)
+                    .map_or(text.len(), |end| body_offset + end + terminator.len()),
             );
         }
     }

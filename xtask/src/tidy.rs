@@ -4,7 +4,7 @@
 //! expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks,
 //! `todo!`) are left to clippy.
 
-use crate::source::{files, root, split};
+use crate::source::{files, root, split_code_and_comments};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ fn has_word(text: &str, word: &str) -> bool {
 
 /// Returns a message for each rule that the file violates.
 fn problems(path: &str, text: &str) -> Vec<String> {
-    let (code, comments) = split(text);
+    let (code, comments) = split_code_and_comments(text);
     let mut messages = Vec::new();
     let may_be_unsafe = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
         path.strip_prefix(prefix)
@@ -56,8 +56,8 @@ fn problems(path: &str, text: &str) -> Vec<String> {
             "{path}: contains an unimplemented placeholder macro"
         ));
     }
-    for mark in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
-        messages.push(format!("{path}: {mark} in a comment"));
+    for marker in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
+        messages.push(format!("{path}: {marker} in a comment"));
     }
     messages
 }
@@ -78,32 +78,31 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
     let links = links
         .filter(|link| !link.is_empty() && !link.contains(':'))
         .map(|link| dir.join(link));
-    let is_path = |quoted: &&str| {
-        quoted
-            .chars()
+    let is_path = |span: &&str| {
+        span.chars()
             .all(|ch| ch.is_ascii_alphanumeric() || "/_-.".contains(ch))
-            && quoted.starts_with(|ch: char| ch.is_ascii_lowercase())
-            && quoted
+            && span.starts_with(|ch: char| ch.is_ascii_lowercase())
+            && span
                 .match_indices('/')
-                .any(|(offset, _)| root().join(&quoted[..offset]).join("Cargo.toml").is_file())
+                .any(|(offset, _)| root().join(&span[..offset]).join("Cargo.toml").is_file())
     };
-    let quoted = text
+    let quoted_paths = text
         .split('`')
         .skip(1)
         .step_by(2)
         .filter(is_path)
         .map(|path| root().join(path));
-    links.chain(quoted).collect()
+    links.chain(quoted_paths).collect()
 }
 
 #[test]
 fn paths_in_documents_exist() {
     let mut missing = Vec::new();
     for (document, text) in files("md") {
-        let broken = referenced_paths(&document, &text)
+        let broken_paths = referenced_paths(&document, &text)
             .into_iter()
             .filter(|path| !path.exists());
-        missing.extend(broken.map(|path| format!("{document} names {}", path.display())));
+        missing.extend(broken_paths.map(|path| format!("{document} names {}", path.display())));
     }
     assert!(missing.is_empty(), "\n  {}", missing.join("\n  "));
     assert_eq!(
@@ -119,12 +118,12 @@ fn paths_in_documents_exist() {
 /// Returns the names of a directory's entries, without extensions.
 fn file_stems(dir: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(root().join(dir)).expect("a readable directory");
-    let stem = |path: PathBuf| {
+    let stem_of = |path: PathBuf| {
         path.file_stem()
             .map(|stem| stem.to_string_lossy().into_owned())
     };
     entries
-        .filter_map(|entry| stem(entry.expect("an entry").path()))
+        .filter_map(|entry| stem_of(entry.expect("an entry").path()))
         .collect()
 }
 
@@ -134,27 +133,27 @@ fn file_stems(dir: &str) -> BTreeSet<String> {
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
     let manifest = fs::read_to_string(root().join("fuzz/Cargo.toml"))
         .expect("the manifest of the fuzz targets");
-    let programs = manifest.lines().filter_map(|line| {
+    let fuzz_targets = manifest.lines().filter_map(|line| {
         line.strip_prefix("path = \"fuzz_targets/")?
             .strip_suffix(".rs\"")
     });
-    let programs: BTreeSet<String> = programs.map(str::to_owned).collect();
+    let fuzz_targets: BTreeSet<String> = fuzz_targets.map(str::to_owned).collect();
     let sources = files("rs")
         .into_iter()
         .filter(|(path, _)| path.ends_with("/fuzz.rs"));
     let text: String = sources.map(|(_, text)| text).collect();
-    let calls = text
+    let replay_arguments = text
         .split("replay(")
         .skip(1)
         .filter_map(|tail| tail.trim_start().strip_prefix('"')?.split('"').next());
-    let replayed: BTreeSet<String> = calls.map(str::to_owned).collect();
+    let replayed_targets: BTreeSet<String> = replay_arguments.map(str::to_owned).collect();
     assert!(
-        programs.contains("types_messages"),
+        fuzz_targets.contains("types_messages"),
         "no fuzz targets were read from the manifest"
     );
-    assert_eq!(programs, file_stems("fuzz/fuzz_targets"));
-    assert_eq!(programs, file_stems("fuzz/corpus"));
-    assert_eq!(programs, replayed);
+    assert_eq!(fuzz_targets, file_stems("fuzz/fuzz_targets"));
+    assert_eq!(fuzz_targets, file_stems("fuzz/corpus"));
+    assert_eq!(fuzz_targets, replayed_targets);
 }
 
 #[test]
@@ -172,7 +171,7 @@ fn every_file_follows_the_lint_rules() {
 }
 
 #[test]
-fn lint_rules_have_no_false_results() {
+fn lint_rules_have_no_false_positives_or_negatives() {
     let violation_count =
         |path: &str, body: &str| problems(path, &format!("//! Head.\n{body}")).len();
     assert_eq!(

@@ -14,12 +14,12 @@ const CLIENT_IDS_MAX: usize = 100;
 /// Maximum number of thumbprints per provider.
 const THUMBPRINTS_MAX: usize = 5;
 /// Maximum length of an issuer URL or client id, in characters.
-const TEXT_MAX: usize = 255;
+const TEXT_CHARS_MAX: usize = 255;
 
 fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     let is_sha1_hex =
         |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_valid_client_id = |text: &String| (1..=TEXT_MAX).contains(&text.chars().count());
+    let is_valid_client_id = |text: &String| (1..=TEXT_CHARS_MAX).contains(&text.chars().count());
     if provider.client_ids.len() > CLIENT_IDS_MAX {
         return Err(IamError::quota_exceeded(
             "ClientIdsPerOpenIdConnectProvider",
@@ -39,7 +39,7 @@ fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     }
     if !provider.client_ids.iter().all(is_valid_client_id) {
         return Err(IamError::InvalidInput(format!(
-            "A client ID must be 1 to {TEXT_MAX} characters long."
+            "A client ID must be 1 to {TEXT_CHARS_MAX} characters long."
         )));
     }
     check_tags(&provider.tags)
@@ -56,12 +56,12 @@ fn issuer_name(url: &str) -> Result<&str, IamError> {
     let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
     if name.is_empty()
         || name.starts_with('/')
-        || url.len() > TEXT_MAX
+        || url.len() > TEXT_CHARS_MAX
         || !name.bytes().all(is_allowed_byte)
     {
-        let text = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as \
+        let message = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as \
              https://login.example.org/realms/lab";
-        return Err(IamError::ValidationError(text.to_owned()));
+        return Err(IamError::ValidationError(message.to_owned()));
     }
     Ok(name)
 }
@@ -78,8 +78,8 @@ impl Directory {
         if alias.is_some_and(|alias| {
             !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_allowed_byte)
         }) {
-            let text = "An account alias must be 3 to 63 lower-case letters, digits or hyphens.";
-            return Err(IamError::ValidationError(text.to_owned()));
+            let message = "An account alias must be 3 to 63 lower-case letters, digits or hyphens.";
+            return Err(IamError::ValidationError(message.to_owned()));
         }
         Changes::put(&Account {
             alias: alias.map(str::to_owned),
@@ -118,8 +118,8 @@ impl Directory {
             .providers
             .contains_key(&provider.name.to_ascii_lowercase())
         {
-            let text = format!("Provider with url {url} already exists.");
-            return Err(IamError::EntityAlreadyExists(text));
+            let message = format!("Provider with url {url} already exists.");
+            return Err(IamError::EntityAlreadyExists(message));
         }
         if self.providers.len() >= PROVIDERS_MAX {
             return Err(IamError::quota_exceeded(

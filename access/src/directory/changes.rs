@@ -1,7 +1,7 @@
 //! Changes to IAM documents and access keys. They are computed here, and the caller commits them
 //! atomically.
 
-use super::documents::{Document, key};
+use super::documents::{Document, document_key};
 use super::error::IamError;
 
 /// A set of changes to commit atomically.
@@ -49,12 +49,13 @@ impl Changes {
     pub(super) fn and_put<D: Document>(mut self, document: &D) -> Result<Self, IamError> {
         let text = serde_json::to_string(document)
             .map_err(|error| IamError::InvalidInput(error.to_string()))?;
-        self.documents.push((key::<D>(document.name()), Some(text)));
+        self.documents
+            .push((document_key::<D>(document.name()), Some(text)));
         Ok(self)
     }
 
     pub(super) fn and_remove<D: Document>(mut self, name: &str) -> Self {
-        self.documents.push((key::<D>(name), None));
+        self.documents.push((document_key::<D>(name), None));
         self
     }
 

@@ -18,7 +18,7 @@ pub trait Document: Serialize + DeserializeOwned {
     fn name(&self) -> &str;
 
     /// The resource type in the entity's ARN.
-    fn resource() -> &'static str {
+    fn resource_type() -> &'static str {
         Self::KIND
     }
 
@@ -30,7 +30,7 @@ pub trait Document: Serialize + DeserializeOwned {
     fn arn(&self) -> String {
         format!(
             "arn:aws:iam::{ACCOUNT}:{}{}{}",
-            Self::resource(),
+            Self::resource_type(),
             self.path(),
             self.name()
         )
@@ -38,7 +38,7 @@ pub trait Document: Serialize + DeserializeOwned {
 }
 
 /// Returns the key under which the named entity's document is stored.
-pub fn key<D: Document>(name: &str) -> String {
+pub fn document_key<D: Document>(name: &str) -> String {
     format!("{}/{}", D::KIND, name.to_ascii_lowercase())
 }
 
@@ -222,7 +222,7 @@ impl Document for OidcProvider {
         &self.name
     }
 
-    fn resource() -> &'static str {
+    fn resource_type() -> &'static str {
         "oidc-provider"
     }
 }

@@ -2,9 +2,9 @@
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};
-use super::documents::{Group, User, key};
+use super::documents::{Group, User, document_key};
 use super::error::IamError;
-use super::names::{self, LONG_NAME_MAX};
+use super::names::{self, LONG_NAME_CHARS_MAX};
 use super::users::EntitySpec;
 
 impl Directory {
@@ -34,7 +34,7 @@ impl Directory {
         spec: EntitySpec<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Group), IamError> {
-        let entity = spec.entity("groupName", LONG_NAME_MAX, "AGPA", creation)?;
+        let entity = spec.into_entity("groupName", LONG_NAME_CHARS_MAX, "AGPA", creation)?;
         self.check_group_name_free(&entity.name)?;
         let group = Group {
             entity,
@@ -66,10 +66,11 @@ impl Directory {
         }
         let old_name = group.entity.name.clone();
         if let Some(new_name) = new_name {
-            names::check_name("newGroupName", new_name, LONG_NAME_MAX)?;
+            names::check_name("newGroupName", new_name, LONG_NAME_CHARS_MAX)?;
             new_name.clone_into(&mut group.entity.name);
         }
-        let is_renamed = key::<Group>(&old_name) != key::<Group>(&group.entity.name);
+        let is_renamed =
+            document_key::<Group>(&old_name) != document_key::<Group>(&group.entity.name);
         if !is_renamed {
             return Changes::put(&group);
         }

@@ -81,16 +81,16 @@ impl SessionCache {
     pub(super) fn get_or_insert_with(
         &self,
         session: &Session,
-        identity: impl FnOnce() -> Option<Identity>,
+        build_identity: impl FnOnce() -> Option<Identity>,
     ) -> Option<Arc<Identity>> {
-        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((cached, identity)) = cache().get(&session.access_key)
-            && cached == session
+        let lock_cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached_session, identity)) = lock_cache().get(&session.access_key)
+            && cached_session == session
         {
             return Some(identity.clone());
         }
-        let identity = Arc::new(identity()?);
-        let mut cache = cache();
+        let identity = Arc::new(build_identity()?);
+        let mut cache = lock_cache();
         if cache.len() >= SESSIONS_MAX {
             cache.clear();
         }
@@ -114,21 +114,21 @@ impl Directory {
     /// Returns the identity of a user, or of a session of a role. Fails for groups, which are not
     /// principals.
     pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
-        let resolved = match holder {
+        let identity = match holder {
             PolicyHolder::User(name) => {
                 self.user(name)?;
                 self.identity_by_name(&name.to_ascii_lowercase())
             }
             PolicyHolder::Role(name) => {
-                let id = &self.role(name)?.entity.id;
-                self.role_identity(name, id, "session").map(Arc::new)
+                let role_id = &self.role(name)?.entity.id;
+                self.role_identity(name, role_id, "session").map(Arc::new)
             }
             PolicyHolder::Group(name) => {
                 self.group(name)?;
                 None
             }
         };
-        resolved.ok_or_else(|| {
+        identity.ok_or_else(|| {
             IamError::InvalidInput("The entity's policies cannot be parsed.".to_owned())
         })
     }
@@ -177,7 +177,7 @@ impl Directory {
     /// Returns the identity of a session, or `None` if its user, its role or one of its policies no
     /// longer exists.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
-        let subject = match &session.of {
+        let subject_identity = match &session.of {
             SessionSubject::User { access_key, .. } => {
                 (*self.identity_for_key(access_key)?).clone()
             }
@@ -200,7 +200,7 @@ impl Directory {
         }
         Some(Identity {
             session_policies,
-            ..subject
+            ..subject_identity
         })
     }
 
@@ -258,15 +258,15 @@ impl Directory {
         permissions: &PolicySet,
         holder: &str,
     ) -> Option<Vec<Arc<NamedPolicy>>> {
-        let inline = permissions
+        let inline_policies = permissions
             .inline
             .iter()
             .map(|(name, text)| compile_policy(format!("policy {name} of the {holder}"), text));
-        let attached = permissions
+        let attached_policies = permissions
             .attached
             .iter()
-            .map(|arn| self.compile_managed(arn));
-        inline.chain(attached).collect()
+            .map(|arn| self.compile_managed_policy(arn));
+        inline_policies.chain(attached_policies).collect()
     }
 
     /// Returns `Some(None)` if there is no boundary, and `None` if it cannot be resolved.
@@ -276,12 +276,12 @@ impl Directory {
     )]
     fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
         match arn {
-            Some(arn) => self.compile_managed(arn).map(Some),
+            Some(arn) => self.compile_managed_policy(arn).map(Some),
             None => Some(None),
         }
     }
 
-    fn compile_managed(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
+    fn compile_managed_policy(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
         let Entry { document, compiled } = self.policy_entry(arn)?;
         compiled.get_or_init(&self.generation, || {
             compile_policy(format!("policy {}", document.entity.name), document.text())

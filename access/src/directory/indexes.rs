@@ -9,16 +9,16 @@ use tenfour_types::SharedMap;
 pub(super) struct Relation(SharedMap<(String, String), ()>);
 
 impl Relation {
-    pub(super) fn set(&mut self, from: &str, to: &str, is_related: bool) {
+    pub(super) fn set(&mut self, key: &str, value: &str, is_related: bool) {
         self.0
-            .set((from.to_owned(), to.to_owned()), is_related.then_some(()));
+            .set((key.to_owned(), value.to_owned()), is_related.then_some(()));
     }
 
     /// Returns the values related to `key`, in sorted order.
-    pub(super) fn get(&self, from: &str) -> impl Iterator<Item = &String> + use<'_> {
-        let from = from.to_owned();
-        let pairs = self.0.range((from.clone(), String::new())..);
-        pairs.map_while(move |((first, second), ())| (*first == from).then_some(second))
+    pub(super) fn get(&self, key: &str) -> impl Iterator<Item = &String> + use<'_> {
+        let key = key.to_owned();
+        let pairs = self.0.range((key.clone(), String::new())..);
+        pairs.map_while(move |((pair_key, value), ())| (*pair_key == key).then_some(value))
     }
 }
 
@@ -71,8 +71,8 @@ impl Indexes {
         !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
     }
 
-    pub(super) fn set_user(&mut self, name: &str, user: &User, is_present: bool) {
-        user.key_records()
+    pub(super) fn index_user(&mut self, name: &str, user: &User, is_present: bool) {
+        user.all_access_keys()
             .for_each(|access_key| self.users_by_key.set(access_key, name, is_present));
         user.groups
             .iter()
@@ -86,13 +86,13 @@ impl Indexes {
         boundary: Option<&String>,
         is_added: bool,
     ) {
-        let attached = permissions.attached.iter().map(|arn| (arn, false));
-        for (arn, is_boundary) in attached.chain(boundary.map(|arn| (arn, true))) {
-            let mut uses = self.policy_usage.get(arn).copied().unwrap_or_default();
+        let attachments = permissions.attached.iter().map(|arn| (arn, false));
+        for (arn, is_boundary) in attachments.chain(boundary.map(|arn| (arn, true))) {
+            let mut counts = self.policy_usage.get(arn).copied().unwrap_or_default();
             let count = if is_boundary {
-                &mut uses.1
+                &mut counts.1
             } else {
-                &mut uses.0
+                &mut counts.0
             };
             *count = if is_added {
                 *count + 1
@@ -100,7 +100,7 @@ impl Indexes {
                 count.saturating_sub(1)
             };
             self.policy_usage
-                .set(arn.clone(), (uses != (0, 0)).then_some(uses));
+                .set(arn.clone(), (counts != (0, 0)).then_some(counts));
         }
     }
 }

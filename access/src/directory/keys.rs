@@ -8,7 +8,7 @@ use super::documents::{Entity, User};
 use super::error::IamError;
 use super::identity::Identity;
 use super::indexes::Indexes;
-use super::names::is_user_name;
+use super::names::is_valid_user_name;
 use super::{Credential, Directory, KeyHolder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl User {
     }
 
     /// Returns the user's access keys, including the retired one, if any.
-    pub fn key_records(&self) -> impl Iterator<Item = &String> {
+    pub fn all_access_keys(&self) -> impl Iterator<Item = &String> {
         self.keys
             .keys()
             .chain(self.owner.iter().filter(|owner| self.is_retired_key(owner)))
@@ -51,7 +51,7 @@ impl Directory {
         }
         for key in keys {
             let name = key.display_name.to_ascii_lowercase();
-            let user = if key.is_root {
+            let user_name = if key.is_root {
                 self.root_identities.insert(
                     key.access_key.to_owned(),
                     Arc::new(Identity::root(key.access_key)),
@@ -65,7 +65,7 @@ impl Directory {
             } else {
                 let is_unique =
                     name_counts.get(&name) == Some(&1) && !self.users.contains_key(&name);
-                let has_valid_name = is_unique && is_user_name(key.display_name);
+                let has_valid_name = is_unique && is_valid_user_name(key.display_name);
                 Some(self.add_implicit_user(
                     if has_valid_name {
                         key.display_name
@@ -75,11 +75,11 @@ impl Directory {
                     key.access_key,
                 ))
             };
-            let holder = user.as_ref().and_then(|name| self.users.get(name));
-            let is_retired =
-                holder.is_some_and(|holder| holder.document.is_retired_key(key.access_key));
+            let user_entry = user_name.as_ref().and_then(|name| self.users.get(name));
+            let is_retired = user_entry
+                .is_some_and(|user_entry| user_entry.document.is_retired_key(key.access_key));
             let key_holder = KeyHolder {
-                user,
+                user: user_name,
                 is_enabled: key.is_enabled && !is_retired,
             };
             self.keys.insert(key.access_key.to_owned(), key_holder);
@@ -126,12 +126,12 @@ impl Directory {
     /// buckets belong to root.
     pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
         self.user_for_key(access_key)
-            .map_or(Some(access_key), |holder| holder.owner.as_deref())
+            .map_or(Some(access_key), |user| user.owner.as_deref())
     }
 
     /// Returns a user's stored access keys, including a retired key.
     pub(super) fn stored_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
-        user.key_records()
+        user.all_access_keys()
             .map(String::as_str)
             .filter(|key| self.keys.contains_key(*key))
     }
@@ -198,12 +198,12 @@ impl Directory {
         let mut user = self.user_with_key(user, access_key)?.clone();
         let is_owner_id = user.owner.as_deref() == Some(access_key);
         if owns_buckets && !is_owner_id {
-            let text = format!(
+            let message = format!(
                 "Cannot delete entity, the access key {access_key} owns buckets: delete them \
                  first, deactivate the key instead, or transfer them to root with `tenfour admin \
                  user remove`."
             );
-            return Err(IamError::DeleteConflict(text));
+            return Err(IamError::DeleteConflict(message));
         }
         user.keys.remove(access_key);
         let change = if is_owner_id {
@@ -219,11 +219,11 @@ impl Directory {
         let has_key = user.keys.contains_key(access_key) && self.keys.contains_key(access_key);
         has_key
             .then_some(user)
-            .ok_or_else(|| no_such_key(access_key))
+            .ok_or_else(|| no_such_key_error(access_key))
     }
 }
 
-pub fn no_such_key(access_key: &str) -> IamError {
+pub fn no_such_key_error(access_key: &str) -> IamError {
     IamError::NoSuchEntity(format!(
         "The Access Key with id {access_key} cannot be found."
     ))

@@ -25,14 +25,14 @@ mod users;
 pub use changes::{Changes, CreationInfo, KeyChange};
 pub use documents::{
     Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicySet, PolicyVersion, Role,
-    User, key,
+    User, document_key,
 };
 pub use error::IamError;
 pub use identity::Identity;
 pub use keys::KeyView;
-pub use names::{escape_unprintable, is_user_name};
+pub use names::{escape_unprintable, is_valid_user_name};
 pub use permissions::PolicyHolder;
-pub use policies::no_such_version;
+pub use policies::no_such_version_error;
 pub use roles::RoleUpdate;
 pub use users::EntitySpec;
 

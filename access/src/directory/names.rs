@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Maximum length of a user or role name, in characters.
-pub const NAME_MAX: usize = 64;
+pub const NAME_CHARS_MAX: usize = 64;
 /// Maximum length of a group or policy name, in characters.
-pub const LONG_NAME_MAX: usize = 128;
+pub const LONG_NAME_CHARS_MAX: usize = 128;
 /// Maximum length of a path, in characters.
-const PATH_MAX: usize = 512;
+const PATH_CHARS_MAX: usize = 512;
 /// Maximum number of tags per entity.
 const TAGS_MAX: usize = 50;
 
@@ -19,8 +19,8 @@ fn is_valid_name(name: &str, max_len: usize) -> bool {
 }
 
 /// Whether `name` is a valid user name.
-pub fn is_user_name(name: &str) -> bool {
-    is_valid_name(name, NAME_MAX)
+pub fn is_valid_user_name(name: &str) -> bool {
+    is_valid_name(name, NAME_CHARS_MAX)
 }
 
 /// Escapes characters that control a terminal, reorder text, break a line, or are not allowed in
@@ -49,24 +49,26 @@ pub fn check_name(parameter: &str, name: &str, max_len: usize) -> Result<(), Iam
     if is_valid_name(name, max_len) {
         return Ok(());
     }
-    let text = format!(
+    let message = format!(
         "The specified value for {parameter} is invalid. It must contain only alphanumeric \
          characters and/or the following: +=,.@_- and be 1 to {max_len} characters long"
     );
-    Err(IamError::ValidationError(text))
+    Err(IamError::ValidationError(message))
 }
 
 /// Validates a path: `/`, or printable ASCII that starts and ends with a slash.
 pub fn check_path(path: &str) -> Result<(), IamError> {
     let is_well_formed =
         path == "/" || path.len() > 2 && path.starts_with('/') && path.ends_with('/');
-    if is_well_formed && path.len() <= PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic())
+    if is_well_formed
+        && path.len() <= PATH_CHARS_MAX
+        && path.bytes().all(|byte| byte.is_ascii_graphic())
     {
         return Ok(());
     }
-    let text = "The specified value for path is invalid. It must begin and end with / and contain only \
+    let message = "The specified value for path is invalid. It must begin and end with / and contain only \
          alphanumeric characters and/or / characters.";
-    Err(IamError::ValidationError(text.to_owned()))
+    Err(IamError::ValidationError(message.to_owned()))
 }
 
 /// Validates the number, length and characters of tags.
@@ -84,11 +86,11 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
         .find(|(key, value)| key.is_empty() || !is_valid(key, 128) || !is_valid(value, 256))
     {
         Some((key, _)) => {
-            let text = format!(
+            let message = format!(
                 "The tag '{key}' is invalid: keys must have 1 to 128 characters and values at \
                  most 256, using only letters, digits, spaces and _.:/=+-@"
             );
-            Err(IamError::ValidationError(text))
+            Err(IamError::ValidationError(message))
         }
         None => Ok(()),
     }
@@ -101,10 +103,16 @@ mod tests {
     #[test]
     fn names_and_paths_follow_iam_rules() {
         for name in ["a", "Alice.B+c=d,e@f-g_h", &"x".repeat(64)] {
-            assert!(check_name("userName", name, NAME_MAX).is_ok(), "{name}");
+            assert!(
+                check_name("userName", name, NAME_CHARS_MAX).is_ok(),
+                "{name}"
+            );
         }
         for name in ["", "a b", "a/b", "ä", "a:b", "a*", &"x".repeat(65)] {
-            assert!(check_name("userName", name, NAME_MAX).is_err(), "{name}");
+            assert!(
+                check_name("userName", name, NAME_CHARS_MAX).is_err(),
+                "{name}"
+            );
         }
         for path in ["/", "/a/", "/a/b-c/"] {
             assert!(check_path(path).is_ok(), "{path}");

@@ -4,12 +4,12 @@ use super::Directory;
 use super::changes::Changes;
 use super::documents::PolicySet;
 use super::error::IamError;
-use super::names::{self, LONG_NAME_MAX};
+use super::names::{self, LONG_NAME_CHARS_MAX};
 use crate::Policy;
 use crate::policy::limits;
 
 /// Maximum number of managed policies attached to one entity.
-const ATTACHED_MAX: usize = 20;
+const ATTACHED_POLICIES_MAX: usize = 20;
 /// Names a user, group or role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyHolder<'a> {
@@ -30,9 +30,9 @@ impl PolicyHolder<'_> {
 
     fn inline_size_limit(self) -> usize {
         match self {
-            Self::User(_) => limits::USER,
-            Self::Group(_) => limits::GROUP,
-            Self::Role(_) => limits::ROLE,
+            Self::User(_) => limits::USER_INLINE_CHARS_MAX,
+            Self::Group(_) => limits::GROUP_INLINE_CHARS_MAX,
+            Self::Role(_) => limits::ROLE_INLINE_CHARS_MAX,
         }
     }
 }
@@ -76,7 +76,7 @@ impl Directory {
             .inline
             .get(name)
             .map(String::as_str);
-        policy.ok_or_else(|| no_such_policy(holder, name))
+        policy.ok_or_else(|| no_such_policy_error(holder, name))
     }
 
     /// Creates or replaces an inline policy.
@@ -86,7 +86,7 @@ impl Directory {
         name: &str,
         text: &str,
     ) -> Result<Changes, IamError> {
-        names::check_name("policyName", name, LONG_NAME_MAX)?;
+        names::check_name("policyName", name, LONG_NAME_CHARS_MAX)?;
         self.update_policy_set(holder, |permissions| {
             Policy::parse_identity(text)?;
             permissions.inline.insert(name.to_owned(), text.to_owned());
@@ -94,15 +94,15 @@ impl Directory {
             if permissions
                 .inline
                 .values()
-                .map(|text| limits::size(text))
+                .map(|text| limits::counted_chars(text))
                 .sum::<usize>()
                 > limit
             {
-                let text = format!(
+                let message = format!(
                     "Maximum policy size of {limit} bytes exceeded for {}",
                     holder.kind()
                 );
-                return Err(IamError::LimitExceeded(text));
+                return Err(IamError::LimitExceeded(message));
             }
             Ok(())
         })
@@ -116,7 +116,7 @@ impl Directory {
         self.update_policy_set(holder, |permissions| {
             match permissions.inline.remove(name) {
                 Some(_) => Ok(()),
-                None => Err(no_such_policy(holder, name)),
+                None => Err(no_such_policy_error(holder, name)),
             }
         })
     }
@@ -125,8 +125,11 @@ impl Directory {
         let arn = self.attachable_arn(arn)?;
         self.update_policy_set(holder, |permissions| {
             permissions.attached.insert(arn);
-            if permissions.attached.len() > ATTACHED_MAX {
-                return Err(IamError::quota_exceeded("PoliciesPerEntity", ATTACHED_MAX));
+            if permissions.attached.len() > ATTACHED_POLICIES_MAX {
+                return Err(IamError::quota_exceeded(
+                    "PoliciesPerEntity",
+                    ATTACHED_POLICIES_MAX,
+                ));
             }
             Ok(())
         })
@@ -144,7 +147,7 @@ impl Directory {
     }
 }
 
-fn no_such_policy(holder: PolicyHolder<'_>, name: &str) -> IamError {
+fn no_such_policy_error(holder: PolicyHolder<'_>, name: &str) -> IamError {
     IamError::NoSuchEntity(format!(
         "The {} policy with name {name} cannot be found.",
         holder.kind()

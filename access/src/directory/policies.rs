@@ -3,7 +3,7 @@
 use super::changes::{Changes, CreationInfo};
 use super::documents::{Document as _, Entity, ManagedPolicy, PolicyVersion};
 use super::error::IamError;
-use super::names::{LONG_NAME_MAX, check_tags};
+use super::names::{LONG_NAME_CHARS_MAX, check_tags};
 use super::roles::check_description;
 use super::users::EntitySpec;
 use super::{Directory, PolicyEntry};
@@ -20,11 +20,11 @@ const VERSIONS_MAX: usize = 5;
 static BUILTINS: LazyLock<Vec<PolicyEntry>> = LazyLock::new(|| {
     builtin::all()
         .iter()
-        .map(|policy| document(policy).into())
+        .map(|policy| builtin_document(policy).into())
         .collect()
 });
 
-fn document(policy: &BuiltinPolicy) -> ManagedPolicy {
+fn builtin_document(policy: &BuiltinPolicy) -> ManagedPolicy {
     let entity = Entity {
         name: policy.name.to_owned(),
         path: "/".to_owned(),
@@ -46,26 +46,31 @@ fn document(policy: &BuiltinPolicy) -> ManagedPolicy {
 }
 
 fn check_policy_text(text: &str) -> Result<(), IamError> {
-    if limits::size(text) > limits::MANAGED {
-        return Err(IamError::quota_exceeded("PolicySize", limits::MANAGED));
+    if limits::counted_chars(text) > limits::MANAGED_POLICY_CHARS_MAX {
+        return Err(IamError::quota_exceeded(
+            "PolicySize",
+            limits::MANAGED_POLICY_CHARS_MAX,
+        ));
     }
     Policy::parse_identity(text)?;
     Ok(())
 }
 
-fn not_found(arn: &str) -> IamError {
+fn not_found_error(arn: &str) -> IamError {
     IamError::NoSuchEntity(format!("Policy {arn} was not found."))
 }
 
 impl Directory {
     /// Looks up a managed policy by ARN.
     pub(super) fn policy_entry(&self, arn: &str) -> Option<&PolicyEntry> {
-        let rest = arn.strip_prefix("arn:aws:iam::")?;
-        if rest.starts_with("aws:") {
+        let account_and_resource = arn.strip_prefix("arn:aws:iam::")?;
+        if account_and_resource.starts_with("aws:") {
             return BUILTINS.iter().find(|entry| entry.document.arn() == arn);
         }
-        let rest = rest.strip_prefix(ACCOUNT)?.strip_prefix(":policy/")?;
-        let name = rest.rsplit('/').next()?.to_ascii_lowercase();
+        let path_and_name = account_and_resource
+            .strip_prefix(ACCOUNT)?
+            .strip_prefix(":policy/")?;
+        let name = path_and_name.rsplit('/').next()?.to_ascii_lowercase();
         self.policies
             .get(&name)
             .filter(|entry| entry.document.arn() == arn)
@@ -85,21 +90,21 @@ impl Directory {
     pub fn managed_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         self.policy_entry(arn)
             .map(|entry| &entry.document)
-            .ok_or_else(|| not_found(arn))
+            .ok_or_else(|| not_found_error(arn))
     }
 
     /// Returns `arn` if it names an existing managed policy.
     pub(super) fn attachable_arn(&self, arn: &str) -> Result<String, IamError> {
         if self.policy_entry(arn).is_none() {
-            let text = format!("Policy {arn} does not exist or is not attachable.");
-            return Err(IamError::NoSuchEntity(text));
+            let message = format!("Policy {arn} does not exist or is not attachable.");
+            return Err(IamError::NoSuchEntity(message));
         }
         Ok(arn.to_owned())
     }
 
     /// Returns how many entities have the policy attached, and how many use it as their permissions
     /// boundary.
-    pub fn usage_counts(&self, arn: &str) -> (usize, usize) {
+    pub fn policy_usage_counts(&self, arn: &str) -> (usize, usize) {
         self.indexes
             .policy_usage
             .get(arn)
@@ -114,18 +119,18 @@ impl Directory {
         text: &str,
         creation: &CreationInfo,
     ) -> Result<(Changes, ManagedPolicy), IamError> {
-        let entity = spec.entity("policyName", LONG_NAME_MAX, "ANPA", creation)?;
+        let entity = spec.into_entity("policyName", LONG_NAME_CHARS_MAX, "ANPA", creation)?;
         check_description(description.unwrap_or_default())?;
         check_policy_text(text)?;
         if self
             .policies
             .contains_key(&entity.name.to_ascii_lowercase())
         {
-            let text = format!(
+            let message = format!(
                 "A policy called {} already exists. Duplicate names are not allowed.",
                 entity.name
             );
-            return Err(IamError::EntityAlreadyExists(text));
+            return Err(IamError::EntityAlreadyExists(message));
         }
         let first_version = PolicyVersion {
             text: text.to_owned(),
@@ -144,7 +149,7 @@ impl Directory {
     }
 
     /// Adds a version to a policy. Returns the changes and the new version number.
-    pub fn add_version(
+    pub fn add_policy_version(
         &self,
         arn: &str,
         text: &str,
@@ -154,9 +159,9 @@ impl Directory {
         let mut policy = self.mutable_policy(arn)?.clone();
         check_policy_text(text)?;
         if policy.versions.len() >= VERSIONS_MAX {
-            let text = "A managed policy can have up to 5 versions. Before you create a new version, you \
+            let message = "A managed policy can have up to 5 versions. Before you create a new version, you \
                  must delete an existing version.";
-            return Err(IamError::LimitExceeded(text.to_owned()));
+            return Err(IamError::LimitExceeded(message.to_owned()));
         }
         let number = policy.next;
         policy.next = number.saturating_add(1);
@@ -174,7 +179,7 @@ impl Directory {
         Ok((Changes::put(&policy)?, number))
     }
 
-    pub fn set_default_version(
+    pub fn set_default_policy_version(
         &self,
         arn: &str,
         number: u32,
@@ -182,7 +187,7 @@ impl Directory {
     ) -> Result<Changes, IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
         if !policy.versions.contains_key(&number) {
-            return Err(no_such_version(arn, number));
+            return Err(no_such_version_error(arn, number));
         }
         policy.default = number;
         policy.updated_s = creation.now_s;
@@ -190,16 +195,16 @@ impl Directory {
     }
 
     /// Deletes a version other than the default one.
-    pub fn delete_version(&self, arn: &str, number: u32) -> Result<Changes, IamError> {
+    pub fn delete_policy_version(&self, arn: &str, number: u32) -> Result<Changes, IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
         if policy.default == number {
-            let text = "Cannot delete the default version of a policy.";
-            return Err(IamError::DeleteConflict(text.to_owned()));
+            let message = "Cannot delete the default version of a policy.";
+            return Err(IamError::DeleteConflict(message.to_owned()));
         }
         policy
             .versions
             .remove(&number)
-            .ok_or_else(|| no_such_version(arn, number))?;
+            .ok_or_else(|| no_such_version_error(arn, number))?;
         Changes::put(&policy)
     }
 
@@ -218,7 +223,7 @@ impl Directory {
     /// Deletes a policy. Fails if it is in use or has more than one version.
     pub fn delete_policy(&self, arn: &str) -> Result<Changes, IamError> {
         let policy = self.mutable_policy(arn)?;
-        let text = if self.usage_counts(arn) != (0, 0) {
+        let message = if self.policy_usage_counts(arn) != (0, 0) {
             "Cannot delete a policy attached to entities."
         } else if policy.versions.len() > 1 {
             "This policy has more than one version. Before you delete a policy, you must delete \
@@ -226,21 +231,21 @@ impl Directory {
         } else {
             return Ok(Changes::remove(policy));
         };
-        Err(IamError::DeleteConflict(text.to_owned()))
+        Err(IamError::DeleteConflict(message.to_owned()))
     }
 
     /// Looks up a customer managed policy. Fails for built-in policies, which are immutable.
     fn mutable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         let policy = self.managed_policy(arn)?;
         if policy.is_builtin {
-            let text = format!("Policy {arn} is built in and cannot be changed.");
-            return Err(IamError::AccessDenied(text));
+            let message = format!("Policy {arn} is built in and cannot be changed.");
+            return Err(IamError::AccessDenied(message));
         }
         Ok(policy)
     }
 }
 
-pub fn no_such_version(arn: &str, number: u32) -> IamError {
+pub fn no_such_version_error(arn: &str, number: u32) -> IamError {
     IamError::NoSuchEntity(format!(
         "Policy {arn} version v{number} does not exist or is not attachable."
     ))

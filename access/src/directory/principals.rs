@@ -53,10 +53,10 @@ impl Directory {
             _ => None,
         };
         match candidate {
-            Some((actual, id)) if actual == arn => ResolvedPrincipal::Id(id),
-            Some((actual, _)) => {
-                ResolvedPrincipal::Missing(format!("{arn} does not exist; did you mean {actual}?"))
-            }
+            Some((actual_arn, id)) if actual_arn == arn => ResolvedPrincipal::Id(id),
+            Some((actual_arn, _)) => ResolvedPrincipal::Missing(format!(
+                "{arn} does not exist; did you mean {actual_arn}?"
+            )),
             None => ResolvedPrincipal::Missing(format!("{arn} does not exist")),
         }
     }
@@ -64,7 +64,8 @@ impl Directory {
     /// Returns the current ARN of the principal that `arn` named when it was bound to `id`, or
     /// `None` if that principal was deleted.
     fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
-        if matches!(self.resolve_principal(arn), ResolvedPrincipal::Id(current) if current == id) {
+        if matches!(self.resolve_principal(arn), ResolvedPrincipal::Id(current_id) if current_id == id)
+        {
             return Some(arn.to_owned());
         }
         // Roles cannot be renamed.
@@ -81,7 +82,7 @@ impl Directory {
     }
 
     /// Explains why `principal` can match no requester. Returns `None` if it can match.
-    fn missing_reason(&self, principal: &PolicyPrincipal) -> Option<String> {
+    fn unmatchable_reason(&self, principal: &PolicyPrincipal) -> Option<String> {
         match principal {
             PolicyPrincipal::Wildcard | PolicyPrincipal::Account => None,
             PolicyPrincipal::Arn(arn) => match self.resolve_principal(arn) {
@@ -89,7 +90,7 @@ impl Directory {
                 ResolvedPrincipal::OtherAccount => {
                     Some(format!("{arn} belongs to another account"))
                 }
-                ResolvedPrincipal::Missing(text) => Some(text),
+                ResolvedPrincipal::Missing(reason) => Some(reason),
             },
             PolicyPrincipal::Bound { arn, id } => self
                 .current_arn(arn, id)
@@ -118,12 +119,14 @@ impl Directory {
             match principal {
                 PolicyPrincipal::Arn(arn) => match self.resolve_principal(arn) {
                     ResolvedPrincipal::Id(id) => drop(ids.insert(arn.to_string(), id)),
-                    ResolvedPrincipal::Missing(text) => return Err(invalid_principal_error(&text)),
+                    ResolvedPrincipal::Missing(reason) => {
+                        return Err(invalid_principal_error(&reason));
+                    }
                     ResolvedPrincipal::FederatedUser | ResolvedPrincipal::OtherAccount => {}
                 },
                 PolicyPrincipal::Canonical(_) => self
-                    .missing_reason(principal)
-                    .map_or(Ok(()), |text| Err(invalid_principal_error(&text)))?,
+                    .unmatchable_reason(principal)
+                    .map_or(Ok(()), |reason| Err(invalid_principal_error(&reason)))?,
                 _ => {}
             }
         }
@@ -133,14 +136,14 @@ impl Directory {
     /// Like [`Self::bind_principals`], but also rejects other accounts, as S3 rejects accounts that
     /// do not exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
-        let mut accounts = policy.principals().filter(|principal| {
+        let mut named_principals = policy.principals().filter(|principal| {
             matches!(
                 principal,
                 PolicyPrincipal::Arn(_) | PolicyPrincipal::OtherAccount(_)
             )
         });
-        match accounts.find_map(|principal| self.missing_reason(principal)) {
-            Some(text) => Err(invalid_principal_error(&text)),
+        match named_principals.find_map(|principal| self.unmatchable_reason(principal)) {
+            Some(reason) => Err(invalid_principal_error(&reason)),
             None => self.bind_principals(policy),
         }
     }
@@ -149,14 +152,16 @@ impl Directory {
     /// principals with their ids. Otherwise, a client that writes the policy back could bind it to
     /// a new principal that has taken the old name.
     pub fn with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
-        let current = ids.iter().map(|(arn, id)| {
+        let current_arns = ids.iter().map(|(arn, id)| {
             (
                 arn.clone(),
                 self.current_arn(arn, id).unwrap_or_else(|| id.clone()),
             )
         });
-        let changed: PrincipalIds = current.filter(|(old, new)| old != new).collect();
-        let json = if changed.is_empty() {
+        let changed_arns: PrincipalIds = current_arns
+            .filter(|(old_arn, new_arn)| old_arn != new_arn)
+            .collect();
+        let json = if changed_arns.is_empty() {
             None
         } else {
             serde_json::from_str::<Value>(text).ok()
@@ -175,8 +180,10 @@ impl Directory {
                     .map(as_mut_slice)
                     .unwrap_or_default()
                 {
-                    if let Some(new) = name.as_str().and_then(|old| changed.get(old)) {
-                        *name = Value::String(new.clone());
+                    if let Some(new_arn) =
+                        name.as_str().and_then(|old_arn| changed_arns.get(old_arn))
+                    {
+                        *name = Value::String(new_arn.clone());
                     }
                 }
             }
@@ -188,7 +195,7 @@ impl Directory {
     /// finding.
     pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
         match policy {
-            Ok(policy) => policy.findings(|principal| self.missing_reason(principal)),
+            Ok(policy) => policy.findings(|principal| self.unmatchable_reason(principal)),
             Err(error) => {
                 let problem = format!("the policy cannot be parsed: {error}");
                 vec![Finding {
@@ -204,7 +211,7 @@ impl Directory {
     /// its policy.
     pub fn all_findings(&self) -> Vec<(String, Finding)> {
         let mut findings = Vec::new();
-        let mut check = |name: String, policy| {
+        let mut add_findings = |name: String, policy| {
             findings.extend(
                 self.findings(policy)
                     .into_iter()
@@ -216,22 +223,30 @@ impl Directory {
             .groups()
             .map(|group| ("group", group.name(), &group.rights));
         let roles = self.roles().map(|role| ("role", role.name(), &role.rights));
-        for (kind, holder, PolicySet { inline, .. }) in users.chain(groups).chain(roles) {
-            for (name, text) in inline {
-                check(
-                    format!("policy {name} of {kind} {holder}"),
+        for (
+            kind,
+            holder_name,
+            PolicySet {
+                inline: inline_policies,
+                ..
+            },
+        ) in users.chain(groups).chain(roles)
+        {
+            for (name, text) in inline_policies {
+                add_findings(
+                    format!("policy {name} of {kind} {holder_name}"),
                     Policy::parse_identity(text),
                 );
             }
         }
         for policy in self.customer_policies() {
-            check(
+            add_findings(
                 format!("managed policy {}", policy.name()),
                 Policy::parse_identity(policy.text()),
             );
         }
         for role in self.roles() {
-            check(
+            add_findings(
                 format!("trust policy of role {}", role.name()),
                 role.trust_policy(),
             );
@@ -254,8 +269,8 @@ pub(super) fn session_arn(role: &Role, session: &str) -> String {
     )
 }
 
-fn invalid_principal_error(text: &str) -> PolicyError {
-    PolicyError(format!("Invalid principal in policy: {text}"))
+fn invalid_principal_error(reason: &str) -> PolicyError {
+    PolicyError(format!("Invalid principal in policy: {reason}"))
 }
 
 fn as_mut_slice(value: &mut Value) -> &mut [Value] {

@@ -4,7 +4,7 @@ use super::Directory;
 use super::changes::{Changes, CreationInfo};
 use super::documents::Role;
 use super::error::IamError;
-use super::names::{self, NAME_MAX};
+use super::names::{self, NAME_CHARS_MAX};
 use super::users::EntitySpec;
 use crate::policy::limits;
 use crate::{NamedPolicy, Policy};
@@ -12,38 +12,41 @@ use crate::{NamedPolicy, Policy};
 /// Valid range of a role's maximum session duration, in seconds.
 const SESSION_DURATION_RANGE_S: std::ops::RangeInclusive<u32> = 3_600..=43_200;
 /// Maximum length of a description, in characters.
-const DESCRIPTION_MAX: usize = 1_000;
+const DESCRIPTION_CHARS_MAX: usize = 1_000;
 
 /// The updatable fields of a role. `None` leaves a field unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RoleUpdate<'a> {
-    pub trust: Option<&'a str>,
+    pub trust_policy: Option<&'a str>,
     pub description: Option<&'a str>,
     /// Maximum session duration in seconds.
-    pub session_s_max: Option<u32>,
+    pub max_session_duration_s: Option<u32>,
 }
 
 impl RoleUpdate<'_> {
     fn apply(self, directory: &Directory, role: &mut Role) -> Result<(), IamError> {
-        if let Some(trust) = self.trust {
-            if limits::size(trust) > limits::TRUST {
-                return Err(IamError::quota_exceeded("ACLSizePerRole", limits::TRUST));
+        if let Some(trust_policy) = self.trust_policy {
+            if limits::counted_chars(trust_policy) > limits::TRUST_POLICY_CHARS_MAX {
+                return Err(IamError::quota_exceeded(
+                    "ACLSizePerRole",
+                    limits::TRUST_POLICY_CHARS_MAX,
+                ));
             }
-            role.trust_ids = directory.bind_principals(&Policy::parse_trust(trust)?)?;
-            trust.clone_into(&mut role.trust);
+            role.trust_ids = directory.bind_principals(&Policy::parse_trust(trust_policy)?)?;
+            trust_policy.clone_into(&mut role.trust);
         }
         if let Some(description) = self.description {
             check_description(description)?;
             role.description = Some(description.to_owned()).filter(|text| !text.is_empty());
         }
-        if let Some(seconds) = self.session_s_max {
+        if let Some(seconds) = self.max_session_duration_s {
             if !SESSION_DURATION_RANGE_S.contains(&seconds) {
-                let text = format!(
+                let message = format!(
                     "maxSessionDuration must be between {} and {} seconds.",
                     SESSION_DURATION_RANGE_S.start(),
                     SESSION_DURATION_RANGE_S.end()
                 );
-                return Err(IamError::ValidationError(text));
+                return Err(IamError::ValidationError(message));
             }
             role.session_s_max = seconds;
         }
@@ -53,9 +56,10 @@ impl RoleUpdate<'_> {
 
 /// Validates the description of a role or policy.
 pub fn check_description(text: &str) -> Result<(), IamError> {
-    if text.chars().count() > DESCRIPTION_MAX {
-        let text = format!("A description must be at most {DESCRIPTION_MAX} characters long.");
-        return Err(IamError::ValidationError(text));
+    if text.chars().count() > DESCRIPTION_CHARS_MAX {
+        let message =
+            format!("A description must be at most {DESCRIPTION_CHARS_MAX} characters long.");
+        return Err(IamError::ValidationError(message));
     }
     Ok(())
 }
@@ -85,10 +89,10 @@ impl Directory {
         update: RoleUpdate<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Role), IamError> {
-        let entity = spec.entity("roleName", NAME_MAX, "AROA", creation)?;
+        let entity = spec.into_entity("roleName", NAME_CHARS_MAX, "AROA", creation)?;
         if self.roles.contains_key(&entity.name.to_ascii_lowercase()) {
-            let text = format!("Role with name {} already exists.", entity.name);
-            return Err(IamError::EntityAlreadyExists(text));
+            let message = format!("Role with name {} already exists.", entity.name);
+            return Err(IamError::EntityAlreadyExists(message));
         }
         let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         let mut role = Role {

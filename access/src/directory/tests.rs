@@ -5,9 +5,9 @@ use crate::session::SessionSubject;
 use crate::{ApplicablePolicies, Context, PrincipalKind, Request, decide};
 use std::collections::{BTreeMap, BTreeSet};
 
-const READ: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"s3:GetObject","Resource":"*"}}"#;
-const DENY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
-const TRUST: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
+const READ_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"s3:GetObject","Resource":"*"}}"#;
+const DENY_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
+const TRUST_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
 
 /// Mocks the access keys and IAM documents stored in the cluster configuration group.
 #[derive(Default)]
@@ -148,14 +148,17 @@ fn persisted_user_keeps_its_name_on_collision() {
     store.commit(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
     let directory = store.directory();
-    let (first, second) = (
+    let (original_user, namesake) = (
         directory.identity_for_key("A").unwrap(),
         directory.identity_for_key("B").unwrap(),
     );
-    assert_eq!(first.principal.arn, "arn:aws:iam::000000000000:user/ann");
-    assert_eq!(second.principal.arn, "arn:aws:iam::000000000000:user/B");
     assert_eq!(
-        (first.owner.as_deref(), second.owner.as_deref()),
+        original_user.principal.arn,
+        "arn:aws:iam::000000000000:user/ann"
+    );
+    assert_eq!(namesake.principal.arn, "arn:aws:iam::000000000000:user/B");
+    assert_eq!(
+        (original_user.owner.as_deref(), namesake.owner.as_deref()),
         (Some("A"), Some("B"))
     );
 }
@@ -172,13 +175,16 @@ fn user_and_group_policies_apply() {
         ..EntitySpec::default()
     };
     store.commit(|directory| Ok(directory.create_group(spec, &creation)?.0));
-    store
-        .commit(|directory| directory.put_inline_policy(PolicyHolder::Group("readers"), "p", READ));
+    store.commit(|directory| {
+        directory.put_inline_policy(PolicyHolder::Group("readers"), "p", READ_POLICY)
+    });
     store.commit(|directory| directory.set_membership("ANN", "READERS", true));
     assert!(store.may_read("A"));
     store.commit(|directory| directory.update_group("readers", Some("others"), None));
     assert!(store.may_read("A") && store.directory().group("readers").is_err());
-    store.commit(|directory| directory.put_inline_policy(PolicyHolder::User("ann"), "p", DENY));
+    store.commit(|directory| {
+        directory.put_inline_policy(PolicyHolder::User("ann"), "p", DENY_POLICY)
+    });
     assert!(!store.may_read("A"));
     store.commit(|directory| directory.delete_inline_policy(PolicyHolder::User("ann"), "p"));
     store.commit(|directory| directory.set_key_enabled("ann", "A", false));
@@ -191,16 +197,20 @@ fn user_and_group_policies_apply() {
 fn unparsable_policy_denies() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("B", "bob")]);
     store.create_user("ann", "A");
-    store.commit(|directory| directory.put_inline_policy(PolicyHolder::User("ann"), "read", READ));
+    store.commit(|directory| {
+        directory.put_inline_policy(PolicyHolder::User("ann"), "read", READ_POLICY)
+    });
     assert!(store.may_read("A"));
     let document = store.documents["user/ann"].clone();
     // A policy in a future format, which might contain a deny.
-    let future_format = document.replace(
+    let future_format_document = document.replace(
         r#""inline":{"#,
         r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#,
     );
-    assert_ne!(future_format, document);
-    store.documents.insert("user/ann".into(), future_format);
+    assert_ne!(future_format_document, document);
+    store
+        .documents
+        .insert("user/ann".into(), future_format_document);
     assert!(!store.may_read("A"));
     store.documents.insert("user/ann".into(), "{".into());
     assert!(
@@ -225,7 +235,11 @@ fn boundary_applies_and_blocks_policy_deletion() {
         path: Some("/x/"),
         ..EntitySpec::default()
     };
-    store.commit(|directory| Ok(directory.create_policy(spec, None, DENY, &creation)?.0));
+    store.commit(|directory| {
+        Ok(directory
+            .create_policy(spec, None, DENY_POLICY, &creation)?
+            .0)
+    });
     let arn = "arn:aws:iam::000000000000:policy/x/deny";
     let read_only_arn = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
     store.commit(|directory| directory.attach_policy(PolicyHolder::User("ann"), read_only_arn));
@@ -236,10 +250,14 @@ fn boundary_applies_and_blocks_policy_deletion() {
         store.directory().delete_policy(arn).unwrap_err().code(),
         "DeleteConflict"
     );
-    store.commit(|directory| Ok(directory.add_version(arn, READ, true, &creation)?.0));
+    store.commit(|directory| {
+        Ok(directory
+            .add_policy_version(arn, READ_POLICY, true, &creation)?
+            .0)
+    });
     assert!(store.may_read("A"));
     store.commit(|directory| directory.set_user_boundary("ann", None));
-    store.commit(|directory| directory.delete_version(arn, 1));
+    store.commit(|directory| directory.delete_policy_version(arn, 1));
     store.commit(|directory| directory.delete_policy(arn));
     assert_eq!(
         store
@@ -310,10 +328,10 @@ fn owner_keeps_buckets_after_key_rotation() {
 #[test]
 fn deleting_role_ends_its_sessions() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
-    let create = |store: &mut MockStore| {
+    let create_role = |store: &mut MockStore| {
         let creation = store.next_creation_info();
         let update = RoleUpdate {
-            trust: Some(TRUST),
+            trust_policy: Some(TRUST_POLICY),
             ..RoleUpdate::default()
         };
         let spec = EntitySpec {
@@ -321,9 +339,11 @@ fn deleting_role_ends_its_sessions() {
             ..EntitySpec::default()
         };
         store.commit(|directory| Ok(directory.create_role(spec, None, update, &creation)?.0));
-        store.commit(|directory| directory.put_inline_policy(PolicyHolder::Role("job"), "p", READ));
+        store.commit(|directory| {
+            directory.put_inline_policy(PolicyHolder::Role("job"), "p", READ_POLICY)
+        });
     };
-    create(&mut store);
+    create_role(&mut store);
     let id = store.directory().role("job").unwrap().entity.id.clone();
     let session = |policies: &[&str]| Session {
         access_key: "ASIA".into(),
@@ -347,7 +367,9 @@ fn deleting_role_ends_its_sessions() {
     assert!(may_read(&identity));
     // A different session with the same access key must not hit the cache.
     assert!(!may_read(
-        &directory.identity_for_session(&session(&[DENY])).unwrap()
+        &directory
+            .identity_for_session(&session(&[DENY_POLICY]))
+            .unwrap()
     ));
     assert_eq!(
         directory.delete_role("job").unwrap_err().code(),
@@ -355,7 +377,7 @@ fn deleting_role_ends_its_sessions() {
     );
     store.commit(|directory| directory.delete_inline_policy(PolicyHolder::Role("job"), "p"));
     store.commit(|directory| directory.delete_role("job"));
-    create(&mut store);
+    create_role(&mut store);
     assert!(
         store
             .directory()
@@ -368,9 +390,11 @@ fn deleting_role_ends_its_sessions() {
 #[test]
 fn federated_user_is_limited_by_issuer_and_session() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("alice", "alice")]);
-    store.commit(|directory| directory.put_inline_policy(PolicyHolder::User("alice"), "p", READ));
+    store.commit(|directory| {
+        directory.put_inline_policy(PolicyHolder::User("alice"), "p", READ_POLICY)
+    });
     let directory = store.directory();
-    let session = |access_key: &str, policies: &[&str]| {
+    let session_identity = |access_key: &str, policies: &[&str]| {
         let (access_key, secret_digest, name) =
             (access_key.to_owned(), String::new(), "page".to_owned());
         let session = Session {
@@ -387,34 +411,35 @@ fn federated_user_is_limited_by_issuer_and_session() {
         };
         directory.identity_for_session(&session)
     };
-    let federated = session("alice", &[READ]).unwrap();
+    let federated_identity = session_identity("alice", &[READ_POLICY]).unwrap();
     assert_eq!(
-        federated.principal.arn,
+        federated_identity.principal.arn,
         "arn:aws:sts::000000000000:federated-user/page"
     );
     assert_eq!(
         (
-            federated.principal.id.as_str(),
-            federated.principal.name.as_deref()
+            federated_identity.principal.id.as_str(),
+            federated_identity.principal.name.as_deref()
         ),
         ("000000000000:page", None)
     );
     assert_eq!(
-        directory.principal_tags(&federated.principal),
+        directory.principal_tags(&federated_identity.principal),
         Some(&directory.user("alice").unwrap().entity.tags)
     );
-    assert!(may_read(&federated) && !may_read(&session("alice", &[]).unwrap()));
+    assert!(may_read(&federated_identity) && !may_read(&session_identity("alice", &[]).unwrap()));
     assert!(
-        may_read(&session("root", &[READ]).unwrap()) && !may_read(&session("root", &[]).unwrap())
+        may_read(&session_identity("root", &[READ_POLICY]).unwrap())
+            && !may_read(&session_identity("root", &[]).unwrap())
     );
-    assert!(session("nobody", &[READ]).is_none());
+    assert!(session_identity("nobody", &[READ_POLICY]).is_none());
 }
 
 #[test]
 fn identity_providers_are_named_by_their_issuer() {
     let mut store = MockStore::default();
     let creation = store.next_creation_info();
-    let create = |directory: &Directory, url: &str| {
+    let create_provider = |directory: &Directory, url: &str| {
         directory.create_provider(
             url,
             BTreeSet::new(),
@@ -423,7 +448,9 @@ fn identity_providers_are_named_by_their_issuer() {
             &creation,
         )
     };
-    store.commit(|directory| Ok(create(directory, "https://login.example.org/realms/lab/")?.0));
+    store.commit(|directory| {
+        Ok(create_provider(directory, "https://login.example.org/realms/lab/")?.0)
+    });
     let directory = store.directory();
     let arn = "arn:aws:iam::000000000000:oidc-provider/login.example.org/realms/lab";
     assert_eq!(
@@ -431,7 +458,7 @@ fn identity_providers_are_named_by_their_issuer() {
         "https://login.example.org/realms/lab/"
     );
     assert_eq!(
-        create(&directory, "https://login.example.org/realms/lab")
+        create_provider(&directory, "https://login.example.org/realms/lab")
             .unwrap_err()
             .code(),
         "EntityAlreadyExists"
@@ -444,7 +471,7 @@ fn identity_providers_are_named_by_their_issuer() {
         "https://a b",
     ] {
         assert_eq!(
-            create(&directory, url).unwrap_err().code(),
+            create_provider(&directory, url).unwrap_err().code(),
             "ValidationError",
             "{url}"
         );

@@ -4,7 +4,9 @@
 //! The result depends only on the keys and documents, never on the order in which they changed,
 //! because all gateways must agree.
 
-use super::documents::{Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, key};
+use super::documents::{
+    Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, document_key,
+};
 use super::indexes::StoredCredential;
 use super::{Credential, Directory, Entry};
 use std::collections::BTreeSet;
@@ -38,7 +40,7 @@ impl Directory {
         keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
         documents: impl Iterator<Item = (&'a str, Option<&'a str>)>,
     ) -> Self {
-        let mut next = Self {
+        let mut directory = Self {
             users: self.users.clone(),
             groups: self.groups.clone(),
             roles: self.roles.clone(),
@@ -50,23 +52,25 @@ impl Directory {
             indexes: self.indexes.clone(),
             ..Self::default()
         };
-        let mut users = Vec::new();
-        for (document, text) in documents {
-            match document.split_once('/') {
-                Some((User::KIND, name)) => users.push((name, parse::<User>(text), text.is_some())),
-                Some((Group::KIND, name)) => next.set_group(name, parse(text)),
-                Some((Role::KIND, name)) => next.set_role(name, parse(text)),
+        let mut changed_users = Vec::new();
+        for (document_name, text) in documents {
+            match document_name.split_once('/') {
+                Some((User::KIND, name)) => {
+                    changed_users.push((name, parse::<User>(text), text.is_some()));
+                }
+                Some((Group::KIND, name)) => directory.set_group(name, parse(text)),
+                Some((Role::KIND, name)) => directory.set_role(name, parse(text)),
                 Some((ManagedPolicy::KIND, name)) => {
-                    next.policies.set(
+                    directory.policies.set(
                         name.to_owned(),
                         parse::<ManagedPolicy>(text).map(Entry::from),
                     );
                 }
                 Some((OidcProvider::KIND, name)) => {
-                    next.providers.set(name.to_owned(), parse(text));
+                    directory.providers.set(name.to_owned(), parse(text));
                 }
-                _ if document == key::<Account>("settings") => {
-                    next.account = parse(text).unwrap_or_default();
+                _ if document_name == document_key::<Account>("settings") => {
+                    directory.account = parse(text).unwrap_or_default();
                 }
                 _ => {}
             }
@@ -79,29 +83,31 @@ impl Directory {
             .filter_map(|(_, key)| *key)
             .flat_map(claimed_names)
             .collect();
-        for (name, user, _) in &users {
-            let old = self.users.get(*name).map(|entry| &entry.document);
+        for (name, user, _) in &changed_users {
+            let old_user = self.users.get(*name).map(|entry| &entry.document);
             changed_keys.extend(
-                old.into_iter()
+                old_user
+                    .into_iter()
                     .chain(user)
-                    .flat_map(User::key_records)
+                    .flat_map(User::all_access_keys)
                     .map(String::as_str),
             );
             changed_names.push((*name).to_owned());
         }
-        let affected = self.affected_keys(changed_keys, changed_names);
+        let affected_keys = self.affected_keys(changed_keys, changed_names);
 
-        affected
+        affected_keys
             .iter()
-            .for_each(|access_key| next.release_key(access_key));
-        for (name, user, exists) in users {
-            next.indexes
+            .for_each(|access_key| directory.unassign_key(access_key));
+        for (name, user, exists) in changed_users {
+            directory
+                .indexes
                 .unparsable_users
                 .set(name.to_owned(), (exists && user.is_none()).then_some(()));
-            next.set_user(name, user);
+            directory.set_user(name, user);
         }
         for (access_key, key) in keys {
-            let stored = key.map(
+            let stored_credential = key.map(
                 |Credential {
                      display_name,
                      is_enabled,
@@ -113,10 +119,13 @@ impl Directory {
                     is_root,
                 },
             );
-            next.indexes.credentials.set(access_key.to_owned(), stored);
+            directory
+                .indexes
+                .credentials
+                .set(access_key.to_owned(), stored_credential);
         }
-        next.assign_keys(&affected);
-        next
+        directory.assign_keys(&affected_keys);
+        directory
     }
 
     /// Returns the keys whose user may change. Unlisted keys (those in no user's document) compete
@@ -126,10 +135,10 @@ impl Directory {
         mut keys: Vec<&'a str>,
         mut names: Vec<String>,
     ) -> BTreeSet<String> {
-        let (mut affected, mut visited) = (BTreeSet::new(), BTreeSet::new());
+        let (mut affected_keys, mut visited_names) = (BTreeSet::new(), BTreeSet::new());
         loop {
             if let Some(access_key) = keys.pop() {
-                if affected.insert(access_key.to_owned()) {
+                if affected_keys.insert(access_key.to_owned()) {
                     names.extend(
                         self.indexes
                             .credential(access_key)
@@ -138,23 +147,23 @@ impl Directory {
                     );
                 }
             } else if let Some(name) = names.pop() {
-                if !visited.contains(&name) {
+                if !visited_names.contains(&name) {
                     keys.extend(
                         self.indexes
                             .unlisted_keys_by_name
                             .get(&name)
                             .map(String::as_str),
                     );
-                    visited.insert(name);
+                    visited_names.insert(name);
                 }
             } else {
-                return affected;
+                return affected_keys;
             }
         }
     }
 
     /// Undoes [`Self::assign_keys`] for one key.
-    fn release_key(&mut self, access_key: &str) {
+    fn unassign_key(&mut self, access_key: &str) {
         self.keys.remove(access_key);
         self.root_identities.remove(access_key);
         if let Some(name) = self.indexes.implicit_users.remove(access_key) {
@@ -190,34 +199,38 @@ impl Directory {
     }
 
     fn set_user(&mut self, name: &str, user: Option<User>) {
-        if let Some(old) = self.users.get(name) {
-            self.indexes.set_user(name, &old.document, false);
+        if let Some(old_entry) = self.users.get(name) {
+            self.indexes.index_user(name, &old_entry.document, false);
         }
-        if let Some(new) = &user {
-            self.indexes.set_user(name, new, true);
+        if let Some(new_user) = &user {
+            self.indexes.index_user(name, new_user, true);
         }
         self.users.set(name.to_owned(), user.map(Entry::from));
     }
 
     fn set_group(&mut self, name: &str, group: Option<Group>) {
-        if let Some(old) = self.groups.get(name) {
+        if let Some(old_entry) = self.groups.get(name) {
             self.indexes
-                .update_policy_usage(&old.document.rights, None, false);
+                .update_policy_usage(&old_entry.document.rights, None, false);
         }
-        if let Some(new) = &group {
-            self.indexes.update_policy_usage(&new.rights, None, true);
+        if let Some(new_group) = &group {
+            self.indexes
+                .update_policy_usage(&new_group.rights, None, true);
         }
         self.groups.set(name.to_owned(), group.map(Entry::from));
     }
 
     fn set_role(&mut self, name: &str, role: Option<Role>) {
-        if let Some(Entry { document: old, .. }) = self.roles.get(name) {
+        if let Some(Entry {
+            document: old_role, ..
+        }) = self.roles.get(name)
+        {
             self.indexes
-                .update_policy_usage(&old.rights, old.boundary.as_ref(), false);
+                .update_policy_usage(&old_role.rights, old_role.boundary.as_ref(), false);
         }
-        if let Some(new) = &role {
+        if let Some(new_role) = &role {
             self.indexes
-                .update_policy_usage(&new.rights, new.boundary.as_ref(), true);
+                .update_policy_usage(&new_role.rights, new_role.boundary.as_ref(), true);
         }
         self.roles.set(name.to_owned(), role.map(Entry::from));
     }
@@ -244,26 +257,26 @@ mod tests {
                     .map(|identity| identity.principal.arn.clone()),
             )
         });
-        let (users, roots): (Vec<_>, Vec<_>) =
+        let (users, root_keys): (Vec<_>, Vec<_>) =
             (directory.users().collect(), directory.root_keys().collect());
         format!(
-            "{holders:?} {users:?} {roots:?} {:?} {:?}",
-            directory.usage_counts(POLICY),
+            "{holders:?} {users:?} {root_keys:?} {:?} {:?}",
+            directory.policy_usage_counts(POLICY),
             directory.indexes
         )
     }
 
-    fn credential(key: usize, name: usize, kind: usize) -> Credential<'static> {
+    fn credential(key_index: usize, name_index: usize, kind: usize) -> Credential<'static> {
         Credential {
-            access_key: NAMES[key],
-            display_name: NAMES[name],
+            access_key: NAMES[key_index],
+            display_name: NAMES[name_index],
             is_enabled: kind != 1,
             is_root: kind == 2,
         }
     }
 
-    fn document(name: &str, key: usize, kind: usize) -> String {
-        let (keys, attached) = (BTreeMap::from([(NAMES[key], 1)]), [POLICY]);
+    fn document(name: &str, key_index: usize, kind: usize) -> String {
+        let (keys, attached) = (BTreeMap::from([(NAMES[key_index], 1)]), [POLICY]);
         match kind {
             1 => "unreadable".to_owned(),
             2 => json!({ "entity": { "name": name }, "boundary": POLICY, "groups": ["g"] }).to_string(),
@@ -274,33 +287,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn updates_give_the_same_directory_as_reading_everything(
+        fn incremental_updates_match_full_load(
             batches in prop::collection::vec(prop::collection::vec((0..9, 0..6usize, 0..6usize, 0..5usize), 1..4), 1..25),
         ) {
             let (mut keys, mut documents) = (BTreeMap::new(), BTreeMap::new());
             let mut directory = Directory::default();
             for batch in batches {
                 let (mut changed_keys, mut changed_documents) = (BTreeSet::new(), BTreeSet::new());
-                for (target, first, second, kind) in batch {
-                    if target < 5 {
-                        keys.insert(NAMES[first], (kind > 0).then(|| credential(first, second, kind)));
-                        changed_keys.insert(NAMES[first]);
+                for (change_type, name_index, other_name_index, kind) in batch {
+                    if change_type < 5 {
+                        keys.insert(NAMES[name_index], (kind > 0).then(|| credential(name_index, other_name_index, kind)));
+                        changed_keys.insert(NAMES[name_index]);
                         continue;
                     }
-                    let name = NAMES[first].to_ascii_lowercase();
-                    let path = format!("{}/{name}", if target == 8 { "role" } else { "user" });
+                    let name = NAMES[name_index].to_ascii_lowercase();
+                    let document_key = format!("{}/{name}", if change_type == 8 { "role" } else { "user" });
                     match kind {
-                        0 => documents.remove(&path),
-                        _ => documents.insert(path.clone(), document(&name, second, kind)),
+                        0 => documents.remove(&document_key),
+                        _ => documents.insert(document_key.clone(), document(&name, other_name_index, kind)),
                     };
-                    changed_documents.insert(path);
+                    changed_documents.insert(document_key);
                 }
                 directory = directory.with_updates(
                     changed_keys.iter().map(|key| (*key, keys[key])),
                     changed_documents.iter().map(|name| (name.as_str(), documents.get(name).map(String::as_str))),
                 );
-                let read = Directory::load(keys.values().flatten().copied(), &documents);
-                prop_assert_eq!(observable_state(&directory), observable_state(&read));
+                let loaded_directory = Directory::load(keys.values().flatten().copied(), &documents);
+                prop_assert_eq!(observable_state(&directory), observable_state(&loaded_directory));
             }
         }
     }
@@ -309,26 +322,29 @@ mod tests {
     fn group_change_applies_to_unchanged_users() {
         let policy =
             r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"*","Resource":"*"}}"#;
-        let group = |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();
-        let user =
+        let group_document =
+            |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();
+        let user_document =
             json!({ "entity": { "name": "a" }, "keys": { "a": 1 }, "groups": ["g"] }).to_string();
         let documents = BTreeMap::from([
-            ("user/a".to_owned(), user),
-            ("group/g".to_owned(), group("old")),
+            ("user/a".to_owned(), user_document),
+            ("group/g".to_owned(), group_document("old")),
         ]);
-        let old = Directory::load([credential(0, 0, 3)].into_iter(), &documents);
-        let name = |directory: &Directory| {
+        let old_directory = Directory::load([credential(0, 0, 3)].into_iter(), &documents);
+        let first_policy_name = |directory: &Directory| {
             directory.identity_for_key("a").unwrap().policies[0]
                 .name
                 .clone()
         };
-        assert!(name(&old).contains("old"));
-        let new = old.with_updates(
+        assert!(first_policy_name(&old_directory).contains("old"));
+        let new_directory = old_directory.with_updates(
             std::iter::empty(),
-            [("group/g", Some(group("new").as_str()))].into_iter(),
+            [("group/g", Some(group_document("new").as_str()))].into_iter(),
         );
         assert!(
-            name(&new).contains("new") && name(&old).contains("old") && name(&new).contains("new")
+            first_policy_name(&new_directory).contains("new")
+                && first_policy_name(&old_directory).contains("old")
+                && first_policy_name(&new_directory).contains("new")
         );
     }
 }

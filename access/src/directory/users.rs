@@ -1,9 +1,9 @@
 //! IAM user operations.
 
 use super::changes::{Changes, CreationInfo, KeyChange};
-use super::documents::{Entity, User, key};
+use super::documents::{Entity, User, document_key};
 use super::error::IamError;
-use super::names::{self, NAME_MAX};
+use super::names::{self, NAME_CHARS_MAX};
 use super::{Directory, names::check_tags};
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub struct EntitySpec<'a> {
 
 impl EntitySpec<'_> {
     /// Validates the spec and builds the entity, whose unique id starts with `id_prefix`.
-    pub(super) fn entity(
+    pub(super) fn into_entity(
         self,
         parameter: &str,
         max_len: usize,
@@ -57,7 +57,7 @@ impl Directory {
         boundary: Option<&str>,
         creation: &CreationInfo,
     ) -> Result<(Changes, User), IamError> {
-        let entity = spec.entity("userName", NAME_MAX, "AIDA", creation)?;
+        let entity = spec.into_entity("userName", NAME_CHARS_MAX, "AIDA", creation)?;
         self.check_user_name_free(&entity.name)?;
         let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         let user = User {
@@ -95,16 +95,16 @@ impl Directory {
             names::check_path(path)?;
             path.clone_into(&mut user.entity.path);
         }
-        let Some(new_name) = new_name.filter(|new| *new != user.entity.name) else {
+        let Some(new_name) = new_name.filter(|candidate| *candidate != user.entity.name) else {
             return Changes::put(&user);
         };
-        names::check_name("newUserName", new_name, NAME_MAX)?;
+        names::check_name("newUserName", new_name, NAME_CHARS_MAX)?;
         if !new_name.eq_ignore_ascii_case(name) {
             self.check_user_name_free(new_name)?;
         }
         let old_name = std::mem::replace(&mut user.entity.name, new_name.to_owned());
         let mut changes = Changes::default();
-        if key::<User>(&old_name) != key::<User>(new_name) {
+        if document_key::<User>(&old_name) != document_key::<User>(new_name) {
             changes = changes.and_remove::<User>(&old_name);
         }
         let rename_key = |changes: Changes, access_key: &str| {
@@ -153,8 +153,8 @@ impl Directory {
                 return Err(IamError::quota_exceeded("GroupsPerUser", GROUPS_MAX));
             }
         } else if !user.groups.remove(&name) {
-            let text = format!("User {} is not in group {group}.", user.entity.name);
-            return Err(IamError::NoSuchEntity(text));
+            let message = format!("User {} is not in group {group}.", user.entity.name);
+            return Err(IamError::NoSuchEntity(message));
         }
         Changes::put(&user)
     }
@@ -162,22 +162,22 @@ impl Directory {
     /// Deletes a user. Fails if it still has access keys, policies or groups.
     pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let conflict = |prerequisite: &str| {
+        let conflict_error = |prerequisite: &str| {
             Err(IamError::DeleteConflict(format!(
                 "Cannot delete entity, must {prerequisite} first."
             )))
         };
         if self.user_keys(user).next().is_some() {
-            return conflict("delete access keys");
+            return conflict_error("delete access keys");
         }
         if !user.rights.inline.is_empty() {
-            return conflict("delete policies");
+            return conflict_error("delete policies");
         }
         if !user.rights.attached.is_empty() {
-            return conflict("detach all policies");
+            return conflict_error("detach all policies");
         }
         if !user.groups.is_empty() {
-            return conflict("remove users from group");
+            return conflict_error("remove users from group");
         }
         self.force_delete_user(name)
     }

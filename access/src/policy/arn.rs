@@ -5,7 +5,7 @@ use super::error::ParseError;
 use super::pattern::{Pattern, Syntax};
 use crate::request::Request;
 
-const PARTS: usize = 6;
+const PART_COUNT: usize = 6;
 
 /// A pattern that matches one or more resources.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -13,9 +13,9 @@ pub(super) enum Arn {
     /// `*`
     All,
     /// The first five parts are literal, so the ARN can be matched as one string.
-    Whole(Pattern),
+    SinglePattern(Pattern),
     /// A wildcard does not extend beyond its own part.
-    Parts(Box<[Pattern; PARTS]>),
+    PerPart(Box<[Pattern; PART_COUNT]>),
 }
 
 impl Arn {
@@ -23,61 +23,64 @@ impl Arn {
         if text == "*" {
             return Ok(Self::All);
         }
-        let parts = split(text, has_variables);
-        let invalid = || not_an_arn(text);
-        if parts.len() != PARTS || !["arn", "*"].contains(&parts[0]) || parts[PARTS - 1].is_empty()
+        let parts = split_arn(text, has_variables);
+        let invalid_arn_error = || invalid_arn_format_error(text);
+        if parts.len() != PART_COUNT
+            || !["arn", "*"].contains(&parts[0])
+            || parts[PART_COUNT - 1].is_empty()
         {
-            return Err(invalid());
+            return Err(invalid_arn_error());
         }
         let syntax = Syntax {
             has_wildcards: true,
             has_variables,
         };
-        if !parts[..PARTS - 1]
+        if !parts[..PART_COUNT - 1]
             .iter()
             .any(|part| part.contains(['*', '?', '$']))
         {
-            return Ok(Self::Whole(Pattern::parse(text, syntax)?));
+            return Ok(Self::SinglePattern(Pattern::parse(text, syntax)?));
         }
         let parts: Vec<Pattern> = parts
             .iter()
             .map(|part| Pattern::parse(part, syntax))
             .collect::<Result<_, _>>()?;
-        let parts: Box<[Pattern; PARTS]> = parts.try_into().map_err(|_| invalid())?;
-        Ok(Self::Parts(parts))
+        let parts: Box<[Pattern; PART_COUNT]> =
+            parts.try_into().map_err(|_| invalid_arn_error())?;
+        Ok(Self::PerPart(parts))
     }
 
     /// Rejects policy variables outside the resource part.
     pub(super) fn check_variable_position(self, text: &str) -> Result<Self, ParseError> {
         match &self {
-            Self::Parts(parts) if parts[..PARTS - 1].iter().any(Pattern::has_variable) => {
-                Err(not_an_arn(text))
+            Self::PerPart(parts) if parts[..PART_COUNT - 1].iter().any(Pattern::has_variable) => {
+                Err(invalid_arn_format_error(text))
             }
             _ => Ok(self),
         }
     }
 
-    pub(super) fn is_fixed(&self) -> bool {
-        matches!(self, Self::Whole(pattern) if pattern.is_fixed())
+    pub(super) fn is_literal(&self) -> bool {
+        matches!(self, Self::SinglePattern(pattern) if pattern.is_literal())
     }
 
     /// Whether the pattern matches only `bucket` or objects in it.
     pub(super) fn is_within_bucket(&self, bucket: &str) -> bool {
-        let Self::Whole(pattern) = self else {
+        let Self::SinglePattern(pattern) = self else {
             return false;
         };
         let name = pattern
             .literal_prefix()
             .strip_prefix("arn:aws:s3:::")
             .and_then(|name| name.strip_prefix(bucket));
-        name.is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_fixed())
+        name.is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
     }
 
     /// Whether the pattern names the bucket itself.
     pub(super) fn is_bucket(&self, bucket: &str) -> bool {
-        self.is_fixed()
+        self.is_literal()
             && self.is_within_bucket(bucket)
-            && !matches!(self, Self::Whole(name) if name.literal_prefix().contains('/'))
+            && !matches!(self, Self::SinglePattern(name) if name.literal_prefix().contains('/'))
     }
 
     /// Returns bigrams that occur in every matching ARN.
@@ -85,8 +88,8 @@ impl Arn {
         let mut bigrams = Bigrams::default();
         match self {
             Self::All => {}
-            Self::Whole(pattern) => pattern.literals().for_each(|text| bigrams.add(text)),
-            Self::Parts(parts) => parts
+            Self::SinglePattern(pattern) => pattern.literals().for_each(|text| bigrams.add(text)),
+            Self::PerPart(parts) => parts
                 .iter()
                 .flat_map(Pattern::literals)
                 .for_each(|text| bigrams.add(text)),
@@ -97,9 +100,9 @@ impl Arn {
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {
         match self {
             Self::All => true,
-            Self::Whole(pattern) => pattern.matches(text, request),
-            Self::Parts(patterns) => {
-                let mut parts = text.splitn(PARTS, ':');
+            Self::SinglePattern(pattern) => pattern.matches(text, request),
+            Self::PerPart(patterns) => {
+                let mut parts = text.splitn(PART_COUNT, ':');
                 patterns.iter().all(|pattern| {
                     parts
                         .next()
@@ -110,18 +113,18 @@ impl Arn {
     }
 }
 
-fn not_an_arn(text: &str) -> ParseError {
+fn invalid_arn_format_error(text: &str) -> ParseError {
     ParseError::new(format!("Resource {text} must be in ARN format or \"*\"."))
 }
 
 /// Splits at the first five colons that are outside policy variables.
-fn split(text: &str, has_variables: bool) -> Vec<&str> {
+fn split_arn(text: &str, has_variables: bool) -> Vec<&str> {
     let (mut parts, mut part_start, mut in_variable) = (Vec::new(), 0, false);
     for (index, byte) in text.bytes().enumerate() {
         match byte {
             b'{' if has_variables && text[..index].ends_with('$') => in_variable = true,
             b'}' => in_variable = false,
-            b':' if !in_variable && parts.len() < PARTS - 1 => {
+            b':' if !in_variable && parts.len() < PART_COUNT - 1 => {
                 parts.push(&text[part_start..index]);
                 part_start = index + 1;
             }

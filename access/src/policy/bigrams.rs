@@ -8,7 +8,7 @@
 
 use crate::Request;
 
-const WORDS: usize = 4;
+const FILTER_WORDS: usize = 4;
 
 /// A request with its action in lower case, and values precomputed for matching against all
 /// statements.
@@ -29,11 +29,11 @@ impl<'a> PreparedRequest<'a> {
 
 /// A Bloom filter of pairs of adjacent bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Bigrams([u64; WORDS]);
+pub(crate) struct Bigrams([u64; FILTER_WORDS]);
 
 impl Bigrams {
     /// The full set, which is the identity element of `intersection`.
-    pub(super) const ALL: Self = Self([u64::MAX; WORDS]);
+    pub(super) const ALL: Self = Self([u64::MAX; FILTER_WORDS]);
 
     pub(crate) fn from_text(text: &str) -> Self {
         let mut bigrams = Self::default();
@@ -58,7 +58,9 @@ impl Bigrams {
         self.0
             .iter()
             .zip(&superset.0)
-            .fold(0, |missing, (own, other)| missing | own & !other)
+            .fold(0, |missing, (word, superset_word)| {
+                missing | word & !superset_word
+            })
             == 0
     }
 }
@@ -69,14 +71,18 @@ mod tests {
 
     #[test]
     fn filter_accepts_substrings_with_few_false_positives() {
-        let text = Bigrams::from_text("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
+        let resource_bigrams =
+            Bigrams::from_text("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
         for part in ["", "a", "arn:aws:s3:::data/", "alice", "/part-", ".parquet"] {
-            assert!(Bigrams::from_text(part).is_subset_of(&text), "{part}");
+            assert!(
+                Bigrams::from_text(part).is_subset_of(&resource_bigrams),
+                "{part}"
+            );
         }
-        let others = (0..1000).map(|number| format!("arn:aws:s3:::bucket-{number}/"));
+        let other_arns = (0..1000).map(|number| format!("arn:aws:s3:::bucket-{number}/"));
         assert!(
-            others
-                .filter(|other| Bigrams::from_text(other).is_subset_of(&text))
+            other_arns
+                .filter(|other_arn| Bigrams::from_text(other_arn).is_subset_of(&resource_bigrams))
                 .count()
                 < 10
         );
@@ -88,13 +94,13 @@ mod tests {
             Bigrams::from_text("data/home"),
             Bigrams::from_text("home/data"),
         );
-        let common = left.intersection(right);
+        let intersection = left.intersection(right);
         assert!(
-            common.is_subset_of(&left)
-                && common.is_subset_of(&right)
-                && Bigrams::from_text("home").is_subset_of(&common)
+            intersection.is_subset_of(&left)
+                && intersection.is_subset_of(&right)
+                && Bigrams::from_text("home").is_subset_of(&intersection)
         );
-        assert!(!Bigrams::from_text("a/h").is_subset_of(&common));
+        assert!(!Bigrams::from_text("a/h").is_subset_of(&intersection));
         assert_eq!(Bigrams::ALL.intersection(left), left);
     }
 }

@@ -116,7 +116,7 @@ pub(super) fn is_s3_action(action: &Pattern) -> bool {
 }
 
 /// Rejects a statement whose resources or actions do not apply to `bucket`.
-pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseError> {
+pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(), ParseError> {
     let resources = statement
         .resources
         .iter()
@@ -124,7 +124,7 @@ pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseErro
     if !resources.clone().all(|arn| arn.is_within_bucket(bucket)) {
         return Err(ParseError::new("Policy has invalid resource"));
     }
-    let lists_resources = statement
+    let has_resource_element = statement
         .resources
         .as_ref()
         .is_some_and(|resources| !resources.is_negated);
@@ -141,7 +141,7 @@ pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseErro
         }
         let applies = is_object_action && !object_arns.is_empty()
             || is_bucket_action && !bucket_arns.is_empty();
-        if lists_resources && !is_negated && !applies {
+        if has_resource_element && !is_negated && !applies {
             return Err(ParseError::new(
                 "Action does not apply to any resource(s) in statement",
             ));

@@ -6,7 +6,7 @@ use super::condition::Condition;
 use super::error::{ParseError, PolicyError};
 use super::principals::PolicyPrincipal;
 use super::statement::Statement;
-use crate::condition_keys::{Availability, availability, is_provider_key, with_dependents};
+use crate::condition_keys::{Availability, availability, is_provider_key, with_dependent_actions};
 
 /// A statement that has no effect, either at all or for one of its principals.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,7 +26,7 @@ impl Policy {
         for statement in &self.statements {
             for condition in &statement.conditions {
                 let key = &condition.key;
-                let text = match availability(key) {
+                let message = match availability(key) {
                     None => format!("Policy has an invalid condition key: {key}"),
                     Some(Availability::BucketTag) => {
                         format!(
@@ -35,7 +35,7 @@ impl Policy {
                         )
                     }
                     Some(Availability::Actions(_))
-                        if !statement.is_allow && never_holds(statement, condition) =>
+                        if !statement.is_allow && is_never_satisfied(statement, condition) =>
                     {
                         format!(
                             "Conditions do not apply to combination of actions and resources in \
@@ -44,7 +44,9 @@ impl Policy {
                     }
                     Some(_) => continue,
                 };
-                return Err(ParseError::new(text).with_location(&statement.label).into());
+                return Err(ParseError::new(message)
+                    .with_location(&statement.label)
+                    .into());
             }
         }
         Ok(())
@@ -54,7 +56,7 @@ impl Policy {
     /// no requester, or returns `None` if it can match.
     pub(crate) fn findings(
         &self,
-        missing_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
+        unmatchable_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
     ) -> Vec<Finding> {
         let mut findings = Vec::new();
         for statement in &self.statements {
@@ -63,24 +65,24 @@ impl Policy {
                 .iter()
                 .filter(|principal| !principal.is_negated)
                 .flat_map(|principal| &principal.list);
-            let conditions = statement
+            let dead_conditions = statement
                 .conditions
                 .iter()
-                .filter(|condition| never_holds(statement, condition));
-            let conditions = conditions.map(|condition| {
+                .filter(|condition| is_never_satisfied(statement, condition));
+            let condition_problems = dead_conditions.map(|condition| {
                 format!(
                     "requests for its actions never have the condition key {}",
                     condition.key
                 )
             });
-            let actions = (is_s3_only(statement)
+            let action_problem = (is_s3_only(statement)
                 && !statement.actions.list.iter().any(is_s3_action))
             .then(|| "none of its actions exist".to_owned());
             findings.extend(
                 principals
-                    .filter_map(&missing_reason)
-                    .chain(conditions)
-                    .chain(actions)
+                    .filter_map(&unmatchable_reason)
+                    .chain(condition_problems)
+                    .chain(action_problem)
                     .map(|problem| Finding {
                         statement: statement.label.to_string(),
                         is_deny: !statement.is_allow,
@@ -104,14 +106,14 @@ fn is_s3_only(statement: &Statement) -> bool {
 
 /// Whether the condition can never hold, because the requests that the statement covers never
 /// supply its key.
-fn never_holds(statement: &Statement, condition: &Condition) -> bool {
+fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
     let key = &*condition.key;
     let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();
     let is_s3_only = is_bucket_policy || is_s3_only(statement);
     let is_absent = match availability(key) {
         Some(Availability::General) => false,
         Some(Availability::Actions(actions)) => {
-            !with_dependents(actions).any(|action| statement.has_action(action))
+            !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(Availability::Absent) => true,
         // IAM and STS supply the tags of users and roles.

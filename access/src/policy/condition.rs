@@ -4,9 +4,9 @@ use super::arn::Arn;
 use super::error::ParseError;
 use super::json::Json;
 use super::pattern::{Pattern, Syntax};
-use super::values::{Network, date, parse_boolean, parse_number};
+use super::values::{Network, parse_boolean, parse_date, parse_number};
 use crate::condition_keys::normalize;
-use crate::request::{Request, Values};
+use crate::request::{ConditionValues, Request};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
@@ -61,13 +61,13 @@ pub(super) enum Comparison {
 }
 
 impl Comparison {
-    fn holds(self, order: Ordering) -> bool {
+    fn holds(self, ordering: Ordering) -> bool {
         match self {
-            Self::Equal => order.is_eq(),
-            Self::Less => order.is_lt(),
-            Self::LessOrEqual => order.is_le(),
-            Self::Greater => order.is_gt(),
-            Self::GreaterOrEqual => order.is_ge(),
+            Self::Equal => ordering.is_eq(),
+            Self::Less => ordering.is_lt(),
+            Self::LessOrEqual => ordering.is_le(),
+            Self::Greater => ordering.is_gt(),
+            Self::GreaterOrEqual => ordering.is_ge(),
         }
     }
 }
@@ -98,8 +98,9 @@ impl Condition {
         has_variables: bool,
     ) -> Result<Self, ParseError> {
         if !key.contains(':') || key.contains('*') {
-            let text = "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
-            return Err(ParseError::new(text));
+            let message =
+                "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
+            return Err(ParseError::new(message));
         }
         let (quantifier, name) = match operator.split_once(':') {
             Some(("ForAllValues", name)) => (Quantifier::All, name),
@@ -110,7 +111,7 @@ impl Condition {
             .strip_suffix("IfExists")
             .map_or((false, name), |name| (true, name));
         let (is_negated, positive_name) = split_negation(name);
-        let mut values = scalars(values)?;
+        let mut values = scalar_strings(values)?;
         if key.eq_ignore_ascii_case(COPY_SOURCE) {
             values
                 .iter_mut()
@@ -162,7 +163,7 @@ impl Condition {
         }
     }
 
-    fn holds_for(&self, values: Values<'_>, request: &Request<'_>) -> Option<bool> {
+    fn holds_for(&self, values: ConditionValues<'_>, request: &Request<'_>) -> Option<bool> {
         let holds = |value| {
             self.operator
                 .matches(value, request)
@@ -173,11 +174,11 @@ impl Condition {
             Quantifier::All => values
                 .iter()
                 .map(holds)
-                .try_fold(true, |all, holds| Some(all & holds?)),
+                .try_fold(true, |all_hold, holds| Some(all_hold & holds?)),
             Quantifier::Any => values
                 .iter()
                 .map(holds)
-                .try_fold(false, |any, holds| Some(any | holds?)),
+                .try_fold(false, |any_holds, holds| Some(any_holds | holds?)),
         }
     }
 
@@ -202,8 +203,8 @@ fn split_negation(name: &str) -> (bool, &str) {
 }
 
 /// Returns the values as strings. Numbers and booleans may be unquoted.
-fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
-    fn scalar(value: &Json) -> Result<&str, ParseError> {
+fn scalar_strings(values: &Json) -> Result<Vec<&str>, ParseError> {
+    fn scalar_string(value: &Json) -> Result<&str, ParseError> {
         match value {
             Json::String(text) | Json::Number(text) => Ok(text),
             Json::Bool(true) => Ok("true"),
@@ -217,8 +218,8 @@ fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
         Json::List(values) if values.is_empty() => Err(ParseError::new(
             "Syntax errors in policy. A condition key must have at least one value",
         )),
-        Json::List(values) => values.iter().map(scalar).collect(),
-        value => Ok(vec![scalar(value)?]),
+        Json::List(values) => values.iter().map(scalar_string).collect(),
+        value => Ok(vec![scalar_string(value)?]),
     }
 }
 
@@ -229,7 +230,7 @@ impl Operator {
         values: &[&str],
         has_variables: bool,
     ) -> Result<Option<Self>, ParseError> {
-        let patterns = |has_wildcards| {
+        let parse_patterns = |has_wildcards| {
             let parse = |text: &&str| {
                 Pattern::parse(
                     text,
@@ -241,7 +242,7 @@ impl Operator {
             };
             values.iter().map(parse).collect::<Result<Box<[_]>, _>>()
         };
-        let order = |name: &str| {
+        let parse_comparison = |name: &str| {
             Some(match name {
                 "Equals" => Comparison::Equal,
                 "LessThan" => Comparison::Less,
@@ -251,26 +252,29 @@ impl Operator {
                 _ => return None,
             })
         };
-        if let Some(order) = operator.strip_prefix("Numeric").and_then(order) {
+        if let Some(comparison) = operator.strip_prefix("Numeric").and_then(parse_comparison) {
             return Ok(Some(Self::Number(
-                order,
+                comparison,
                 parse_each(values, "a number", parse_number)?,
             )));
         }
-        if let Some(order) = operator.strip_prefix("Date").and_then(order) {
-            return Ok(Some(Self::Date(order, parse_each(values, "a date", date)?)));
+        if let Some(comparison) = operator.strip_prefix("Date").and_then(parse_comparison) {
+            return Ok(Some(Self::Date(
+                comparison,
+                parse_each(values, "a date", parse_date)?,
+            )));
         }
-        let binary = |text: &str| STANDARD.decode(text).ok().map(Into::into);
+        let parse_binary = |text: &str| STANDARD.decode(text).ok().map(Into::into);
         Ok(Some(match operator {
-            "StringEquals" => Self::String(patterns(false)?),
-            "StringEqualsIgnoreCase" => Self::StringIgnoreCase(patterns(false)?),
-            "StringLike" => Self::String(patterns(true)?),
+            "StringEquals" => Self::String(parse_patterns(false)?),
+            "StringEqualsIgnoreCase" => Self::StringIgnoreCase(parse_patterns(false)?),
+            "StringLike" => Self::String(parse_patterns(true)?),
             "ArnEquals" | "ArnLike" => {
-                let arn = |text: &str| Arn::parse(text, has_variables).ok();
-                Self::Arn(parse_each(values, "an ARN", arn)?)
+                let parse_arn = |text: &str| Arn::parse(text, has_variables).ok();
+                Self::Arn(parse_each(values, "an ARN", parse_arn)?)
             }
             "Bool" => Self::Bool(parse_each(values, "a boolean", parse_boolean)?),
-            "BinaryEquals" => Self::Binary(parse_each(values, "base64", binary)?),
+            "BinaryEquals" => Self::Binary(parse_each(values, "base64", parse_binary)?),
             "IpAddress" => Self::Ip(parse_each(
                 values,
                 "an IP address or CIDR range",
@@ -291,13 +295,15 @@ impl Operator {
                 .iter()
                 .any(|pattern| pattern.matches_ignore_case(value, request)),
             Self::Arn(arns) => arns.iter().any(|arn| arn.matches(value, request)),
-            Self::Number(order, numbers) => {
+            Self::Number(comparison, numbers) => {
                 let value = parse_number(value)?;
-                numbers.iter().any(|number| order.holds(value.cmp(number)))
+                numbers
+                    .iter()
+                    .any(|number| comparison.holds(value.cmp(number)))
             }
-            Self::Date(order, dates) => {
-                let value = date(value)?;
-                dates.iter().any(|date| order.holds(value.cmp(date)))
+            Self::Date(comparison, dates) => {
+                let value = parse_date(value)?;
+                dates.iter().any(|date| comparison.holds(value.cmp(date)))
             }
             Self::Bool(booleans) => booleans.contains(&parse_boolean(value)?),
             Self::Binary(binaries) => binaries.iter().any(|binary| **binary == *value.as_bytes()),
@@ -312,13 +318,13 @@ impl Operator {
 
 fn parse_each<T>(
     values: &[&str],
-    expected: &str,
+    expected_kind: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Box<[T]>, ParseError> {
     let parse = |text: &&str| {
         parse(text).ok_or_else(|| {
             ParseError::new(format!(
-                "Invalid value in policy condition: {text:?} is not {expected}"
+                "Invalid value in policy condition: {text:?} is not {expected_kind}"
             ))
         })
     };

@@ -11,34 +11,34 @@ pub struct PolicyError(pub String);
 /// A `PolicyError` whose location is still being accumulated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ParseError {
-    text: String,
+    message: String,
     location: String,
 }
 
 impl ParseError {
-    pub(super) fn new(text: impl Into<String>) -> Self {
+    pub(super) fn new(message: impl Into<String>) -> Self {
         Self {
-            text: text.into(),
+            message: message.into(),
             location: String::new(),
         }
     }
 
     /// Prepends `element` to the error's location.
     pub(super) fn with_location(self, element: impl Display) -> Self {
-        let dot = if self.location.is_empty() { "" } else { "." };
+        let separator = if self.location.is_empty() { "" } else { "." };
         Self {
-            location: format!("{element}{dot}{}", self.location),
+            location: format!("{element}{separator}{}", self.location),
             ..self
         }
     }
 }
 
 impl From<ParseError> for PolicyError {
-    fn from(ParseError { text, location }: ParseError) -> Self {
+    fn from(ParseError { message, location }: ParseError) -> Self {
         Self(if location.is_empty() {
-            text
+            message
         } else {
-            format!("{text} (at {location})")
+            format!("{message} (at {location})")
         })
     }
 }

@@ -46,18 +46,18 @@ pub(super) enum Token {
 
 impl Pattern {
     pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Self, ParseError> {
-        let parsed = tokens(text, syntax)?;
-        Ok(match &*parsed {
+        let parsed_tokens = tokenize(text, syntax)?;
+        Ok(match &*parsed_tokens {
             [] => Self::Exact("".into()),
             [Token::AnyString] => Self::All,
             [Token::Text(text)] => Self::Exact(text.clone()),
             [Token::Text(text), Token::AnyString] => Self::Prefix(text.clone()),
-            _ => Self::Tokens(parsed.into()),
+            _ => Self::Tokens(parsed_tokens.into()),
         })
     }
 
     /// Whether the pattern has no wildcards or variables.
-    pub(super) fn is_fixed(&self) -> bool {
+    pub(super) fn is_literal(&self) -> bool {
         matches!(self, Self::Exact(_))
     }
 
@@ -98,9 +98,9 @@ impl Pattern {
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {
         match self {
             Self::All => true,
-            Self::Exact(exact) => **exact == *text,
+            Self::Exact(literal) => **literal == *text,
             Self::Prefix(prefix) => text.starts_with(&**prefix),
-            Self::Tokens(tokens) => matches(tokens, text, request),
+            Self::Tokens(tokens) => match_tokens(tokens, text, request),
         }
     }
 
@@ -118,15 +118,18 @@ impl Pattern {
 
     /// Like [`Self::matches`], ignoring case.
     pub(super) fn matches_ignore_case(&self, text: &str, request: &Request<'_>) -> bool {
-        let lower = |text: &str| text.to_lowercase();
+        let to_lowercase = |text: &str| text.to_lowercase();
         match self {
-            Self::Exact(exact) => exact.eq_ignore_ascii_case(text) || lower(exact) == lower(text),
+            Self::Exact(literal) => {
+                literal.eq_ignore_ascii_case(text) || to_lowercase(literal) == to_lowercase(text)
+            }
             Self::Tokens(tokens) => {
-                let resolved: Option<String> = tokens
+                let resolved_text: Option<String> = tokens
                     .iter()
                     .map(|token| resolve_token(token, request))
                     .collect();
-                resolved.is_some_and(|resolved| lower(&resolved) == lower(text))
+                resolved_text
+                    .is_some_and(|resolved_text| to_lowercase(&resolved_text) == to_lowercase(text))
             }
             Self::All | Self::Prefix(_) => false,
         }
@@ -138,23 +141,23 @@ fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str>
         Token::Text(text) => Some(text),
         Token::Variable(key, default) => request
             .values(key)
-            .and_then(super::super::request::Values::single)
+            .and_then(super::super::request::ConditionValues::single)
             .or(default.as_deref()),
         Token::AnyString | Token::AnyChar => None,
     }
 }
 
-fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
+fn tokenize(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
     let (mut parsed_tokens, mut literal, mut rest) = (Vec::new(), String::new(), text);
     let mut wildcard_count = 0;
     while let Some(character) = rest.chars().next() {
-        let after = &rest[character.len_utf8()..];
+        let remainder = &rest[character.len_utf8()..];
         let token = match character {
             '*' if syntax.has_wildcards => Token::AnyString,
             '?' if syntax.has_wildcards => Token::AnyChar,
-            '$' if syntax.has_variables && after.starts_with('{') => {
-                let (variable, after) = parse_variable(rest)?;
-                rest = after;
+            '$' if syntax.has_variables && remainder.starts_with('{') => {
+                let (variable, remainder) = parse_variable(rest)?;
+                rest = remainder;
                 match variable {
                     Token::Text(text) => literal.push_str(&text),
                     variable => {
@@ -167,7 +170,7 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
             }
             character => {
                 literal.push(character);
-                rest = after;
+                rest = remainder;
                 continue;
             }
         };
@@ -177,7 +180,7 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
             parsed_tokens.push(token);
             wildcard_count += 1;
         }
-        rest = after;
+        rest = remainder;
     }
     flush_literal(&mut parsed_tokens, &mut literal);
     if wildcard_count > WILDCARDS_MAX {
@@ -196,36 +199,41 @@ fn flush_literal(tokens: &mut Vec<Token>, literal: &mut String) {
 
 /// Parses the `${…}` at the start of `text`, and returns it with the remaining text.
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
-    let invalid = || ParseError::new(format!("Invalid policy variable: {text:?}"));
-    let body = text.strip_prefix("${").ok_or_else(invalid)?;
-    if let Some((character, after)) = ["*}", "?}", "$}"].iter().find_map(|special| {
-        body.strip_prefix(special)
-            .map(|after| (&special[..1], after))
+    let invalid_variable_error = || ParseError::new(format!("Invalid policy variable: {text:?}"));
+    let body = text.strip_prefix("${").ok_or_else(invalid_variable_error)?;
+    if let Some((character, remainder)) = ["*}", "?}", "$}"].iter().find_map(|escape| {
+        body.strip_prefix(escape)
+            .map(|remainder| (&escape[..1], remainder))
     }) {
-        return Ok((Token::Text(character.into()), after));
+        return Ok((Token::Text(character.into()), remainder));
     }
-    let key_end = body.find(['}', ',']).ok_or_else(invalid)?;
+    let key_end = body.find(['}', ',']).ok_or_else(invalid_variable_error)?;
     let key = body[..key_end].trim();
     let is_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
     let key: Box<str> = if is_key {
         normalize(key)
     } else {
-        return Err(invalid());
+        return Err(invalid_variable_error());
     };
-    let after = &body[key_end..];
-    if let Some(after) = after.strip_prefix('}') {
-        return Ok((Token::Variable(key, None), after));
+    let remainder = &body[key_end..];
+    if let Some(remainder) = remainder.strip_prefix('}') {
+        return Ok((Token::Variable(key, None), remainder));
     }
-    let quoted = after[1..]
+    let quoted_default = remainder[1..]
         .trim_start()
         .strip_prefix('\'')
-        .ok_or_else(invalid)?;
-    let (default, after) = quoted.split_once('\'').ok_or_else(invalid)?;
-    let after = after.trim_start().strip_prefix('}').ok_or_else(invalid)?;
-    Ok((Token::Variable(key, Some(default.into())), after))
+        .ok_or_else(invalid_variable_error)?;
+    let (default, remainder) = quoted_default
+        .split_once('\'')
+        .ok_or_else(invalid_variable_error)?;
+    let remainder = remainder
+        .trim_start()
+        .strip_prefix('}')
+        .ok_or_else(invalid_variable_error)?;
+    Ok((Token::Variable(key, Some(default.into())), remainder))
 }
 
-fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
+fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
     if let Some(Token::Text(suffix)) = tokens.last()
         && !text.ends_with(&**suffix)
     {
@@ -236,7 +244,7 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
     // to match them.
     let mut backtrack: Option<(&[Token], &str)> = None;
     loop {
-        let next = match tokens.split_first() {
+        let next_state = match tokens.split_first() {
             None if text.is_empty() => return true,
             None => None,
             Some((Token::AnyString, [])) => return true,
@@ -255,8 +263,8 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
                 text.strip_prefix(expected).map(|text| (rest, text))
             }
         };
-        (tokens, text) = match (next, backtrack) {
-            (Some(next), _) => next,
+        (tokens, text) = match (next_state, backtrack) {
+            (Some(next_state), _) => next_state,
             (None, Some((backtrack_tokens, position))) => {
                 let position = skip_char(position)
                     .and_then(|position| skip_to_candidate(backtrack_tokens, position));

@@ -33,7 +33,7 @@ pub enum PrincipalMatch {
     /// By account only. The requester's identity policies must also allow the request.
     Account,
     /// By the role or user behind the session. The boundary and session policies still apply.
-    Role,
+    RoleOrIssuer,
     /// By `*`.
     Wildcard,
     /// By the requester's own identity.
@@ -44,16 +44,16 @@ impl PolicyPrincipal {
     /// Parses a `Principal` or `NotPrincipal` element.
     pub(super) fn parse(element: &Json) -> Result<Box<[Self]>, ParseError> {
         match element {
-            Json::String(message) if message == "*" => Ok([Self::Wildcard].into()),
+            Json::String(text) if text == "*" => Ok([Self::Wildcard].into()),
             Json::Object(kinds) if !kinds.is_empty() => {
                 let mut entries = Vec::new();
                 for (kind, names) in kinds {
-                    let invalid =
+                    let invalid_principal_error =
                         || ParseError::new(format!("Invalid principal in policy: {kind:?}"));
                     for name in names
                         .as_strings()
                         .filter(|names| !names.is_empty())
-                        .ok_or_else(invalid)?
+                        .ok_or_else(invalid_principal_error)?
                     {
                         let message = format!("Invalid principal in policy: {kind:?}:{name:?}");
                         entries
@@ -103,7 +103,7 @@ impl PolicyPrincipal {
             return None;
         };
         let (kind, path) = name.split_once('/').unwrap_or((name, ""));
-        let is_known = match (service, kind) {
+        let is_supported_type = match (service, kind) {
             ("iam", "root") => {
                 return (name == "root" && is_account_id(account))
                     .then(|| Self::from_account(account));
@@ -112,23 +112,23 @@ impl PolicyPrincipal {
             ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
             _ => false,
         };
-        let is_fixed = is_account_id(account) && !name.contains(['*', '?']);
-        (is_known && is_fixed).then(|| Self::Arn(arn.into()))
+        let is_literal = is_account_id(account) && !name.contains(['*', '?']);
+        (is_supported_type && is_literal).then(|| Self::Arn(arn.into()))
     }
 
     /// Returns how this entry matches `principal`, if it does.
     pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
         let direct_match_if = |matches: bool| matches.then_some(PrincipalMatch::Direct);
-        let own_match = match self {
+        let match_without_issuer = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(PrincipalMatch::Direct),
             Self::Arn(arn) => {
-                (principal.role.as_deref() == Some(arn)).then_some(PrincipalMatch::Role)
+                (principal.role.as_deref() == Some(arn)).then_some(PrincipalMatch::RoleOrIssuer)
             }
             Self::Bound { id, .. } => match principal.kind {
                 PrincipalKind::AssumedRole if principal.id.split(':').next() == Some(id) => {
-                    Some(PrincipalMatch::Role)
+                    Some(PrincipalMatch::RoleOrIssuer)
                 }
                 PrincipalKind::AssumedRole | PrincipalKind::User => {
                     direct_match_if(**id == *principal.id)
@@ -146,9 +146,9 @@ impl PolicyPrincipal {
             }
             Self::OtherAccount(_) => None,
         };
-        own_match.or_else(|| {
+        match_without_issuer.or_else(|| {
             self.matches(principal.issuer.as_deref()?)
-                .map(|_| PrincipalMatch::Role)
+                .map(|_| PrincipalMatch::RoleOrIssuer)
         })
     }
 }
@@ -178,7 +178,7 @@ pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> b
                     | PolicyPrincipal::Canonical(_)
             )
         }),
-        Some(PrincipalMatch::Role) | None => false,
+        Some(PrincipalMatch::RoleOrIssuer) | None => false,
     }
 }
 

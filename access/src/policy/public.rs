@@ -28,9 +28,9 @@ const RESTRICTING_KEYS: [&str; 12] = [
 pub(super) fn is_public(statement: &Statement) -> bool {
     let has_public_principal = statement.principals.as_ref().is_some_and(|principals| {
         principals.is_negated
-            || principals.list.iter().any(|principals| {
+            || principals.list.iter().any(|principal| {
                 matches!(
-                    principals,
+                    principal,
                     PolicyPrincipal::Wildcard | PolicyPrincipal::Federated(_)
                 )
             })
@@ -56,10 +56,10 @@ fn restricts_access(condition: &Condition) -> bool {
                 && !networks.iter().any(super::values::Network::is_public)
         }
         Operator::String(patterns) | Operator::StringIgnoreCase(patterns) => {
-            RESTRICTING_KEYS.contains(&&*condition.key) && patterns.iter().all(Pattern::is_fixed)
+            RESTRICTING_KEYS.contains(&&*condition.key) && patterns.iter().all(Pattern::is_literal)
         }
         Operator::Arn(arns) => {
-            RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_fixed)
+            RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_literal)
         }
         _ => false,
     }

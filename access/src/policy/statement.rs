@@ -28,7 +28,7 @@ pub(super) struct MatchList<T> {
 }
 
 impl<T> MatchList<T> {
-    fn matches(&self, matches: impl FnMut(&T) -> bool) -> bool {
+    fn predicate(&self, matches: impl FnMut(&T) -> bool) -> bool {
         self.list.iter().any(matches) != self.is_negated
     }
 }
@@ -65,19 +65,19 @@ impl Statement {
                 "Syntax errors in policy. A statement must be an object",
             ));
         };
-        let unknown = elements
+        let unknown_element = elements
             .iter()
-            .find(|(name, _)| !ELEMENTS.contains(&name.as_str()));
-        if let Some((name, _)) = unknown {
+            .find(|(name, _)| !ELEMENT_NAMES.contains(&name.as_str()));
+        if let Some((name, _)) = unknown_element {
             return Err(ParseError::new(format!("Unknown field {name}")));
         }
-        let elements = Elements(elements);
+        let elements = StatementElements(elements);
         let sid = elements.sid(kind)?;
         let label = sid.as_ref().map_or_else(
             || format!("statement {position}"),
             |sid| format!("statement {sid:?}"),
         );
-        let allows = match elements.get("Effect") {
+        let is_allow = match elements.get("Effect") {
             Some(Json::String(effect)) if effect == "Allow" => true,
             Some(Json::String(effect)) if effect == "Deny" => false,
             Some(_) => {
@@ -90,8 +90,8 @@ impl Statement {
         Ok(Self {
             label: label.into(),
             sid,
-            is_allow: allows,
-            principals: elements.principals(kind, allows)?,
+            is_allow,
+            principals: elements.principals(kind, is_allow)?,
             actions: elements.actions(kind)?,
             resource_bigrams: resources
                 .as_ref()
@@ -102,15 +102,15 @@ impl Statement {
     }
 
     /// Whether the action, resource and conditions match the request. The principal is not checked.
-    pub(super) fn covers(&self, prepared_request: &PreparedRequest<'_>) -> bool {
+    pub(super) fn applies_to(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let request = &prepared_request.request;
         self.resource_bigrams
             .is_subset_of(&prepared_request.resource_bigrams)
             && self
                 .actions
-                .matches(|action| action.matches(request.action, request))
+                .predicate(|action| action.matches(request.action, request))
             && self.resources.as_ref().is_none_or(|resources| {
-                resources.matches(|arn| arn.matches(request.resource, request))
+                resources.predicate(|arn| arn.matches(request.resource, request))
             })
             && self
                 .conditions
@@ -119,9 +119,9 @@ impl Statement {
     }
 
     /// Whether the statement's `Action` or `NotAction` element covers `action`.
-    pub(super) fn has_action(&self, action: &str) -> bool {
+    pub(super) fn covers_action(&self, action: &str) -> bool {
         self.actions
-            .matches(|pattern| pattern.matches_action(action))
+            .predicate(|pattern| pattern.matches_action(action))
     }
 
     /// Returns how the statement matches the requester, if it does.
@@ -140,12 +140,12 @@ fn common_bigrams(resources: &MatchList<Arn>) -> Bigrams {
     if resources.is_negated {
         return Bigrams::default();
     }
-    resources.list.iter().fold(Bigrams::ALL, |common, arn| {
-        common.intersection(arn.bigrams())
+    resources.list.iter().fold(Bigrams::ALL, |bigrams, arn| {
+        bigrams.intersection(arn.bigrams())
     })
 }
 
-const ELEMENTS: [&str; 9] = [
+const ELEMENT_NAMES: [&str; 9] = [
     "Sid",
     "Effect",
     "Principal",
@@ -158,9 +158,9 @@ const ELEMENTS: [&str; 9] = [
 ];
 
 /// The unparsed elements of a statement.
-struct Elements<'a>(&'a [(String, Json)]);
+struct StatementElements<'a>(&'a [(String, Json)]);
 
-impl<'a> Elements<'a> {
+impl<'a> StatementElements<'a> {
     fn get(&self, name: &str) -> Option<&'a Json> {
         self.0
             .iter()
@@ -193,9 +193,9 @@ impl<'a> Elements<'a> {
             ParseError::new("Syntax errors in policy. Expected a string").with_location("Sid")
         })?;
         if kind == PolicyKind::Identity && !sid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-            let text = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the \
+            let message = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the \
                  regular expression [0-9A-Za-z]*";
-            return Err(ParseError::new(text).with_location("Sid"));
+            return Err(ParseError::new(message).with_location("Sid"));
         }
         Ok((!sid.is_empty()).then(|| sid.into()))
     }
@@ -203,7 +203,7 @@ impl<'a> Elements<'a> {
     fn principals(
         &self,
         kind: PolicyKind,
-        allows: bool,
+        is_allow: bool,
     ) -> Result<Option<MatchList<PolicyPrincipal>>, ParseError> {
         match (self.get_or_negated("Principal", "NotPrincipal")?, kind) {
             (None, PolicyKind::Identity) => Ok(None),
@@ -211,7 +211,7 @@ impl<'a> Elements<'a> {
                 "Policy document should not specify a principal.",
             )),
             (None, _) => Err(ParseError::new("Missing required field Principal")),
-            (Some((_, true)), _) if allows => Err(ParseError::new(
+            (Some((_, true)), _) if is_allow => Err(ParseError::new(
                 "Invalid principal in policy: NotPrincipal must be used with \"Effect\":\"Deny\"",
             )),
             (Some((_, true)), PolicyKind::Trust) => Err(ParseError::new(
@@ -243,9 +243,9 @@ impl<'a> Elements<'a> {
             if !has_service_prefix
                 || action.contains(|character: char| !character.is_ascii_graphic())
             {
-                let text =
+                let message =
                     "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
-                return Err(ParseError::new(text));
+                return Err(ParseError::new(message));
             }
             if action.matches(':').count() > 1 {
                 return Err(ParseError::new(
@@ -266,7 +266,7 @@ impl<'a> Elements<'a> {
                 },
             )
         };
-        let list = list(element, "Policy statement must contain actions.", parse)
+        let list = parse_list(element, "Policy statement must contain actions.", parse)
             .map_err(|error| error.with_location(name))?;
         Ok(MatchList { list, is_negated })
     }
@@ -290,7 +290,7 @@ impl<'a> Elements<'a> {
             "Resource"
         };
         let parse = |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
-        let list = list(element, "Policy statement must contain resources.", parse)
+        let list = parse_list(element, "Policy statement must contain resources.", parse)
             .map_err(|error| error.with_location(name))?;
         Ok(Some(MatchList { list, is_negated }))
     }
@@ -306,19 +306,19 @@ impl<'a> Elements<'a> {
                 .with_location("Condition"));
             }
         };
-        let mut parsed = Vec::new();
+        let mut all_conditions = Vec::new();
         for (operator, keys) in operators {
             let conditions = Condition::parse_all(operator, keys, has_variables);
-            parsed.extend(
+            all_conditions.extend(
                 conditions
                     .map_err(|error| error.with_location(operator).with_location("Condition"))?,
             );
         }
-        Ok(parsed.into())
+        Ok(all_conditions.into())
     }
 }
 
-fn list<T>(
+fn parse_list<T>(
     element: &Json,
     empty_message: &str,
     parse: impl Fn(&str) -> Result<T, ParseError>,

@@ -17,8 +17,9 @@ pub(super) fn parse_number(text: &str) -> Option<i128> {
     let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
     let are_digits =
         |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let fits = integer.len() <= INTEGER_DIGITS_MAX && fraction.len() <= FRACTION_DIGITS_MAX;
-    if !fits || !are_digits(integer) || !are_digits(fraction) {
+    let is_within_digit_limits =
+        integer.len() <= INTEGER_DIGITS_MAX && fraction.len() <= FRACTION_DIGITS_MAX;
+    if !is_within_digit_limits || !are_digits(integer) || !are_digits(fraction) {
         return None;
     }
     let missing_digits = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
@@ -29,7 +30,7 @@ pub(super) fn parse_number(text: &str) -> Option<i128> {
 
 /// Parses a time into nanoseconds since the Unix epoch. Accepts `2024`, `2024-05`, `2024-05-01`,
 /// `2024-05-01T10:00Z`, `2024-05-01T10:00:00.5+02:00`, or epoch seconds.
-pub(super) fn date(text: &str) -> Option<i128> {
+pub(super) fn parse_date(text: &str) -> Option<i128> {
     if !text.contains('-') && text.len() != 4 || text.starts_with('-') {
         return parse_number(text);
     }
@@ -39,29 +40,29 @@ pub(super) fn date(text: &str) -> Option<i128> {
             (date_text, Some(time_text))
         });
     let mut parts = date_text.split('-');
-    let year = digits(parts.next()?, 4)?;
-    let month = parts.next().map_or(Some(1), |month| digits(month, 2))?;
-    let day_of_month = parts
+    let year = parse_digits(parts.next()?, 4)?;
+    let month = parts
         .next()
-        .map_or(Some(1), |date_text| digits(date_text, 2))?;
+        .map_or(Some(1), |month| parse_digits(month, 2))?;
+    let day_of_month = parts.next().map_or(Some(1), |day| parse_digits(day, 2))?;
     if parts.next().is_some() || time_text.is_some() && date_text.len() != "2024-05-01".len() {
         return None;
     }
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let year = i32::try_from(year).ok()?;
     let date = Date::from_calendar_date(year, month, u8::try_from(day_of_month).ok()?).ok()?;
-    let midnight = i128::from(date.midnight().assume_utc().unix_timestamp()) * SCALE;
-    Some(midnight + time_text.map_or(Some(0), parse_time_of_day)?)
+    let midnight_ns = i128::from(date.midnight().assume_utc().unix_timestamp()) * SCALE;
+    Some(midnight_ns + time_text.map_or(Some(0), parse_time_of_day)?)
 }
 
 /// Parses `10:00Z`, `10:00:00+02:00` or `10:00:00.5Z` into nanoseconds since midnight UTC.
 fn parse_time_of_day(text: &str) -> Option<i128> {
     let index = text.find(['Z', '+', '-'])?;
     let (clock, zone) = text.split_at(index);
-    let offset = match zone.split_at(1) {
+    let offset_minutes = match zone.split_at(1) {
         ("Z", "") => 0,
-        ("+", zone) => minutes(zone)?,
-        ("-", zone) => -minutes(zone)?,
+        ("+", zone) => parse_minutes(zone)?,
+        ("-", zone) => -parse_minutes(zone)?,
         _ => return None,
     };
     let (clock, seconds) = match clock.char_indices().nth("10:00".len()) {
@@ -70,18 +71,19 @@ fn parse_time_of_day(text: &str) -> Option<i128> {
         None => (clock, "00"),
     };
     let whole_seconds = seconds.split('.').next()?;
-    let seconds = parse_number(seconds)
-        .filter(|_| digits(whole_seconds, 2).is_some_and(|whole_seconds| whole_seconds < 60))?;
-    Some((minutes(clock)? - offset) * 60 * SCALE + seconds)
+    let seconds = parse_number(seconds).filter(|_| {
+        parse_digits(whole_seconds, 2).is_some_and(|whole_seconds| whole_seconds < 60)
+    })?;
+    Some((parse_minutes(clock)? - offset_minutes) * 60 * SCALE + seconds)
 }
 
-fn minutes(text: &str) -> Option<i128> {
+fn parse_minutes(text: &str) -> Option<i128> {
     let (hours, minutes) = text.split_once(':')?;
-    let (hours, minutes) = (digits(hours, 2)?, digits(minutes, 2)?);
+    let (hours, minutes) = (parse_digits(hours, 2)?, parse_digits(minutes, 2)?);
     (hours < 24 && minutes < 60).then_some(i128::from(hours * 60 + minutes))
 }
 
-fn digits(text: &str, count: usize) -> Option<u32> {
+fn parse_digits(text: &str, count: usize) -> Option<u32> {
     let are_digits = text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit());
     are_digits.then(|| text.parse().ok()).flatten()
 }
@@ -107,19 +109,19 @@ impl Network {
             .split_once('/')
             .map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
         let address: IpAddr = address.parse().ok()?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = match prefix {
+        let address_bits = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_len = match prefix {
             Some(prefix)
                 if prefix.len() <= 3 && prefix.bytes().all(|byte| byte.is_ascii_digit()) =>
             {
                 prefix.parse().ok()?
             }
             Some(_) => return None,
-            None => bits,
+            None => address_bits,
         };
-        (prefix <= bits).then_some(Self {
+        (prefix_len <= address_bits).then_some(Self {
             address,
-            prefix_len: prefix,
+            prefix_len,
         })
     }
 
@@ -183,11 +185,11 @@ mod tests {
             "2024-05-01T04:30-05:30",
             "1714557600",
         ] {
-            assert_eq!(date(text), expected, "{text}");
+            assert_eq!(parse_date(text), expected, "{text}");
         }
-        assert_eq!(date("2024"), date("2024-01-01T00:00Z"));
-        assert_eq!(date("2024-05"), date("2024-05-01"));
-        assert_eq!(date("1970-01-01T00:00:00.25Z"), Some(SCALE / 4));
+        assert_eq!(parse_date("2024"), parse_date("2024-01-01T00:00Z"));
+        assert_eq!(parse_date("2024-05"), parse_date("2024-05-01"));
+        assert_eq!(parse_date("1970-01-01T00:00:00.25Z"), Some(SCALE / 4));
         for text in [
             "",
             "T",
@@ -204,7 +206,7 @@ mod tests {
             "tomorrow",
             "2024-05-01-01",
         ] {
-            assert_eq!(date(text), None, "{text}");
+            assert_eq!(parse_date(text), None, "{text}");
         }
     }
 

@@ -2,7 +2,9 @@
 //! it.
 
 use crate::scenario::{Scenario, context, document, user};
-use tenfour_access::condition_keys::{Availability, applies_to, availability, with_dependents};
+use tenfour_access::condition_keys::{
+    Availability, applies_to, availability, with_dependent_actions,
+};
 use tenfour_access::{Policy, Principal};
 
 /// Keys that Amazon lists for supported actions, but that belong to unsupported features.
@@ -33,13 +35,12 @@ fn documented_keys_are_available_for_their_actions() {
     for line in lines {
         let mut words = line.split(' ');
         let key = words.next().unwrap();
-        let known = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
+        let key_availability = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
         for action in words {
-            let is_supplied = match known {
+            let is_supplied = match key_availability {
                 Availability::General => true,
-                Availability::Actions(actions) => {
-                    with_dependents(actions).any(|known| known[3..] == *action)
-                }
+                Availability::Actions(actions) => with_dependent_actions(actions)
+                    .any(|supplying_action| supplying_action[3..] == *action),
                 Availability::Absent | Availability::BucketTag => false,
             };
             assert_eq!(
@@ -140,7 +141,7 @@ fn issuer_may_have_trailing_slash() {
                 "Condition": {{"StringNotEquals": {{"id.example{slash}:sub": "mallory"}}}}}}"#
         );
         let may_assume = |subject| {
-            let (token, claims) = (
+            let (principal, claims) = (
                 Principal::federated(provider, subject),
                 context(&[("id.example:sub", subject)]),
             );
@@ -150,7 +151,7 @@ fn issuer_may_have_trailing_slash() {
             };
             scenario
                 .decide(
-                    &token,
+                    &principal,
                     "sts:AssumeRoleWithWebIdentity",
                     "arn:aws:iam::000000000000:role/r",
                     &claims,

@@ -1,6 +1,6 @@
 //! Tests of conditions, resource patterns and policy variables.
 
-use crate::scenario::{Scenario, context, session, user};
+use crate::scenario::{Scenario, context, role_session_principal, user};
 
 /// The heading in
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>,
@@ -372,18 +372,18 @@ const SET_OPERATOR_CASES: &[Case] = &[
     ),
 ];
 
-fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
+fn condition_holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
     let statement = format!(
         r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#
     );
     let allow_all = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
-    let identity = if effect == "Deny" {
+    let identity_statements = if effect == "Deny" {
         format!("{statement}, {allow_all}")
     } else {
         statement
     };
     let scenario = Scenario {
-        identity: &identity,
+        identity: &identity_statements,
         ..Scenario::default()
     };
     let decision = scenario.decide(
@@ -399,12 +399,12 @@ fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
 fn operators_evaluate_as_documented() {
     for (heading, condition, keys, expected) in OPERATOR_CASES.iter().chain(SET_OPERATOR_CASES) {
         assert_eq!(
-            holds("Allow", condition, keys),
+            condition_holds("Allow", condition, keys),
             *expected,
             "{heading}: {condition} with {keys:?}"
         );
         assert_eq!(
-            holds("Deny", condition, keys),
+            condition_holds("Deny", condition, keys),
             *expected,
             "{heading}: {condition} with {keys:?}, in a Deny"
         );
@@ -441,8 +441,8 @@ fn unparsable_values_fail_closed() {
         ),
     ];
     for (condition, keys) in cases {
-        assert!(!holds("Allow", condition, keys), "{condition}");
-        assert!(holds("Deny", condition, keys), "{condition}");
+        assert!(!condition_holds("Allow", condition, keys), "{condition}");
+        assert!(condition_holds("Deny", condition, keys), "{condition}");
     }
 }
 
@@ -567,7 +567,7 @@ fn resources_match_as_documented() {
             true,
         ),
     ];
-    let keys = context(&[("s3:prefix", "*")]);
+    let request_context = context(&[("s3:prefix", "*")]);
     for (heading, version, pattern, resource, expected) in cases {
         let text = format!(
             r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{pattern}"}}}}"#
@@ -586,7 +586,7 @@ fn resources_match_as_documented() {
             principal: &alice,
             action: "s3:GetObject",
             resource,
-            context: &keys,
+            context: &request_context,
         };
         let decision = tenfour_access::decide(&applicable_policies, &request);
         assert_eq!(
@@ -599,7 +599,7 @@ fn resources_match_as_documented() {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>
 #[test]
 fn principal_keys_come_only_from_the_principal() {
-    let holds = |principal: &tenfour_access::Principal, condition: &str| {
+    let condition_holds = |principal: &tenfour_access::Principal, condition: &str| {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
         );
@@ -616,22 +616,25 @@ fn principal_keys_come_only_from_the_principal() {
             .decide(principal, "s3:ListAllMyBuckets", "*", &spoofed_context)
             .is_allowed
     };
-    assert!(holds(
+    assert!(condition_holds(
         &user("alice"),
         r#"{"aws:username": "alice", "aws:PrincipalType": "User", "aws:userid": "AIDAalice"}"#
     ));
-    assert!(!holds(&user("alice"), r#"{"aws:username": "mallory"}"#));
-    assert!(holds(
-        &session(),
+    assert!(!condition_holds(
+        &user("alice"),
+        r#"{"aws:username": "mallory"}"#
+    ));
+    assert!(condition_holds(
+        &role_session_principal(),
         r#"{"aws:userid": "AROAreader:job", "aws:PrincipalType": "AssumedRole"}"#
     ));
     assert!(
-        !holds(&session(), r#"{"aws:username": "mallory"}"#),
+        !condition_holds(&role_session_principal(), r#"{"aws:username": "mallory"}"#),
         "a role session has no aws:username"
     );
     assert!(
-        holds(
-            &session(),
+        condition_holds(
+            &role_session_principal(),
             r#"{"aws:PrincipalArn": "arn:aws:iam::000000000000:role/reader"}"#
         ),
         "aws:PrincipalArn must be the role's ARN, not the session's"

@@ -3,7 +3,7 @@
 use crate::scenario::document;
 use tenfour_access::{Policy, PolicyError};
 
-fn error(result: Result<Policy, PolicyError>) -> String {
+fn error_text(result: Result<Policy, PolicyError>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "no error".to_owned())
 }
 
@@ -199,7 +199,7 @@ fn invalid_identity_policies_are_rejected() {
         ),
     ];
     for (text, expected) in cases {
-        let error = error(Policy::parse_identity(&text));
+        let error = error_text(Policy::parse_identity(&text));
         assert!(
             error.contains(expected),
             "{error}\n  instead of {expected}\n  for {text}"
@@ -214,51 +214,54 @@ fn invalid_bucket_policies_are_rejected() {
             r#"{{"Effect": "Allow", {principal} "Action": "s3:GetObject", "Resource": {resource}}}"#
         ))
     };
-    let (any_principal, objects) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
+    let (any_principal, object_resource) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
     let cases = [
         (
-            build_policy("", objects),
+            build_policy("", object_resource),
             "Missing required field Principal",
         ),
         (
-            build_policy(r#""Principal": "alice","#, objects),
+            build_policy(r#""Principal": "alice","#, object_resource),
             "Invalid principal in policy",
         ),
         (
-            build_policy(r#""Principal": {"AWS": "alice"},"#, objects),
+            build_policy(r#""Principal": {"AWS": "alice"},"#, object_resource),
             "Invalid principal in policy: \"AWS\":\"alice\" (at Statement[1].Principal)",
         ),
         (
-            build_policy(r#""Principal": {"AWS": []},"#, objects),
+            build_policy(r#""Principal": {"AWS": []},"#, object_resource),
             "Invalid principal in policy",
         ),
         (
             build_policy(
                 r#""Principal": {"AWS": "arn:aws:iam::000000000000:user/*"},"#,
-                objects,
+                object_resource,
             ),
             "Invalid principal in policy",
         ),
         (
             build_policy(
                 r#""Principal": {"AWS": "arn:aws:iam::000000000000:group/a"},"#,
-                objects,
+                object_resource,
             ),
             "Invalid principal in policy",
         ),
         (
             build_policy(
                 r#""Principal": {"AWS": "arn:aws:sts::000000000000:assumed-role/a"},"#,
-                objects,
+                object_resource,
             ),
             "Invalid principal in policy",
         ),
         (
-            build_policy(r#""Principal": {"Users": "a"},"#, objects),
+            build_policy(r#""Principal": {"Users": "a"},"#, object_resource),
             "Invalid principal in policy",
         ),
         (
-            build_policy(r#""NotPrincipal": {"AWS": "000000000000"},"#, objects),
+            build_policy(
+                r#""NotPrincipal": {"AWS": "000000000000"},"#,
+                object_resource,
+            ),
             "NotPrincipal must be used with \"Effect\":\"Deny\"",
         ),
         (
@@ -293,20 +296,20 @@ fn invalid_bucket_policies_are_rejected() {
             "Action does not apply to any resource(s) in statement (at statement 1)",
         ),
         (
-            build_policy(any_principal, objects).replace("s3:GetObject", "s3:ListBucket"),
+            build_policy(any_principal, object_resource).replace("s3:GetObject", "s3:ListBucket"),
             "Action does not apply to any resource(s) in statement",
         ),
         (
-            build_policy(any_principal, objects).replace("s3:GetObject", "s3:GetObjekt"),
+            build_policy(any_principal, object_resource).replace("s3:GetObject", "s3:GetObjekt"),
             "Policy has invalid action",
         ),
         (
-            build_policy(any_principal, objects).replace("s3:GetObject", "iam:GetUser"),
+            build_policy(any_principal, object_resource).replace("s3:GetObject", "iam:GetUser"),
             "Policy has invalid action",
         ),
     ];
     for (text, expected) in cases {
-        let error = error(Policy::parse_bucket(&text, "data"));
+        let error = error_text(Policy::parse_bucket(&text, "data"));
         assert!(
             error.contains(expected),
             "{error}\n  instead of {expected}\n  for {text}"
@@ -317,14 +320,17 @@ fn invalid_bucket_policies_are_rejected() {
         r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#,
     );
     assert_eq!(
-        error(Policy::parse_bucket(&valid_policy, "data")),
+        error_text(Policy::parse_bucket(&valid_policy, "data")),
         "no error"
     );
-    assert_eq!(error(Policy::parse_resource(&valid_policy)), "no error");
+    assert_eq!(
+        error_text(Policy::parse_resource(&valid_policy)),
+        "no error"
+    );
     for actions in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
-        let text = build_policy(any_principal, objects).replace("s3:GetObject", actions);
+        let text = build_policy(any_principal, object_resource).replace("s3:GetObject", actions);
         assert_eq!(
-            error(Policy::parse_bucket(&text, "data")),
+            error_text(Policy::parse_bucket(&text, "data")),
             "no error",
             "{actions}"
         );
@@ -335,14 +341,14 @@ fn invalid_bucket_policies_are_rejected() {
 fn invalid_trust_policies_are_rejected() {
     let valid_policy = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
     assert_eq!(
-        error(Policy::parse_trust(&document(valid_policy))),
+        error_text(Policy::parse_trust(&document(valid_policy))),
         "no error"
     );
     assert_eq!(
-        error(Policy::parse_resource(&document(valid_policy))),
+        error_text(Policy::parse_resource(&document(valid_policy))),
         "no error"
     );
-    for (from, to, expected) in [
+    for (pattern, replacement, expected) in [
         (
             "\"sts:TagSession\"",
             "\"s3:GetObject\"",
@@ -360,8 +366,8 @@ fn invalid_trust_policies_are_rejected() {
             "Missing required field Principal",
         ),
     ] {
-        let error = error(Policy::parse_trust(&document(
-            &valid_policy.replace(from, to),
+        let error = error_text(Policy::parse_trust(&document(
+            &valid_policy.replace(pattern, replacement),
         )));
         assert!(error.contains(expected), "{error}\n  instead of {expected}");
     }
@@ -370,9 +376,15 @@ fn invalid_trust_policies_are_rejected() {
 /// A single statement or value is equivalent to a list of one.
 #[test]
 fn single_values_equal_one_element_lists() {
-    let short = r#"{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}, "Version": "2008-10-17"}"#;
-    let long = r#"{"Version": "2008-10-17", "Statement": [{"Resource": ["*"], "Action": ["s3:*"], "Effect": "Allow"}]}"#;
-    assert_eq!(Policy::parse_identity(short), Policy::parse_identity(long));
-    assert!(Policy::parse_identity(short).is_ok());
-    assert_eq!(tenfour_access::policy::limits::size(" {\n\t\"a\": 1 }"), 7);
+    let scalar_form = r#"{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}, "Version": "2008-10-17"}"#;
+    let list_form = r#"{"Version": "2008-10-17", "Statement": [{"Resource": ["*"], "Action": ["s3:*"], "Effect": "Allow"}]}"#;
+    assert_eq!(
+        Policy::parse_identity(scalar_form),
+        Policy::parse_identity(list_form)
+    );
+    assert!(Policy::parse_identity(scalar_form).is_ok());
+    assert_eq!(
+        tenfour_access::policy::limits::counted_chars(" {\n\t\"a\": 1 }"),
+        7
+    );
 }

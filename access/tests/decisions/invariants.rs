@@ -11,19 +11,19 @@ use tenfour_access::{
     Request, Session, decide,
 };
 
-const USER: &str = "arn:aws:iam::000000000000:user/alice";
-const ROLE: &str = "arn:aws:iam::000000000000:role/reader";
-const FEDERATED: &str = "arn:aws:sts::000000000000:federated-user/guest";
-const ROLE_SESSION: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
-const KMS_KEY: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
+const USER_ARN: &str = "arn:aws:iam::000000000000:user/alice";
+const ROLE_ARN: &str = "arn:aws:iam::000000000000:role/reader";
+const FEDERATED_USER_ARN: &str = "arn:aws:sts::000000000000:federated-user/guest";
+const ROLE_SESSION_ARN: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
+const KMS_KEY_ID_HEADER: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
 
 /// The policies in force, and one request. The user and the role have the same policies.
 #[derive(Clone, Debug)]
 struct Case {
-    identity: Vec<Value>,
-    boundary: Vec<Value>,
-    session: Vec<Value>,
-    bucket: Vec<Value>,
+    identity_statements: Vec<Value>,
+    boundary_statements: Vec<Value>,
+    session_statements: Vec<Value>,
+    bucket_statements: Vec<Value>,
     binds_principal_ids: bool,
     user_owns_bucket: bool,
     action: &'static str,
@@ -43,25 +43,26 @@ enum Caller {
     RoleSession,
 }
 
-fn text(statements: &[Value]) -> Option<String> {
+fn policy_text(statements: &[Value]) -> Option<String> {
     (!statements.is_empty())
         .then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
 impl Case {
     fn directory(&self) -> Directory {
-        let inline: BTreeMap<_, _> = text(&self.identity)
+        let inline_policies: BTreeMap<_, _> = policy_text(&self.identity_statements)
             .map(|text| ("p", text))
             .into_iter()
             .collect();
-        let boundary = text(&self.boundary).map(|_| "arn:aws:iam::000000000000:policy/limit");
+        let boundary_arn = policy_text(&self.boundary_statements)
+            .map(|_| "arn:aws:iam::000000000000:policy/limit");
         let identity_document = |name: &str, id: &str, keys: Value| {
             json!({
                 "entity": {"name": name, "id": id, "tags": {"team": "red"}},
-                "rights": {"inline": inline}, "boundary": boundary, "keys": keys, "owner": "KEY",
+                "rights": {"inline": inline_policies}, "boundary": boundary_arn, "keys": keys, "owner": "KEY",
             })
         };
-        let boundary_policy = json!({"entity": {"name": "limit"}, "default": 1, "versions": {"1": {"text": text(&self.boundary).unwrap_or_default()}}});
+        let boundary_policy = json!({"entity": {"name": "limit"}, "default": 1, "versions": {"1": {"text": policy_text(&self.boundary_statements).unwrap_or_default()}}});
         let documents = [
             (
                 "user/alice",
@@ -90,12 +91,12 @@ impl Case {
     }
 
     fn identity(&self, directory: &Directory, caller: Caller) -> Identity {
-        let federated = |key: &str| SessionSubject::Federated {
+        let federated_subject = |key: &str| SessionSubject::Federated {
             access_key: key.into(),
             secret_digest: String::new(),
             name: "guest".into(),
         };
-        let role = SessionSubject::Role {
+        let role_subject = SessionSubject::Role {
             role: "reader".into(),
             id: "AROA1".into(),
             name: "job".into(),
@@ -119,10 +120,16 @@ impl Case {
                 },
                 None,
             ),
-            Caller::Federated => (federated("KEY"), text(&self.session)),
-            Caller::FederatedByRoot => (federated("ROOT"), text(&self.session)),
-            Caller::Role => (role, None),
-            Caller::RoleSession => (role, text(&self.session)),
+            Caller::Federated => (
+                federated_subject("KEY"),
+                policy_text(&self.session_statements),
+            ),
+            Caller::FederatedByRoot => (
+                federated_subject("ROOT"),
+                policy_text(&self.session_statements),
+            ),
+            Caller::Role => (role_subject, None),
+            Caller::RoleSession => (role_subject, policy_text(&self.session_statements)),
         };
         let policies = policy.into_iter().collect();
         let session = Session {
@@ -140,7 +147,7 @@ impl Case {
     fn allows(&self, caller: Caller) -> bool {
         let directory = self.directory();
         let identity = self.identity(&directory, caller);
-        let bucket = text(&self.bucket).map(|text| {
+        let bucket_policy = policy_text(&self.bucket_statements).map(|text| {
             let policy = Policy::parse_resource(&text).unwrap();
             let ids = if self.binds_principal_ids {
                 directory.bind_principals(&policy).unwrap()
@@ -168,7 +175,7 @@ impl Case {
             identity: &identity.policies,
             boundary: identity.boundary.as_deref(),
             session: &identity.session_policies,
-            resource: bucket.as_ref(),
+            resource: bucket_policy.as_ref(),
             is_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
             acl_grant: None,
             restricts_public: true,
@@ -190,27 +197,27 @@ impl Case {
                 .iter()
                 .any(|name| statement["Principal"]["AWS"] == *name)
         };
-        case.bucket
+        case.bucket_statements
             .retain(|statement| statement["Effect"] == "Deny" || !is_named(statement));
         case
     }
 }
 
 fn condition() -> impl Strategy<Value = Value> {
-    let pairs = vec![
+    let key_value_pairs = vec![
         ("aws:username", "alice"),
         ("aws:userid", "AIDA1"),
         ("aws:userid", "anonymous"),
         ("aws:userid", "000000000000:guest"),
-        ("aws:PrincipalArn", USER),
-        ("aws:PrincipalArn", FEDERATED),
+        ("aws:PrincipalArn", USER_ARN),
+        ("aws:PrincipalArn", FEDERATED_USER_ARN),
         ("aws:PrincipalAccount", "anonymous"),
         ("aws:PrincipalAccount", "000000000000"),
         ("aws:PrincipalType", "User"),
         ("aws:PrincipalTag/team", "red"),
         ("aws:SourceVpce", "vpce-1"),
         ("aws:Referer", "a"),
-        (KMS_KEY, "a"),
+        (KMS_KEY_ID_HEADER, "a"),
     ];
     let operators = vec![
         "StringEquals",
@@ -220,16 +227,16 @@ fn condition() -> impl Strategy<Value = Value> {
         "ForAllValues:StringEquals",
         "ForAnyValue:StringEquals",
     ];
-    let string = (select(operators), select(pairs))
+    let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
     // The caller's address is outside every narrow network used here, because a policy limited to
     // such a network is not public and could allow anonymous requests.
-    let address = (
+    let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
     )
         .prop_map(|(operator, network)| json!({operator: {"aws:SourceIp": network}}));
-    prop_oneof![4 => Just(json!({})), 5 => string, 1 => address]
+    prop_oneof![4 => Just(json!({})), 5 => string_condition, 1 => address_condition]
 }
 
 fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value = Value> {
@@ -237,10 +244,10 @@ fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value 
         "*",
         "*",
         "000000000000",
-        USER,
-        ROLE,
-        FEDERATED,
-        ROLE_SESSION,
+        USER_ARN,
+        ROLE_ARN,
+        FEDERATED_USER_ARN,
+        ROLE_SESSION_ARN,
     ]
     .map(|name| json!({"AWS": name}));
     let principals = [&arns[..], &[json!({"CanonicalUser": "KEY"})]].concat();
@@ -275,13 +282,13 @@ prop_compose! {
         boundary in prop::collection::vec(statement(0.2, false), 0..2),
         session in prop::collection::vec(statement(0.2, false), 0..3),
         bucket in prop::collection::vec(statement(0.25, true), 0..4),
-        is_bound in any::<bool>(),
+        binds_principal_ids in any::<bool>(),
         user_owns_bucket in prop::bool::weighted(0.2),
         action in select(vec!["s3:GetObject", "s3:PutObject"]),
         resource in select(vec!["arn:aws:s3:::data/alice/a", "arn:aws:s3:::data/b"]),
-        headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY, "a")], 0..=2),
+        headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY_ID_HEADER, "a")], 0..=2),
     ) -> Case {
-        Case { identity, boundary, session, bucket, binds_principal_ids: is_bound, user_owns_bucket, action, resource, headers }
+        Case { identity_statements: identity, boundary_statements: boundary, session_statements: session, bucket_statements: bucket, binds_principal_ids, user_owns_bucket, action, resource, headers }
     }
 }
 
@@ -306,14 +313,14 @@ proptest! {
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
         prop_assert_eq!(case.allows(Caller::SessionToken), case.allows(Caller::User));
         prop_assert!(!case.allows(Caller::RoleSession) || case.allows(Caller::Role));
-        let case = case.without_grants_to(&[FEDERATED]);
+        let case = case.without_grants_to(&[FEDERATED_USER_ARN]);
         prop_assert!(!case.allows(Caller::Federated) || case.allows(Caller::User));
     }
 
     #[test]
-    fn grants_to_a_user_or_role_do_not_lift_the_session_policy(case in case()) {
-        let mut case = case.without_grants_to(&["*", FEDERATED, ROLE_SESSION]);
-        case.session = vec![json!({"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::data/shared/*"})];
+    fn grants_to_a_user_or_role_do_not_bypass_the_session_policy(case in case()) {
+        let mut case = case.without_grants_to(&["*", FEDERATED_USER_ARN, ROLE_SESSION_ARN]);
+        case.session_statements = vec![json!({"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::data/shared/*"})];
         for caller in [Caller::Federated, Caller::FederatedByRoot, Caller::RoleSession] {
             prop_assert!(!case.allows(caller), "{:?}", caller);
         }
@@ -326,21 +333,21 @@ proptest! {
 
     #[test]
     fn adding_a_deny_never_allows_anything(
-        case in case(), caller in caller(), place in 0..4, plain in statement(1.0, false), with_principal in statement(1.0, true),
+        case in case(), caller in caller(), policy_index in 0..4, identity_deny in statement(1.0, false), bucket_deny in statement(1.0, true),
     ) {
-        let mut stricter = case.clone();
-        match place {
-            0 => stricter.identity.push(plain),
-            1 => stricter.boundary.push(plain),
-            2 => stricter.session.push(plain),
-            _ => stricter.bucket.push(with_principal),
+        let mut stricter_case = case.clone();
+        match policy_index {
+            0 => stricter_case.identity_statements.push(identity_deny),
+            1 => stricter_case.boundary_statements.push(identity_deny),
+            2 => stricter_case.session_statements.push(identity_deny),
+            _ => stricter_case.bucket_statements.push(bucket_deny),
         }
-        prop_assert!(!stricter.allows(caller) || case.allows(caller));
+        prop_assert!(!stricter_case.allows(caller) || case.allows(caller));
     }
 
     #[test]
-    fn a_deny_for_a_federated_user_holds_whoever_issued_it(mut case in case()) {
-        case.bucket.push(json!({"Effect": "Deny", "Principal": {"AWS": FEDERATED}, "Action": "s3:*", "Resource": "*"}));
+    fn deny_for_federated_user_applies_regardless_of_issuer(mut case in case()) {
+        case.bucket_statements.push(json!({"Effect": "Deny", "Principal": {"AWS": FEDERATED_USER_ARN}, "Action": "s3:*", "Resource": "*"}));
         prop_assert!(!case.allows(Caller::Federated) && !case.allows(Caller::FederatedByRoot));
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of decisions that involve several policies.
 
-use crate::scenario::{Scenario, context, root, session, user};
+use crate::scenario::{Scenario, context, role_session_principal, root, user};
 use tenfour_access::{Policy, Principal};
 
 const ALLOW_GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}"#;
@@ -8,48 +8,54 @@ const ALLOW_PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resour
 const DENY_ALL: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
 /// Builds a bucket policy statement for this principal.
-fn bucket(effect: &str, principal: &str) -> String {
+fn bucket_statement(effect: &str, principal: &str) -> String {
     format!(
         r#"{{"Effect": "{effect}", {principal}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
     )
 }
 
-fn allow(principal: &str) -> String {
-    bucket("Allow", &format!(r#""Principal": {principal}"#))
+fn allow_statement(principal: &str) -> String {
+    bucket_statement("Allow", &format!(r#""Principal": {principal}"#))
 }
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>,
 /// `policy-eval-denyallow`.
 #[test]
 fn explicit_deny_always_wins() {
-    let (alice, public_allow, empty) = (user("alice"), allow(r#""*""#), Scenario::default());
-    let denying_bucket_policy =
-        format!("{public_allow}, {}", bucket("Deny", r#""Principal": "*""#));
-    let allowed = Scenario {
+    let (alice, public_allow, no_policies) = (
+        user("alice"),
+        allow_statement(r#""*""#),
+        Scenario::default(),
+    );
+    let denying_bucket_policy = format!(
+        "{public_allow}, {}",
+        bucket_statement("Deny", r#""Principal": "*""#)
+    );
+    let allowing_scenario = Scenario {
         identity: ALLOW_GET,
         bucket: &public_allow,
         is_owner: true,
         has_acl_grant: true,
-        ..empty
+        ..no_policies
     };
-    assert!(allowed.can_get(&alice));
+    assert!(allowing_scenario.can_get(&alice));
     let allow_and_deny = format!("{ALLOW_GET}, {DENY_ALL}");
     for scenario in [
         Scenario {
             identity: &allow_and_deny,
-            ..allowed
+            ..allowing_scenario
         },
         Scenario {
             boundary: &allow_and_deny,
-            ..allowed
+            ..allowing_scenario
         },
         Scenario {
             session: &[ALLOW_GET, &allow_and_deny],
-            ..allowed
+            ..allowing_scenario
         },
         Scenario {
             bucket: &denying_bucket_policy,
-            ..allowed
+            ..allowing_scenario
         },
     ] {
         assert!(!scenario.can_get(&alice));
@@ -59,11 +65,11 @@ fn explicit_deny_always_wins() {
         );
     }
     assert!(
-        !empty.can_get(&alice),
+        !no_policies.can_get(&alice),
         "by default, all requests are implicitly denied"
     );
     assert!(
-        empty.can_get(&root()),
+        no_policies.can_get(&root()),
         "with the exception of the root user"
     );
 }
@@ -73,33 +79,33 @@ fn explicit_deny_always_wins() {
 /// which allows only sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
-    let empty = Scenario::default();
+    let no_policies = Scenario::default();
     for (scenario, expected) in [
         (
             Scenario {
                 identity: ALLOW_GET,
-                ..empty
+                ..no_policies
             },
             true,
         ),
         (
             Scenario {
                 identity: ALLOW_PUT,
-                ..empty
+                ..no_policies
             },
             false,
         ),
         (
             Scenario {
                 boundary: ALLOW_GET,
-                ..empty
+                ..no_policies
             },
             false,
         ),
         (
             Scenario {
                 session: &[ALLOW_GET],
-                ..empty
+                ..no_policies
             },
             false,
         ),
@@ -108,7 +114,7 @@ fn boundaries_and_session_policies_restrict_access() {
                 identity: ALLOW_GET,
                 boundary: ALLOW_GET,
                 session: &[ALLOW_GET, ALLOW_GET],
-                ..empty
+                ..no_policies
             },
             true,
         ),
@@ -116,7 +122,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: ALLOW_GET,
                 boundary: ALLOW_PUT,
-                ..empty
+                ..no_policies
             },
             false,
         ),
@@ -124,7 +130,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: ALLOW_GET,
                 session: &[ALLOW_GET, ALLOW_PUT],
-                ..empty
+                ..no_policies
             },
             true,
         ),
@@ -132,7 +138,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: ALLOW_GET,
                 session: &[ALLOW_PUT, ALLOW_GET],
-                ..empty
+                ..no_policies
             },
             true,
         ),
@@ -140,14 +146,14 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity: ALLOW_GET,
                 session: &[ALLOW_PUT, ALLOW_PUT],
-                ..empty
+                ..no_policies
             },
             false,
         ),
         (
             Scenario {
                 is_owner: true,
-                ..empty
+                ..no_policies
             },
             true,
         ),
@@ -155,7 +161,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 is_owner: true,
                 session: &[ALLOW_PUT],
-                ..empty
+                ..no_policies
             },
             false,
         ),
@@ -163,14 +169,14 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 is_owner: true,
                 boundary: ALLOW_PUT,
-                ..empty
+                ..no_policies
             },
             false,
         ),
         (
             Scenario {
                 has_acl_grant: true,
-                ..empty
+                ..no_policies
             },
             true,
         ),
@@ -178,7 +184,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 has_acl_grant: true,
                 session: &[ALLOW_PUT],
-                ..empty
+                ..no_policies
             },
             false,
         ),
@@ -195,7 +201,7 @@ fn boundaries_and_session_policies_restrict_access() {
     assert!(
         !Scenario {
             session: &[ALLOW_PUT],
-            ..empty
+            ..no_policies
         }
         .can_get(&root()),
         "session policies must also limit root's sessions"
@@ -203,7 +209,7 @@ fn boundaries_and_session_policies_restrict_access() {
     assert!(
         Scenario {
             session: &[ALLOW_GET],
-            ..empty
+            ..no_policies
         }
         .can_get(&root())
     );
@@ -216,7 +222,7 @@ fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, role_session, anonymous) = (
         user("alice"),
         user("bob"),
-        session(),
+        role_session_principal(),
         Principal::anonymous(),
     );
     let account = "000000000000";
@@ -263,17 +269,17 @@ fn bucket_policy_applies_to_named_principals() {
         ),
     ];
     for (principal, expected) in cases {
-        let policy = allow(&principal);
+        let policy = allow_statement(&principal);
         let scenario = Scenario {
             bucket: &policy,
             ..Scenario::default()
         };
-        let allowed =
+        let actual =
             [&alice, &bob, &role_session, &anonymous].map(|requester| scenario.can_get(requester));
-        assert_eq!(allowed, expected, "{principal}");
+        assert_eq!(actual, expected, "{principal}");
     }
-    let is_limited = |principal: &str, requester: &Principal| {
-        let policy = allow(principal);
+    let limited_by_boundary_and_session = |principal: &str, requester: &Principal| {
+        let policy = allow_statement(principal);
         let allowed_with_boundary = Scenario {
             bucket: &policy,
             boundary: ALLOW_PUT,
@@ -288,17 +294,21 @@ fn bucket_policy_applies_to_named_principals() {
         .can_get(requester);
         (!allowed_with_boundary, !allowed_with_session_policy)
     };
-    let role = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
-    assert_eq!(is_limited(&role, &role_session), (true, true), "IAM role");
+    let role_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
+    assert_eq!(
+        limited_by_boundary_and_session(&role_principal, &role_session),
+        (true, true),
+        "IAM role"
+    );
     let named_principal = format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
     assert_eq!(
-        is_limited(&named_principal, &role_session),
+        limited_by_boundary_and_session(&named_principal, &role_session),
         (false, false),
         "IAM role session"
     );
     let named_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
     assert_eq!(
-        is_limited(&named_principal, &alice),
+        limited_by_boundary_and_session(&named_principal, &alice),
         (false, true),
         "IAM user; federated user sessions"
     );
@@ -306,7 +316,7 @@ fn bucket_policy_applies_to_named_principals() {
 
 #[test]
 fn account_deny_applies_to_all_its_principals() {
-    let policy = bucket("Deny", r#""Principal": {"AWS": "000000000000"}"#);
+    let policy = bucket_statement("Deny", r#""Principal": {"AWS": "000000000000"}"#);
     let scenario = Scenario {
         bucket: &policy,
         identity: ALLOW_GET,
@@ -315,7 +325,7 @@ fn account_deny_applies_to_all_its_principals() {
     };
     assert!(
         !scenario.can_get(&user("alice"))
-            && !scenario.can_get(&session())
+            && !scenario.can_get(&role_session_principal())
             && scenario.can_get(&Principal::anonymous())
     );
 }
@@ -324,7 +334,7 @@ fn account_deny_applies_to_all_its_principals() {
 #[test]
 fn not_principal_denies_everyone_else() {
     let is_allowed = |names: &str, principal: &Principal| {
-        let policy = bucket("Deny", &format!(r#""NotPrincipal": {{"AWS": {names}}}"#));
+        let policy = bucket_statement("Deny", &format!(r#""NotPrincipal": {{"AWS": {names}}}"#));
         Scenario {
             bucket: &policy,
             identity: ALLOW_GET,
@@ -332,15 +342,20 @@ fn not_principal_denies_everyone_else() {
         }
         .can_get(principal)
     };
-    let with_account =
+    let bob_and_account =
         r#"["arn:aws:iam::000000000000:user/bob", "arn:aws:iam::000000000000:root"]"#;
-    assert!(is_allowed(with_account, &user("bob")) && !is_allowed(with_account, &user("alice")));
-    let role = r#"["arn:aws:sts::000000000000:assumed-role/reader/job", "arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
-    assert!(is_allowed(role, &session()) && !is_allowed(role, &user("bob")));
+    assert!(
+        is_allowed(bob_and_account, &user("bob")) && !is_allowed(bob_and_account, &user("alice"))
+    );
+    let role_and_session = r#"["arn:aws:sts::000000000000:assumed-role/reader/job", "arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
+    assert!(
+        is_allowed(role_and_session, &role_session_principal())
+            && !is_allowed(role_and_session, &user("bob"))
+    );
     let role_without_session =
         r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
     assert!(
-        !is_allowed(role_without_session, &session()),
+        !is_allowed(role_without_session, &role_session_principal()),
         "a session must be named by its own ARN to be exempt"
     );
     assert!(
@@ -361,18 +376,21 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
             .decide(&user("alice"), "sts:TagSession", resource, &context(&[]))
             .is_allowed
     };
-    let allow = r#"{"Effect": "Allow", "Action": "sts:TagSession", "Resource": "*"}"#;
-    let guest = "arn:aws:sts::000000000000:federated-user/guest";
-    assert!(is_allowed(allow, guest));
-    assert!(!is_allowed("", guest));
-    assert!(!is_allowed(allow, "arn:aws:iam::000000000000:role/reader"));
+    let allow_tag_session = r#"{"Effect": "Allow", "Action": "sts:TagSession", "Resource": "*"}"#;
+    let guest_arn = "arn:aws:sts::000000000000:federated-user/guest";
+    assert!(is_allowed(allow_tag_session, guest_arn));
+    assert!(!is_allowed("", guest_arn));
+    assert!(!is_allowed(
+        allow_tag_session,
+        "arn:aws:iam::000000000000:role/reader"
+    ));
 }
 
 /// "IAM role trust policies … must explicitly allow access for principals."
 #[test]
 fn only_trust_policy_allows_assuming_a_role() {
     let allow_assume_role = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
-    let trust = |principal: &str| {
+    let trust_statement = |principal: &str| {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
     };
     let is_allowed = |identity: &str, trust: &str, requester: &Principal| {
@@ -397,32 +415,37 @@ fn only_trust_policy_allows_assuming_a_role() {
         !is_allowed(allow_assume_role, "", &alice)
             && !is_allowed(
                 allow_assume_role,
-                &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#),
+                &trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#),
                 &alice
             )
     );
     assert!(is_allowed(
         "",
-        &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#),
+        &trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#),
         &alice
     ));
-    let account = trust(r#"{"AWS": "000000000000"}"#);
+    let account_trust = trust_statement(r#"{"AWS": "000000000000"}"#);
     assert!(
-        is_allowed(allow_assume_role, &account, &alice) && !is_allowed("", &account, &alice),
+        is_allowed(allow_assume_role, &account_trust, &alice)
+            && !is_allowed("", &account_trust, &alice),
         "naming the account must delegate to identity policies"
     );
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
-    let token = Principal::federated(provider, "system:serviceaccount:jobs:train");
+    let web_identity = Principal::federated(provider, "system:serviceaccount:jobs:train");
     for named_principal in [provider, "id.example.com/realm"] {
         assert!(is_allowed(
             "",
-            &trust(&format!(r#"{{"Federated": "{named_principal}"}}"#)),
-            &token
+            &trust_statement(&format!(r#"{{"Federated": "{named_principal}"}}"#)),
+            &web_identity
         ));
     }
     assert!(
-        !is_allowed("", &account, &token)
-            && !is_allowed("", &trust(r#"{"Federated": "id.example.com"}"#), &token)
+        !is_allowed("", &account_trust, &web_identity)
+            && !is_allowed(
+                "",
+                &trust_statement(r#"{"Federated": "id.example.com"}"#),
+                &web_identity
+            )
     );
 }
 
@@ -494,48 +517,55 @@ fn public_status_matches_s3() {
         let policy = Policy::parse_bucket(&text, "data").unwrap();
         assert_eq!(policy.is_public(), expected, "{principal} {condition}");
     }
-    let deny = crate::scenario::document(&bucket("Deny", r#""Principal": "*""#));
-    assert!(!Policy::parse_bucket(&deny, "data").unwrap().is_public());
+    let deny_policy = crate::scenario::document(&bucket_statement("Deny", r#""Principal": "*""#));
+    assert!(
+        !Policy::parse_bucket(&deny_policy, "data")
+            .unwrap()
+            .is_public()
+    );
 }
 
 /// From the same page, `RestrictPublicBuckets`: the account's users keep the access that a public
 /// policy grants, and a non-public policy stays in effect.
 #[test]
 fn restricted_bucket_denies_anonymous_access() {
-    let public = allow(r#""*""#);
-    let restricted = Scenario {
-        bucket: &public,
+    let public_statement = allow_statement(r#""*""#);
+    let restricted_scenario = Scenario {
+        bucket: &public_statement,
         restricts_public: true,
         ..Scenario::default()
     };
-    assert!(restricted.can_get(&user("alice")) && !restricted.can_get(&Principal::anonymous()));
-    let network = allow(r#""*""#).replace(
+    assert!(
+        restricted_scenario.can_get(&user("alice"))
+            && !restricted_scenario.can_get(&Principal::anonymous())
+    );
+    let network_statement = allow_statement(r#""*""#).replace(
         "\"Resource\"",
         r#""Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}, "Resource""#,
     );
-    let network_restricted = Scenario {
-        bucket: &network,
-        ..restricted
+    let network_scenario = Scenario {
+        bucket: &network_statement,
+        ..restricted_scenario
     };
-    let keys = context(&[("aws:SourceIp", "10.1.2.3")]);
+    let request_context = context(&[("aws:SourceIp", "10.1.2.3")]);
     assert!(
-        network_restricted
+        network_scenario
             .decide(
                 &Principal::anonymous(),
                 "s3:GetObject",
                 "arn:aws:s3:::data/a",
-                &keys
+                &request_context
             )
             .is_allowed
     );
 }
 
 #[test]
-fn actions_ignore_case_and_unnamed_resource_is_wildcard() {
-    let list =
+fn actions_ignore_case_and_star_resource_means_all_buckets() {
+    let list_statement =
         r#"{"Effect": "Allow", "Action": "S3:listallmybuckets", "Resource": "arn:aws:s3:::*"}"#;
     let scenario = Scenario {
-        identity: list,
+        identity: list_statement,
         ..Scenario::default()
     };
     let is_allowed = |action: &str, resource: &str| {

@@ -2,7 +2,7 @@
 //! with it. The reference reads the JSON for each request and matches wildcards by exhaustive
 //! backtracking.
 
-use crate::scenario::{Scenario, context, root, session, user};
+use crate::scenario::{Scenario, context, role_session_principal, root, user};
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Value, json};
@@ -12,12 +12,12 @@ use tenfour_access::{Context, Principal, PrincipalKind};
 fn glob_match(pattern: &[char], text: &[char]) -> bool {
     match pattern.split_first() {
         None => text.is_empty(),
-        Some(('*', resource_suffix)) => {
-            (0..=text.len()).any(|skipped| glob_match(resource_suffix, &text[skipped..]))
+        Some(('*', pattern_rest)) => {
+            (0..=text.len()).any(|skip_count| glob_match(pattern_rest, &text[skip_count..]))
         }
-        Some(('?', resource_suffix)) => !text.is_empty() && glob_match(resource_suffix, &text[1..]),
-        Some((first, resource_suffix)) => {
-            text.first() == Some(first) && glob_match(resource_suffix, &text[1..])
+        Some(('?', pattern_rest)) => !text.is_empty() && glob_match(pattern_rest, &text[1..]),
+        Some((first, pattern_rest)) => {
+            text.first() == Some(first) && glob_match(pattern_rest, &text[1..])
         }
     }
 }
@@ -60,7 +60,7 @@ impl TestRequest {
 
     /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern contains that variable
     /// and the principal has no name.
-    fn substitute(&self, pattern: &str) -> Option<String> {
+    fn substitute_username(&self, pattern: &str) -> Option<String> {
         match &self.principal.name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),
             None => (!pattern.contains("${aws:username}")).then(|| pattern.to_owned()),
@@ -75,12 +75,12 @@ impl TestRequest {
         {
             "StringEquals" => expected
                 .iter()
-                .any(|expected| self.substitute(expected).as_deref() == Some(value)),
+                .any(|expected| self.substitute_username(expected).as_deref() == Some(value)),
             "StringNotEquals" => !expected
                 .iter()
-                .any(|expected| self.substitute(expected).as_deref() == Some(value)),
+                .any(|expected| self.substitute_username(expected).as_deref() == Some(value)),
             "StringLike" | "StringLikeIfExists" => expected.iter().any(|expected| {
-                self.substitute(expected)
+                self.substitute_username(expected)
                     .is_some_and(|expected| matches_glob(&expected, value))
             }),
             other => panic!("{other}"),
@@ -104,18 +104,18 @@ impl TestRequest {
         let matches_action =
             |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
         let matches_resource = |pattern: &str| {
-            self.substitute(pattern)
+            self.substitute_username(pattern)
                 .is_some_and(|pattern| matches_glob(&pattern, self.resource))
         };
-        let actions = match (&statement["Action"], &statement["NotAction"]) {
-            (Value::Null, excluded) => !as_strings(excluded).into_iter().any(matches_action),
+        let is_action_match = match (&statement["Action"], &statement["NotAction"]) {
+            (Value::Null, exclusions) => !as_strings(exclusions).into_iter().any(matches_action),
             (actions, _) => as_strings(actions).into_iter().any(matches_action),
         };
-        let resources = match (&statement["Resource"], &statement["NotResource"]) {
-            (Value::Null, excluded) => !as_strings(excluded).into_iter().any(matches_resource),
+        let is_resource_match = match (&statement["Resource"], &statement["NotResource"]) {
+            (Value::Null, exclusions) => !as_strings(exclusions).into_iter().any(matches_resource),
             (resources, _) => as_strings(resources).into_iter().any(matches_resource),
         };
-        let conditions = statement["Condition"]
+        let conditions_hold = statement["Condition"]
             .as_object()
             .into_iter()
             .flatten()
@@ -127,7 +127,7 @@ impl TestRequest {
                         self.condition_holds(operator, key, &as_strings(expected))
                     })
             });
-        actions && resources && conditions
+        is_action_match && is_resource_match && conditions_hold
     }
 
     /// Returns how the principal is matched: 0 for no match, 1 by account, 2 by role, 3 by its own
@@ -180,8 +180,8 @@ impl Policies {
         if kind == PrincipalKind::Root && self.session.is_empty() {
             return true;
         }
-        let limits = [&self.boundary, &self.session];
-        let within_limits = limits
+        let limiting_policies = [&self.boundary, &self.session];
+        let within_limits = limiting_policies
             .iter()
             .all(|policy| policy.is_empty() || request.allows(policy));
         if kind == PrincipalKind::Root {
@@ -237,9 +237,9 @@ fn condition() -> impl Strategy<Value = Value> {
         (select(keys), one_or_more(values))
             .prop_map(move |(key, values)| json!({ operator: { key: values } }))
     };
-    let null = select(&["true", "false"][..])
+    let null_condition = select(&["true", "false"][..])
         .prop_map(|expected| json!({"Null": {"s3:prefix": expected}}));
-    prop_oneof![3 => Just(json!({})), 1 => null, 3 => select(operators.to_vec()).prop_flat_map(with_operator)]
+    prop_oneof![3 => Just(json!({})), 1 => null_condition, 3 => select(operators.to_vec()).prop_flat_map(with_operator)]
 }
 
 fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
@@ -267,17 +267,17 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         "arn:aws:iam::000000000000:role/reader",
         "arn:aws:sts::000000000000:assumed-role/reader/job",
     ]);
-    let negated = (
+    let flags = (
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.3),
     );
-    (negated, actions, resources, principals, condition()).prop_map(
-        move |(negated, actions, resources, principal, condition)| {
+    (flags, actions, resources, principals, condition()).prop_map(
+        move |(flags, actions, resources, principal, condition)| {
             let mut statement =
-                json!({ "Effect": if negated.2 { "Deny" } else { "Allow" }, "Condition": condition });
-            statement[if negated.0 { "NotAction" } else { "Action" }] = actions;
-            statement[if negated.1 { "NotResource" } else { "Resource" }] = resources;
+                json!({ "Effect": if flags.2 { "Deny" } else { "Allow" }, "Condition": condition });
+            statement[if flags.0 { "NotAction" } else { "Action" }] = actions;
+            statement[if flags.1 { "NotResource" } else { "Resource" }] = resources;
             if has_principal {
                 statement["Principal"] = json!({ "AWS": principal });
             }
@@ -298,12 +298,12 @@ fn policies() -> impl Strategy<Value = Policies> {
         statements(true),
         any::<bool>(),
     );
-    strategies.prop_map(|(identity, boundary, session, bucket, owns)| Policies {
+    strategies.prop_map(|(identity, boundary, session, bucket, is_owner)| Policies {
         identity,
         boundary,
         session,
         bucket,
-        is_owner: owns,
+        is_owner,
     })
 }
 
@@ -311,7 +311,7 @@ fn request() -> impl Strategy<Value = TestRequest> {
     let principals = vec![
         user("alice"),
         user("bob"),
-        session(),
+        role_session_principal(),
         root(),
         Principal::anonymous(),
     ];
@@ -321,7 +321,7 @@ fn request() -> impl Strategy<Value = TestRequest> {
         "arn:aws:s3:::data/aéb",
         "arn:aws:s3:::b/aabbaba",
     ];
-    let key = |key: &'static str| {
+    let optional_key = |key: &'static str| {
         let value = select(&["", "a", "alice", "ab", "bab", "ababba"][..]);
         prop::option::of(value).prop_map(move |value| value.map(|value| (key, value)))
     };
@@ -339,8 +339,8 @@ fn request() -> impl Strategy<Value = TestRequest> {
         select(principals),
         select(actions.to_vec()),
         select(resources.to_vec()),
-        key("s3:prefix"),
-        key("s3:delimiter"),
+        optional_key("s3:prefix"),
+        optional_key("s3:delimiter"),
         tags,
     )
         .prop_map(|(principal, action, resource, prefix, delimiter, tags)| {
@@ -366,17 +366,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn both_evaluators_decide_alike(policies in policies(), question in request()) {
+    fn decisions_match_reference_evaluator(policies in policies(), test_request in request()) {
         let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| join_statements(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
         let scene = Scenario { identity, boundary, session, bucket, is_owner: policies.is_owner, ..Scenario::default() };
-        let decision = scene.decide(&question.principal, question.action, question.resource, &question.context());
-        prop_assert_eq!(decision.is_allowed, policies.is_allowed(&question), "{}", decision);
+        let decision = scene.decide(&test_request.principal, test_request.action, test_request.resource, &test_request.context());
+        prop_assert_eq!(decision.is_allowed, policies.is_allowed(&test_request), "{}", decision);
     }
 
     #[test]
-    fn wildcards_match_alike(pattern in "[ab*?é]{0,12}", text in "[abé]{0,14}") {
+    fn wildcard_matching_agrees_with_reference(pattern in "[ab*?é]{0,12}", text in "[abé]{0,14}") {
         let condition = json!({ "StringLike": { "x:y": pattern } });
         let statement = json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition }).to_string();
         let scene = Scenario { identity: &statement, ..Scenario::default() };
@@ -385,16 +385,16 @@ proptest! {
     }
 
     #[test]
-    fn resources_match_alike(patterns in prop::collection::vec("([ab/é*?]|a/|[$][{]aws:username[}]){1,8}", 1..3), rest in "([ab/é]|a/|alice){0,12}", is_negated: bool) {
+    fn resource_matching_agrees_with_reference(patterns in prop::collection::vec("([ab/é*?]|a/|[$][{]aws:username[}]){1,8}", 1..3), resource_suffix in "([ab/é]|a/|alice){0,12}", is_negated: bool) {
         let patterns: Vec<String> = patterns.iter().map(|pattern| format!("arn:aws:s3:::{pattern}")).collect();
-        let resource = format!("arn:aws:s3:::{rest}");
+        let resource = format!("arn:aws:s3:::{resource_suffix}");
         let mut statement = json!({ "Effect": "Allow", "Action": "*" });
         statement[if is_negated { "NotResource" } else { "Resource" }] = json!(patterns);
         let statement = statement.to_string();
         let scene = Scenario { identity: &statement, ..Scenario::default() };
         let decision = scene.decide(&user("alice"), "s3:GetObject", &resource, &Context::default());
-        let is_one = patterns.iter().any(|pattern| matches_glob(&pattern.replace("${aws:username}", "alice"), &resource));
-        prop_assert_eq!(decision.is_allowed, is_one != is_negated, "{} {}", statement, resource);
+        let is_any_match = patterns.iter().any(|pattern| matches_glob(&pattern.replace("${aws:username}", "alice"), &resource));
+        prop_assert_eq!(decision.is_allowed, is_any_match != is_negated, "{} {}", statement, resource);
     }
 }
 
@@ -412,11 +412,16 @@ fn wildcard_matching_is_not_exponential() {
         identity: &statement,
         ..Scenario::default()
     };
-    let keys = context(&[("x:y", &"a".repeat(16 << 10))]);
+    let request_context = context(&[("x:y", &"a".repeat(16 << 10))]);
     let started = std::time::Instant::now();
     assert!(
         !scenario
-            .decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &keys)
+            .decide(
+                &user("alice"),
+                "s3:GetObject",
+                "arn:aws:s3:::data",
+                &request_context
+            )
             .is_allowed
     );
     assert!(started.elapsed().as_secs() < 5, "{:?}", started.elapsed());

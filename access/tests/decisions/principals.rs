@@ -86,34 +86,46 @@ fn principal_arn_must_match_exactly() {
 
 #[test]
 fn bound_policy_follows_rename_but_not_name_reuse() {
-    let (original, renamed, recreated) = (
+    let (original_directory, renamed_directory, recreated_directory) = (
         directory("Alice", "/", "1"),
         directory("Carol", "/hr/", "1"),
         directory("Alice", "/", "2"),
     );
     let text = deny_policy_for_arn(&format!("{IAM_ARN_PREFIX}:user/Alice"));
     let policy = Policy::parse_resource(&text).unwrap();
-    let ids = original.bind_principals(&policy).unwrap();
+    let ids = original_directory.bind_principals(&policy).unwrap();
     let policy = policy.with_principal_ids(&ids);
     assert!(
-        is_denied(&policy, &original, PolicyHolder::User("Alice"))
-            && !is_denied(&policy, &original, PolicyHolder::Role("Reader"))
+        is_denied(&policy, &original_directory, PolicyHolder::User("Alice"))
+            && !is_denied(&policy, &original_directory, PolicyHolder::Role("Reader"))
     );
-    assert!(is_denied(&policy, &renamed, PolicyHolder::User("Carol")));
-    assert!(!is_denied(&policy, &recreated, PolicyHolder::User("Alice")));
-    assert_eq!(original.with_current_principals(&text, &ids), text);
+    assert!(is_denied(
+        &policy,
+        &renamed_directory,
+        PolicyHolder::User("Carol")
+    ));
+    assert!(!is_denied(
+        &policy,
+        &recreated_directory,
+        PolicyHolder::User("Alice")
+    ));
+    assert_eq!(
+        original_directory.with_current_principals(&text, &ids),
+        text
+    );
     assert!(
-        renamed
+        renamed_directory
             .with_current_principals(&text, &ids)
             .contains(":user/hr/Carol")
     );
     assert!(
-        !recreated
+        !recreated_directory
             .with_current_principals(&text, &ids)
             .contains("Alice")
     );
     assert_eq!(
-        [&renamed, &recreated].map(|directory| directory.findings(Ok(policy.clone())).len()),
+        [&renamed_directory, &recreated_directory]
+            .map(|directory| directory.findings(Ok(policy.clone())).len()),
         [0, 1]
     );
 
@@ -124,13 +136,13 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
         let policy = Policy::parse_resource(&deny_policy_for_arn(arn)).unwrap();
         let policy = policy
             .clone()
-            .with_principal_ids(&original.bind_principals(&policy).unwrap());
+            .with_principal_ids(&original_directory.bind_principals(&policy).unwrap());
         assert!(
-            is_denied(&policy, &original, PolicyHolder::Role("Reader")),
+            is_denied(&policy, &original_directory, PolicyHolder::Role("Reader")),
             "{arn}"
         );
         assert!(
-            !is_denied(&policy, &recreated, PolicyHolder::Role("Reader")),
+            !is_denied(&policy, &recreated_directory, PolicyHolder::Role("Reader")),
             "{arn}"
         );
     }

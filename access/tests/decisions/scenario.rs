@@ -19,7 +19,7 @@ pub fn user(name: &str) -> Principal {
 }
 
 /// The session `job` of the role `reader`.
-pub fn session() -> Principal {
+pub fn role_session_principal() -> Principal {
     Principal {
         kind: PrincipalKind::AssumedRole,
         arn: format!("arn:aws:sts::{ACCOUNT}:assumed-role/reader/job"),

@@ -18,7 +18,7 @@ pub(super) fn detect_service(parameters: &Parameters) -> Result<Service, ApiErro
         Some("2011-06-15") => Ok(Service::Sts),
         version => {
             let action = parameters.get("Action").unwrap_or_default();
-            let text = match version {
+            let message = match version {
                 Some(version) => format!("Could not find operation {action} for version {version}"),
                 None => {
                     "The request has no Version parameter. Use 2010-05-08 for IAM or 2011-06-15 \
@@ -26,7 +26,7 @@ pub(super) fn detect_service(parameters: &Parameters) -> Result<Service, ApiErro
                         .to_owned()
                 }
             };
-            Err(ApiError::new("InvalidAction", 400, text))
+            Err(ApiError::new("InvalidAction", 400, message))
         }
     }
 }
@@ -55,8 +55,8 @@ impl Call {
             .as_ref()
             .zip(self.identity.as_ref())
             .ok_or_else(|| {
-                let text = "Request is missing Authentication Token";
-                ApiError::new("MissingAuthenticationToken", 403, text)
+                let message = "Request is missing Authentication Token";
+                ApiError::new("MissingAuthenticationToken", 403, message)
             })
     }
 }
@@ -91,11 +91,11 @@ impl Parameters {
     /// Returns a parameter's value, or a `ValidationError` if it is absent or empty.
     pub fn required(&self, name: &str) -> Result<&str, ApiError> {
         self.get(name).ok_or_else(|| {
-            let text = format!(
+            let message = format!(
                 "1 validation error detected: Value at '{name}' failed to satisfy constraint: \
                  Member must not be null"
             );
-            ApiError::new("ValidationError", 400, text)
+            ApiError::new("ValidationError", 400, message)
         })
     }
 
@@ -107,7 +107,7 @@ impl Parameters {
 
     /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on).
     /// Stops at the first member that has none of the fields.
-    pub fn structures<const N: usize>(
+    pub fn struct_list<const N: usize>(
         &self,
         name: &str,
         fields: [&str; N],
@@ -122,7 +122,7 @@ impl Parameters {
 }
 
 /// Builds the global condition keys that apply to every call.
-pub(super) fn context(parts: &Parts, request_context: &RequestContext) -> Context {
+pub(super) fn global_condition_keys(parts: &Parts, request_context: &RequestContext) -> Context {
     let now_ms = now_ms();
     let mut context = Context::default();
     if let Some(address) = request_context.address {

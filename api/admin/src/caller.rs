@@ -14,7 +14,7 @@ pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
 /// Returns the call's condition keys, extended with the signing session's keys and the principal's
 /// tags.
-pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Context {
+pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.context.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
     for (key, value) in session_keys.filter(|(key, _)| key != TRANSITIVE_TAG_KEYS) {
@@ -50,13 +50,13 @@ pub fn evaluate_identity(
         principal,
         policies,
         boundary,
-        session_policies: session,
+        session_policies,
         ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
-        session,
+        session: session_policies,
         ..ApplicablePolicies::default()
     };
     decide(
@@ -78,17 +78,17 @@ pub fn authorize(
     resource: &str,
     context: &Context,
 ) -> Result<(), ApiError> {
-    let principal = &identity.principal.arn;
+    let principal_arn = &identity.principal.arn;
     let decision = evaluate_identity(identity, action, resource, context);
     let denial = (!decision.is_allowed).then(|| {
-        let text = format!(
-            "User: {principal} is not authorized to perform: {action} on resource: {resource}: {}",
+        let message = format!(
+            "User: {principal_arn} is not authorized to perform: {action} on resource: {resource}: {}",
             decision.reason
         );
-        ApiError::new("AccessDenied", 403, text)
+        ApiError::new("AccessDenied", 403, message)
     });
     call.request_context.record_verdict(Verdict {
-        principal: principal.clone(),
+        principal: principal_arn.clone(),
         action: action.to_owned(),
         resource: resource.to_owned(),
         decision,

@@ -40,7 +40,7 @@ pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Resul
         &bytes[..]
     };
     Ok(Form {
-        parameters: parameters(&[query, body])?,
+        parameters: parse_parameters(&[query, body])?,
         bytes,
         _body_state: body_state,
     })
@@ -53,7 +53,7 @@ pub async fn read_json(
     memory: &MemoryBudget,
 ) -> Result<Form, ApiError> {
     let (bytes, body_state) = read_limited_body(parts, body, memory).await?;
-    let parameters = parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
+    let parameters = parse_parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
     Ok(Form {
         bytes,
         parameters,
@@ -71,8 +71,8 @@ async fn read_limited_body(
         .get(header::CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok()?.parse().ok());
     if content_length.is_some_and(|bytes: u64| bytes > FORM_BYTES_MAX) {
-        let text = format!("The request body must not exceed {FORM_BYTES_MAX} bytes.");
-        return Err(ApiError::new("RequestEntityTooLarge", 413, text));
+        let message = format!("The request body must not exceed {FORM_BYTES_MAX} bytes.");
+        return Err(ApiError::new("RequestEntityTooLarge", 413, message));
     }
     if body.is_end_stream() {
         Ok((Bytes::new(), None))
@@ -81,7 +81,7 @@ async fn read_limited_body(
     }
 }
 
-fn parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
+fn parse_parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
     if sources
         .iter()
         .copied()
@@ -109,7 +109,7 @@ async fn receive_body(
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
     let limits = Limits {
         max_bytes: FORM_BYTES_MAX,
-        tags_max: usize::MAX,
+        xml_tags_max: usize::MAX,
         budget: memory.clone(),
     };
     let progress = parts

@@ -49,9 +49,9 @@ const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 /// Handles IAM, STS and admin API calls.
 struct Api {
     backend: Arc<dyn Backend>,
-    users: SecretKeyProvider,
+    secret_keys: SecretKeyProvider,
     key_usage: KeyUsageRecorder,
-    memory: MemoryBudget,
+    memory_budget: MemoryBudget,
     issuers: Issuers,
     /// Serialises changes to users, groups, roles and policies.
     change_lock: Mutex<()>,
@@ -61,13 +61,13 @@ struct Api {
 impl Api {
     pub fn new(key_usage: KeyUsageRecorder, config: &HttpConfig, issuers: Issuers) -> Self {
         let backend = key_usage.backend().clone();
-        let users = SecretKeyProvider::new(backend.clone());
-        let memory = MemoryBudget::new(MEMORY_BUDGET_BYTES);
+        let secret_keys = SecretKeyProvider::new(backend.clone());
+        let memory_budget = MemoryBudget::new(MEMORY_BUDGET_BYTES);
         Self {
             backend,
-            users,
+            secret_keys,
             key_usage,
-            memory,
+            memory_budget,
             issuers,
             change_lock: Mutex::new(()),
             admin: Admin::new(&config.audit),
@@ -124,8 +124,8 @@ impl Api {
         let request_id = request_context.id.clone();
         let mut service = Service::Iam;
         let mut action = String::new();
-        let outcome = async {
-            let form = form::read(&parts, body, &self.memory).await?;
+        let handle_call = async {
+            let form = form::read(&parts, body, &self.memory_budget).await?;
             service = call::detect_service(&form.parameters)?;
             let call = self
                 .authenticate_call(&mut parts, form, service.name(), request_context)
@@ -136,7 +136,7 @@ impl Api {
                 Service::Sts => sts::handle(self, &call).await,
             }
         };
-        let outcome: Result<Xml, ApiError> = outcome.await;
+        let outcome: Result<Xml, ApiError> = handle_call.await;
         Ok(match outcome {
             Ok(result) => response::success_response(service, &action, &result, &request_id),
             Err(error) => response::error_response(service, &error, &request_id),
@@ -151,9 +151,10 @@ impl Api {
         service: &'static str,
         request_context: RequestContext,
     ) -> Result<Call, ApiError> {
-        session::admit(parts, &*self.backend).map_err(signature::convert_token_error)?;
+        session::attach_session(parts, &*self.backend).map_err(signature::convert_token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
-        let signer = signature::verify_signature(parts, &form.bytes, service, &self.users).await?;
+        let signer =
+            signature::verify_signature(parts, &form.bytes, service, &self.secret_keys).await?;
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
             requester
@@ -169,7 +170,7 @@ impl Api {
             None => None,
         };
         let action = form.parameters.get("Action").unwrap_or_default().to_owned();
-        let context = call::context(parts, &request_context);
+        let context = call::global_condition_keys(parts, &request_context);
         Ok(Call {
             action,
             parameters: form.parameters,

@@ -152,13 +152,13 @@ pub(super) fn success_response(
 
 pub(super) fn error_response(service: Service, error: &ApiError, request_id: &str) -> HttpResponse {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
-    let kind = if status.is_server_error() {
+    let fault_type = if status.is_server_error() {
         "Receiver"
     } else {
         "Sender"
     };
     let details = Xml::default()
-        .text("Type", kind)
+        .text("Type", fault_type)
         .text("Code", &error.code)
         .text("Message", &error.message);
     let content = Xml::default()
@@ -169,17 +169,17 @@ pub(super) fn error_response(service: Service, error: &ApiError, request_id: &st
 
 fn xml_response(
     service: Service,
-    root: &str,
+    root_element: &str,
     content: &Xml,
     status: StatusCode,
     request_id: &str,
 ) -> HttpResponse {
-    let text = format!(
-        "<{root} xmlns=\"{}\">{}</{root}>\n",
+    let document = format!(
+        "<{root_element} xmlns=\"{}\">{}</{root_element}>\n",
         service.namespace(),
         content.0
     );
-    let mut response = HttpResponse::new(Body::from(xml::escape_references(Bytes::from(text))));
+    let mut response = HttpResponse::new(Body::from(xml::escape_references(Bytes::from(document))));
     *response.status_mut() = status;
     response
         .headers_mut()

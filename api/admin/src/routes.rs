@@ -33,11 +33,11 @@ impl AdminConfig {
 }
 
 impl RouteProvider for AdminConfig {
-    fn api(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
+    fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
         Box::new(Api::new(key_usage, http, self.issuers()))
     }
 
-    fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
+    fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
         Some(Box::new(Console::new(
             self.console.as_ref()?,
             http,

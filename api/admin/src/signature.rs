@@ -37,7 +37,7 @@ struct SignatureParams {
     signature: String,
     timestamp: String,
     /// Validity period, for a signature in the query.
-    expires: Option<Duration>,
+    expires_in: Option<Duration>,
 }
 
 /// Verifies the signature and returns its signer, or `None` for an unsigned call.
@@ -45,7 +45,7 @@ pub async fn verify_signature(
     parts: &Parts,
     body: &[u8],
     service: &str,
-    users: &impl S3Auth,
+    secret_keys: &impl S3Auth,
 ) -> Result<Option<Signer>, ApiError> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         ApiError::new(
@@ -59,7 +59,7 @@ pub async fn verify_signature(
     };
     check_scope(&params, service)?;
     check_time(&params, OffsetDateTime::now_utc())?;
-    let secret_key = users
+    let secret_key = secret_keys
         .get_secret_key(&params.access_key)
         .await
         .map_err(|error| match error.code().as_str() {
@@ -70,12 +70,12 @@ pub async fn verify_signature(
                 error.message().unwrap_or_default().to_owned(),
             ),
         })?;
-    let text = string_to_sign(parts, &query, &params, body)?;
-    if !signature_matches(secret_key.expose(), &params, &text) {
-        let text = "The request signature we calculated does not match the signature you provided. Check \
+    let signed_text = string_to_sign(parts, &query, &params, body)?;
+    if !signature_matches(secret_key.expose(), &params, &signed_text) {
+        let message = "The request signature we calculated does not match the signature you provided. Check \
              your AWS Secret Access Key and signing method. Consult the service documentation for \
              details.";
-        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
     Ok(Some(Signer {
         access_key: params.access_key,
@@ -105,8 +105,8 @@ pub fn convert_token_error(error: Rejection) -> ApiError {
     }
 }
 
-fn incomplete_signature(text: impl Into<String>) -> ApiError {
-    ApiError::new("IncompleteSignature", 400, text.into())
+fn incomplete_signature(message: impl Into<String>) -> ApiError {
+    ApiError::new("IncompleteSignature", 400, message.into())
 }
 
 fn parse_signature(
@@ -122,8 +122,8 @@ fn parse_signature(
         ));
     }
     if let Some(value) = authorization {
-        let text = value.to_str().unwrap_or_default();
-        return parse_header_signature(text, headers).map(Some);
+        let header_value = value.to_str().unwrap_or_default();
+        return parse_header_signature(header_value, headers).map(Some);
     }
     if in_query {
         parse_query_signature(query).map(Some)
@@ -132,11 +132,14 @@ fn parse_signature(
     }
 }
 
-fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignatureParams, ApiError> {
-    let fields = text.strip_prefix(ALGORITHM).ok_or_else(|| {
+fn parse_header_signature(
+    header_value: &str,
+    headers: &HeaderMap,
+) -> Result<SignatureParams, ApiError> {
+    let fields = header_value.strip_prefix(ALGORITHM).ok_or_else(|| {
         incomplete_signature(format!("Unsupported authorization: sign with {ALGORITHM}."))
     })?;
-    let field = |name: &str| {
+    let required_field = |name: &str| {
         let field = fields
             .split(',')
             .map(str::trim)
@@ -155,21 +158,21 @@ fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignaturePa
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
     SignatureParams::new(
-        field("Credential")?,
-        field("SignedHeaders")?,
-        field("Signature")?,
+        required_field("Credential")?,
+        required_field("SignedHeaders")?,
+        required_field("Signature")?,
         timestamp,
         None,
     )
 }
 
 fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
-    let value = |name: &str| {
+    let required_parameter = |name: &str| {
         query
             .get(name)
             .ok_or_else(|| incomplete_signature(format!("The query string requires '{name}'.")))
     };
-    if value("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
+    if required_parameter("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
         return Err(incomplete_signature(format!(
             "Sign with {ALGORITHM}, and do not repeat query parameters."
         )));
@@ -183,12 +186,15 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
         incomplete_signature("X-Amz-Expires must be a number of seconds, at most one week.")
     })?;
     let expires = Some(Duration::seconds(i64::from(expires)));
-    let (credential, signature) = (value("X-Amz-Credential")?, value("X-Amz-Signature")?);
+    let (credential, signature) = (
+        required_parameter("X-Amz-Credential")?,
+        required_parameter("X-Amz-Signature")?,
+    );
     SignatureParams::new(
         credential,
-        value("X-Amz-SignedHeaders")?,
+        required_parameter("X-Amz-SignedHeaders")?,
         signature,
-        value("X-Amz-Date")?,
+        required_parameter("X-Amz-Date")?,
         expires,
     )
 }
@@ -199,13 +205,13 @@ impl SignatureParams {
         signed_headers: &str,
         signature: &str,
         timestamp: &str,
-        expires: Option<Duration>,
+        expires_in: Option<Duration>,
     ) -> Result<Self, ApiError> {
-        let slash = credential
+        let scope_separator_index = credential
             .rmatch_indices('/')
             .nth(3)
             .map(|(slash_index, _)| slash_index);
-        let (access_key, scope) = slash
+        let (access_key, scope) = scope_separator_index
             .and_then(|slash_index| {
                 Some((
                     credential.get(..slash_index)?,
@@ -229,7 +235,7 @@ impl SignatureParams {
             signed_headers,
             signature: signature.to_owned(),
             timestamp: timestamp.to_owned(),
-            expires,
+            expires_in,
         })
     }
 }
@@ -240,18 +246,18 @@ fn check_scope(params: &SignatureParams, service: &str) -> Result<(), ApiError> 
         scope.next().unwrap_or_default(),
         scope.nth(1).unwrap_or_default(),
     );
-    let mismatch = |text: String| ApiError::new("SignatureDoesNotMatch", 403, text);
+    let mismatch_error = |text: String| ApiError::new("SignatureDoesNotMatch", 403, text);
     if scoped_service != service {
-        return Err(mismatch(format!(
+        return Err(mismatch_error(format!(
             "Credential should be scoped to correct service: '{service}'."
         )));
     }
     if params.timestamp.split('T').next() != Some(date) {
-        let text = format!(
+        let message = format!(
             "Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from \
              HTTP: {date}"
         );
-        return Err(mismatch(text));
+        return Err(mismatch_error(message));
     }
     Ok(())
 }
@@ -263,19 +269,19 @@ fn check_time(params: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiEr
         .map_err(|_| incomplete_signature("X-Amz-Date must have the form 20261123T071954Z."))?;
     let max_skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
     let age = now - signed_at;
-    if age > params.expires.unwrap_or(max_skew) {
-        let text = format!(
+    if age > params.expires_in.unwrap_or(max_skew) {
+        let message = format!(
             "Signature expired: {} is too far in the past",
             params.timestamp
         );
-        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
     if -age > max_skew {
-        let text = format!(
+        let message = format!(
             "Signature not yet current: {} is later than the server's time",
             params.timestamp
         );
-        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
     Ok(())
 }
@@ -286,7 +292,12 @@ fn string_to_sign(
     params: &SignatureParams,
     body: &[u8],
 ) -> Result<String, ApiError> {
-    let is_signed = |name: &str| params.signed_headers.iter().any(|signed| signed == name);
+    let is_signed = |name: &str| {
+        params
+            .signed_headers
+            .iter()
+            .any(|signed_header| signed_header == name)
+    };
     let must_be_signed =
         |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
     if let Some(name) = parts
@@ -294,8 +305,8 @@ fn string_to_sign(
         .keys()
         .find(|name| must_be_signed(name.as_str()) && !is_signed(name.as_str()))
     {
-        let text = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
-        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+        let message = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
     let body_hash = sha256_hex(body);
     let declared_hash = parts
@@ -303,8 +314,8 @@ fn string_to_sign(
         .get("x-amz-content-sha256")
         .map(header::HeaderValue::as_bytes);
     if declared_hash.is_some_and(|declared_hash| declared_hash != body_hash.as_bytes()) {
-        let text = "The x-amz-content-sha256 header does not match the SHA-256 of the body.";
-        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+        let message = "The x-amz-content-sha256 header does not match the SHA-256 of the body.";
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
     let names = params.signed_headers.iter().map(String::as_str);
     let values = names
@@ -388,9 +399,9 @@ mod tests {
         let parts = example_request("content-type;host;x-amz-date");
         assert_eq!(verify_request(&parts, b""), Ok(true));
         assert_eq!(verify_request(&parts, b"more"), Ok(false));
-        let mut other = example_request("content-type;host;x-amz-date");
-        other.uri = "/?Action=ListRoles&Version=2010-05-08".parse().unwrap();
-        assert_eq!(verify_request(&other, b""), Ok(false));
+        let mut tampered_request = example_request("content-type;host;x-amz-date");
+        tampered_request.uri = "/?Action=ListRoles&Version=2010-05-08".parse().unwrap();
+        assert_eq!(verify_request(&tampered_request, b""), Ok(false));
     }
 
     #[test]
@@ -403,12 +414,12 @@ mod tests {
                 "SignatureDoesNotMatch"
             );
         }
-        let mut with_token = example_request("content-type;host;x-amz-date");
-        with_token
+        let mut request_with_token = example_request("content-type;host;x-amz-date");
+        request_with_token
             .headers
             .insert("x-amz-security-token", "t".parse().unwrap());
         assert_eq!(
-            verify_request(&with_token, b"").unwrap_err().code(),
+            verify_request(&request_with_token, b"").unwrap_err().code(),
             "SignatureDoesNotMatch"
         );
     }
@@ -420,16 +431,16 @@ mod tests {
         let mut params = parse_signature(&parts.headers, &query).unwrap().unwrap();
         assert!(check_scope(&params, "iam").is_ok() && check_scope(&params, "sts").is_err());
         let signed_at = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
-        let check = |params: &SignatureParams, minutes| {
+        let is_valid_after = |params: &SignatureParams, minutes| {
             check_time(params, signed_at + Duration::minutes(minutes)).is_ok()
         };
         assert_eq!(
-            [-16, -14, 0, 14, 16].map(|minutes| check(&params, minutes)),
+            [-16, -14, 0, 14, 16].map(|minutes| is_valid_after(&params, minutes)),
             [false, true, true, true, false]
         );
-        params.expires = Some(Duration::minutes(1));
+        params.expires_in = Some(Duration::minutes(1));
         assert_eq!(
-            [-14, 0, 2].map(|minutes| check(&params, minutes)),
+            [-14, 0, 2].map(|minutes| is_valid_after(&params, minutes)),
             [true, true, false]
         );
         params.timestamp = "20150831T123600Z".into();

@@ -2,8 +2,8 @@
 
 use crate::buckets::bucket_owner;
 use crate::rejection::Rejection;
-use crate::requester::{AccessRequest, PUBLIC_ACCESS, PublicAccess, Requester, directory};
-use crate::stored_acls::{ACL, OWNERSHIP, are_enabled, object_acl, ownership};
+use crate::requester::{AccessRequest, PUBLIC_ACCESS_DOCUMENT, PublicAccess, Requester, directory};
+use crate::stored_acls::{ACL_DOCUMENT, OWNERSHIP_DOCUMENT, are_enabled, object_acl, ownership};
 use crate::transfer::Authorize as _;
 use crate::{Backend, attributes};
 use std::sync::Arc;
@@ -22,23 +22,23 @@ impl From<AclError> for Rejection {
 
 /// Extracts the ACL controls from a bucket's settings.
 pub fn acl_controls(settings: &BucketSettings) -> AclControls {
-    let public = PublicAccess::from_settings(settings);
+    let public_access = PublicAccess::from_settings(settings);
     AclControls {
         ownership: ownership(settings),
-        blocks_public: public.blocks_acls,
-        ignores_public: public.ignores_acls,
+        blocks_public: public_access.blocks_acls,
+        ignores_public: public_access.ignores_acls,
     }
 }
 
 /// Rejects grants to unknown users. Also rejects grants to access keys of IAM users, because IAM
 /// users get access only through policies.
-fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclError> {
+fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_known = |id: &str| {
         let identity = directory(config).identity_for_key(id);
         config.users.contains_key(id)
-            && identity.is_none_or(|known| known.owner.as_deref() == Some(id))
+            && identity.is_none_or(|identity| identity.owner.as_deref() == Some(id))
     };
-    if requested.users().all(is_known) {
+    if requested_acl.users().all(is_known) {
         Ok(())
     } else {
         Err(AclError::NoSuchUser)
@@ -50,7 +50,7 @@ fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclEr
 pub async fn apply_new_object_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
-    requested: &RequestedAcl,
+    requested_acl: &RequestedAcl,
     headers: &mut Headers,
 ) -> Result<(), Rejection> {
     let cached_config = backend.config();
@@ -59,15 +59,15 @@ pub async fn apply_new_object_acl(
             .check(&cached_config)
             .is_ok_and(|bucket| access.writer(&cached_config) == Some(bucket.owner))
     };
-    if requested.is_default(false) || requested.is_default(true) && writer_owns_bucket() {
+    if requested_acl.is_default(false) || requested_acl.is_default(true) && writer_owns_bucket() {
         return Ok(());
     }
     let config = backend.refresh_config().await?;
     let (bucket, settings) = bucket_and_settings(access, &config)?;
-    check_grantees(requested, &config)?;
+    check_grantees(requested_acl, &config)?;
     let writer = access.writer(&config);
     let acl =
-        acl_controls(&settings).new_object_acl(requested, writer.as_deref(), &bucket.owner)?;
+        acl_controls(&settings).new_object_acl(requested_acl, writer.as_deref(), &bucket.owner)?;
     if are_enabled(&settings) {
         attributes::put_acl(headers, acl.owner.clone(), acl.to_text());
     }
@@ -79,7 +79,7 @@ fn bucket_and_settings(
     config: &Config,
 ) -> Result<(Bucket, Arc<BucketSettings>), Rejection> {
     let bucket = access.check(config)?;
-    let settings = config.settings_of(bucket.id);
+    let settings = config.bucket_settings(bucket.id);
     Ok((bucket, settings))
 }
 
@@ -87,26 +87,26 @@ fn bucket_and_settings(
 pub async fn resolve_bucket_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
-    requested: &RequestedAcl,
+    requested_acl: &RequestedAcl,
 ) -> Result<Acl, Rejection> {
     let config = backend.refresh_config().await?;
     let (bucket, settings) = bucket_and_settings(access, &config)?;
-    check_grantees(requested, &config)?;
-    Ok(acl_controls(&settings).bucket_acl(requested, &bucket.owner)?)
+    check_grantees(requested_acl, &config)?;
+    Ok(acl_controls(&settings).bucket_acl(requested_acl, &bucket.owner)?)
 }
 
 /// Validates and returns the new ACL of an existing object.
 pub async fn resolve_object_acl(
     backend: &dyn Backend,
     access: &AccessRequest,
-    requested: &RequestedAcl,
+    requested_acl: &RequestedAcl,
     attributes: &Attributes,
 ) -> Result<Acl, Rejection> {
     let config = backend.refresh_config().await?;
     let (bucket, settings) = bucket_and_settings(access, &config)?;
-    check_grantees(requested, &config)?;
+    check_grantees(requested_acl, &config)?;
     let owner = object_acl(&bucket, &settings, attributes).owner;
-    Ok(acl_controls(&settings).object_acl(requested, &owner, &bucket.owner)?)
+    Ok(acl_controls(&settings).object_acl(requested_acl, &owner, &bucket.owner)?)
 }
 
 /// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block
@@ -115,7 +115,7 @@ pub async fn init_bucket(
     backend: &dyn Backend,
     (requester, name): (&Requester, &BucketName),
     ownership: Option<Ownership>,
-    requested: &RequestedAcl,
+    requested_acl: &RequestedAcl,
     settings: &mut BucketSettings,
 ) -> Result<(), Rejection> {
     let config = backend.refresh_config().await?;
@@ -125,7 +125,7 @@ pub async fn init_bucket(
     requester.authorize(&config, "s3:CreateBucket", &resource)?;
     let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),
-        (!requested.is_default(true), "s3:PutBucketAcl"),
+        (!requested_acl.is_default(true), "s3:PutBucketAcl"),
     ];
     for (_, action) in extra_actions
         .iter()
@@ -138,23 +138,23 @@ pub async fn init_bucket(
     if ownership != Ownership::default() {
         settings
             .documents
-            .insert(OWNERSHIP.to_owned(), ownership.name().to_owned());
+            .insert(OWNERSHIP_DOCUMENT.to_owned(), ownership.name().to_owned());
     }
     if !defaults.public_access_block {
         settings
             .documents
-            .insert(PUBLIC_ACCESS.to_owned(), String::new());
+            .insert(PUBLIC_ACCESS_DOCUMENT.to_owned(), String::new());
     }
-    check_grantees(requested, &config)?;
+    check_grantees(requested_acl, &config)?;
     let owner = bucket_owner(&config, &*requester.identity(&config)?)?.access_key;
     let acl = acl_controls(settings)
-        .bucket_acl(requested, &owner)
+        .bucket_acl(requested_acl, &owner)
         .map_err(|error| match error {
             AclError::NotSupported => AclError::BucketOwnerEnforced,
             error => error,
         })?;
     settings
         .documents
-        .extend(acl.to_text().map(|text| (ACL.to_owned(), text)));
+        .extend(acl.to_text().map(|text| (ACL_DOCUMENT.to_owned(), text)));
     Ok(())
 }

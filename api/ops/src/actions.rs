@@ -195,9 +195,9 @@ pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec
 /// Whether an action is subject to the existing object's tags (`s3:ExistingObjectTag`) and ACL.
 pub fn applies_to_existing_object(action: &str) -> bool {
     let name = action.strip_prefix("s3:").unwrap_or_default();
-    let unversioned = name.replacen("ObjectVersion", "Object", 1);
+    let unversioned_name = name.replacen("ObjectVersion", "Object", 1);
     matches!(
-        &*unversioned,
+        &*unversioned_name,
         "GetObject"
             | "GetObjectAcl"
             | "GetObjectAttributes"

@@ -52,12 +52,12 @@ async fn not_found_error(
         Ok(_)
         | Err(
             ReadError::NoSuchKey
-            | ReadError::Marker {
+            | ReadError::DeleteMarker {
                 has_version_id: false,
                 ..
             },
         ) => OpError::NoSuchKey,
-        Err(ReadError::Marker {
+        Err(ReadError::DeleteMarker {
             has_version_id: true,
             ..
         }) => OpError::IsDeleteMarker,
@@ -75,25 +75,25 @@ async fn commit_attribute_change(
 ) -> Result<Option<VersionId>, OpError> {
     // Set from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
-    let command = |bucket: &AuthorizedBucket, _: CommandId| {
+    let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-        let kind = match change {
+        let event_kind = match change {
             AttributeChange::Tags(tags) if tags.is_empty() => Some(EventKind::TagsDeleted),
             AttributeChange::Tags(_) => Some(EventKind::TagsPut),
             AttributeChange::Grants(_) => Some(EventKind::AclPut),
             _ => None,
         };
-        let notification = kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
+        let notification = event_kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
         let (key, change) = (key.clone(), change.clone());
         IndexCommand::ChangeAttributes {
             bucket: bucket.id,
             key,
             version,
             change,
-            notice: notification,
+            notification,
         }
     };
-    let result = backend.commit(access, key, &command).await;
+    let result = backend.commit(access, key, &build_command).await;
     match result.map_err(|error| reading::hide_absence(backend, access, key, error))? {
         IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
         _ => Err(OpError::unexpected("ChangeAttributes")),

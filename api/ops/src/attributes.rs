@@ -5,7 +5,7 @@ use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use tenfour_types::level::VERSIONS;
+use tenfour_types::level::OBJECT_VERSIONING;
 use tenfour_types::{Attributes, Encryption, Headers, Level, Retention, RetentionMode, VersionId};
 use thiserror::Error;
 
@@ -48,8 +48,8 @@ const STORAGE_CLASSES: [&str; 7] = [
 pub const OBJECT_TAGS_MAX: usize = 10;
 /// Maximum number of tags per bucket (the S3 limit).
 pub const BUCKET_TAGS_MAX: usize = 50;
-const TAG_NAME_MAX: usize = 128;
-const TAG_VALUE_MAX: usize = 256;
+const TAG_NAME_CHARS_MAX: usize = 128;
+const TAG_VALUE_CHARS_MAX: usize = 256;
 
 /// Whether the lower-case header `name` carries an attribute.
 pub fn is_attribute(name: &str) -> bool {
@@ -94,10 +94,10 @@ pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
         context,
         bucket_key,
     } = encryption;
-    let text =
+    let header_value =
         serde_json::json!([kind, BASE64.encode(data_key), key_id, context, bucket_key]).to_string();
     headers.0.retain(|(name, _)| name != ENCRYPTION_HEADER);
-    headers.0.push((ENCRYPTION_HEADER.to_owned(), text));
+    headers.0.push((ENCRYPTION_HEADER.to_owned(), header_value));
 }
 
 /// Returns the parameters that `put_encryption` recorded.
@@ -128,13 +128,16 @@ pub fn key_name(headers: &Headers) -> Option<&str> {
 
 /// Rejects attributes if the cluster feature level is too low, because older processes would treat
 /// them as ordinary headers.
-pub fn check_feature_level(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
+pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
-    let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION_HEADER;
-    if level < VERSIONS && headers.0.iter().any(|(name, _)| needs_level(name)) && has_attributes() {
+    let needs_feature_level = |name: &str| is_attribute(name) || name == ENCRYPTION_HEADER;
+    if feature_level < OBJECT_VERSIONING
+        && headers.0.iter().any(|(name, _)| needs_feature_level(name))
+        && has_attributes()
+    {
         return Err(LevelTooLow {
-            needed: VERSIONS,
-            level,
+            required_level: OBJECT_VERSIONING,
+            level: feature_level,
         });
     }
     Ok(())
@@ -143,32 +146,32 @@ pub fn check_feature_level(headers: &Headers, level: Level) -> Result<(), LevelT
 /// The cluster feature level is too low for attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "Tags, locks, storage classes and encryption need feature level {needed}, but the cluster is at level \
+    "Tags, locks, storage classes and encryption need feature level {required_level}, but the cluster is at level \
      {level} during an upgrade. Send the request without them, or retry after the upgrade."
 )]
 pub struct LevelTooLow {
-    needed: Level,
+    required_level: Level,
     level: Level,
 }
 
 /// Encodes `attributes` into `headers`. The inverse of `split`.
 pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
-    let mut add = |name: &str, value: String| headers.0.push((name.to_owned(), value));
+    let mut add_header = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
-        add(TAGGING, encode_tags(&attributes.tags));
+        add_header(TAGGING, encode_tags(&attributes.tags));
     }
     if let Some(Retention { mode, until_ms }) = attributes.retention {
-        add(LOCK_MODE, mode_name(mode).to_owned());
-        add(LOCK_UNTIL, iso_date(until_ms));
+        add_header(LOCK_MODE, mode_name(mode).to_owned());
+        add_header(LOCK_UNTIL, iso_date(until_ms));
     }
     if attributes.legal_hold || attributes.hold_was_set {
-        add(
+        add_header(
             LEGAL_HOLD,
             legal_hold_status(attributes.legal_hold).to_owned(),
         );
     }
     if let Some(class) = &attributes.storage_class {
-        add(STORAGE_CLASS, class.clone());
+        add_header(STORAGE_CLASS, class.clone());
     }
     if let Some(owner) = attributes.owner() {
         put_acl(
@@ -220,25 +223,25 @@ pub fn response_headers(
 pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
         (None, None) => None,
-        (Some(mode), Some(until)) => Some(Retention {
+        (Some(mode), Some(retain_until)) => Some(Retention {
             mode: parse_mode(mode)?,
-            until_ms: parse_date(until)?,
+            until_ms: parse_date(retain_until)?,
         }),
         _ => {
-            let text = format!("{LOCK_UNTIL} and {LOCK_MODE} must both be supplied");
-            return Err(Rejection::new("InvalidArgument", text));
+            let message = format!("{LOCK_UNTIL} and {LOCK_MODE} must both be supplied");
+            return Err(Rejection::new("InvalidArgument", message));
         }
     };
-    let hold = headers.get(LEGAL_HOLD).map(parse_legal_hold).transpose()?;
+    let legal_hold = headers.get(LEGAL_HOLD).map(parse_legal_hold).transpose()?;
     let class = headers
         .get(STORAGE_CLASS)
         .filter(|class| *class != STANDARD);
     if class.is_some_and(|class| !STORAGE_CLASSES.contains(&class)) {
-        let text = format!(
+        let message = format!(
             "The storage class you specified is not valid: choose one of {}.",
             STORAGE_CLASSES.join(", ")
         );
-        return Err(Rejection::new("InvalidStorageClass", text));
+        return Err(Rejection::new("InvalidStorageClass", message));
     }
     let tags = headers
         .get(TAGGING)
@@ -253,9 +256,9 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
     let mut attributes = Attributes {
         tags,
         retention,
-        legal_hold: hold.unwrap_or(false),
+        legal_hold: legal_hold.unwrap_or(false),
         storage_class,
-        hold_was_set: hold.is_some(),
+        hold_was_set: legal_hold.is_some(),
         encryption: encryption(headers).map(Box::new),
         ..Attributes::default()
     };
@@ -306,9 +309,9 @@ pub fn parse_legal_hold(status: &str) -> Result<bool, Rejection> {
 }
 
 fn parse_date(text: &str) -> Result<u64, Rejection> {
-    let ms = parse_iso_date(text);
-    let text = "The retain until date must be provided in ISO 8601 format";
-    ms.ok_or_else(|| Rejection::new("InvalidArgument", text))
+    let time_ms = parse_iso_date(text);
+    let message = "The retain until date must be provided in ISO 8601 format";
+    time_ms.ok_or_else(|| Rejection::new("InvalidArgument", message))
 }
 
 /// Encodes tags as a URL query: `name=value&…`.
@@ -324,31 +327,34 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
         .map(|(name, value)| (name.into_owned(), value.into_owned()))
         .collect();
     if (1..tags.len()).any(|index| is_duplicate_tag(&tags, index)) {
-        let text = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query \
+        let message = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query \
              parameters without tag name duplicates.";
-        return Err(Rejection::new("InvalidArgument", text));
+        return Err(Rejection::new("InvalidArgument", message));
     }
     check_tags(&tags, OBJECT_TAGS_MAX)?;
     Ok(tags)
 }
 
 /// Validates tags against S3's rules.
-pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejection> {
-    if tags.len() > limit {
-        let subject = if limit == OBJECT_TAGS_MAX {
+pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Rejection> {
+    if tags.len() > max_tags {
+        let subject = if max_tags == OBJECT_TAGS_MAX {
             "Object tags"
         } else {
             "Bucket tag count"
         };
-        let text = format!("{subject} cannot be greater than {limit}");
-        return Err(Rejection::new("InvalidTag", text).with_status(400));
+        let message = format!("{subject} cannot be greater than {max_tags}");
+        return Err(Rejection::new("InvalidTag", message).with_status(400));
     }
     for (index, (name, value)) in tags.iter().enumerate() {
         let is_allowed = |ch: char| ch.is_alphanumeric() || " +-=._:/@".contains(ch);
-        if name.is_empty() || name.chars().count() > TAG_NAME_MAX || !name.chars().all(is_allowed) {
+        if name.is_empty()
+            || name.chars().count() > TAG_NAME_CHARS_MAX
+            || !name.chars().all(is_allowed)
+        {
             return Err(invalid_tag("The TagKey you have provided is invalid"));
         }
-        if value.chars().count() > TAG_VALUE_MAX || !value.chars().all(is_allowed) {
+        if value.chars().count() > TAG_VALUE_CHARS_MAX || !value.chars().all(is_allowed) {
             return Err(invalid_tag("The TagValue you have provided is invalid"));
         }
         if name.starts_with("aws:") {
@@ -373,8 +379,8 @@ fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
         .any(|(earlier_name, _)| Some(earlier_name) == name)
 }
 
-fn invalid_tag(text: &'static str) -> Rejection {
-    Rejection::new("InvalidTag", text).with_status(400)
+fn invalid_tag(message: &'static str) -> Rejection {
+    Rejection::new("InvalidTag", message).with_status(400)
 }
 
 #[cfg(test)]
@@ -447,7 +453,7 @@ mod tests {
         assert_eq!(key_name(&input), Some("alias/a key"));
         assert!(
             check_feature_level(&input, Level(2)).is_err()
-                && check_feature_level(&input, VERSIONS).is_ok()
+                && check_feature_level(&input, OBJECT_VERSIONING).is_ok()
         );
         let (stored_headers, attributes) = split(input);
         assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
@@ -458,9 +464,12 @@ mod tests {
         );
         assert!(!crate::headers::is_stored(ENCRYPTION_HEADER));
 
-        let mut invalid = headers(&[(TAGGING, "aws:a=1")]);
-        put_encryption(&mut invalid, &encryption);
-        assert_eq!(split(invalid).1.encryption.as_deref(), Some(&encryption));
+        let mut invalid_headers = headers(&[(TAGGING, "aws:a=1")]);
+        put_encryption(&mut invalid_headers, &encryption);
+        assert_eq!(
+            split(invalid_headers).1.encryption.as_deref(),
+            Some(&encryption)
+        );
     }
 
     #[test]

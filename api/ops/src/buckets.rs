@@ -1,13 +1,13 @@
 //! Bucket operations: create, list, look up, configure and delete.
 
-use crate::requester::{AccessRequest, Requester, root};
+use crate::requester::{AccessRequest, Requester, root_user};
 use crate::transfer::{AccessError, Authorize as _, AuthorizedBucket};
 use crate::upload_listing::{self, UploadsRequest};
 use crate::{Backend, IndexGroup, OpError, listing, now_ms, upload};
 use futures::future::join_all;
 use std::sync::Arc;
 use tenfour_access::Identity;
-use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ClusterDone};
+use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ClusterSuccess};
 use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, Config, IndexQuery, IndexResponse, User,
 };
@@ -26,7 +26,7 @@ pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User,
         .as_ref()
         .and_then(|owner| config.users.get(owner));
     owner_user
-        .or_else(|| root(config))
+        .or_else(|| root_user(config))
         .cloned()
         .ok_or(AccessError::Denied)
 }
@@ -94,7 +94,7 @@ pub async fn create(
         }
     };
     match backend.commit_cluster_command(command).await? {
-        ClusterDone::Bucket(bucket) => Ok(bucket),
+        ClusterSuccess::Bucket(bucket) => Ok(bucket),
         _ => Err(OpError::unexpected("CreateBucket")),
     }
 }
@@ -110,18 +110,21 @@ pub async fn settings(
     access: &AccessRequest,
 ) -> Result<Arc<BucketSettings>, OpError> {
     let config = backend.refresh_config().await?;
-    Ok(config.settings_of(access.check(&config)?.id))
+    Ok(config.bucket_settings(access.check(&config)?.id))
 }
 
 /// Changes the bucket's settings. The change is in effect on every gateway when this returns.
-pub async fn change(
+pub async fn change_settings(
     backend: &dyn Backend,
     access: &AccessRequest,
     change: BucketChange,
 ) -> Result<(), OpError> {
-    let bucket = find(backend, access).await?.id;
+    let bucket_id = find(backend, access).await?.id;
     backend
-        .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
+        .commit_cluster_command(ClusterCommand::ChangeBucket {
+            bucket: bucket_id,
+            change,
+        })
         .await
         .map(drop)
 }
@@ -139,7 +142,7 @@ pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(),
         ensure_no_objects(backend, access).await?;
         abort_uploads(backend, access).await?;
     }
-    let ClusterDone::Closing { round, .. } = backend
+    let ClusterSuccess::Closing { round, .. } = backend
         .commit_cluster_command(ClusterCommand::CloseBucket { bucket })
         .await?
     else {
@@ -151,7 +154,7 @@ pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(),
         .commit_cluster_command(ClusterCommand::FinishCloseBucket {
             bucket,
             round,
-            empty: found_empty,
+            is_empty: found_empty,
         })
         .await?;
     if empty_check? {
@@ -162,16 +165,16 @@ pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(),
 }
 
 async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
-    let first_entry = listing::PageRequest {
+    let first_entry_request = listing::PageRequest {
         limit: 1,
         ..listing::PageRequest::default()
     };
     let is_empty = match settings(backend, access).await?.versioning {
-        Versioning::Off => listing::page(backend, access, &first_entry)
+        Versioning::Off => listing::list_page(backend, access, &first_entry_request)
             .await?
             .entries
             .is_empty(),
-        _ => listing::versions(backend, access, &first_entry, None)
+        _ => listing::list_versions(backend, access, &first_entry_request, None)
             .await?
             .entries
             .is_empty(),
@@ -207,8 +210,8 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
                 }
             }
         }
-        match listing.next {
-            Some(next) => request.after = Some(next),
+        match listing.next_marker {
+            Some(next) => request.start_after = Some(next),
             None => return Ok(()),
         }
     }
@@ -217,12 +220,12 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
 async fn is_empty(
     backend: &dyn Backend,
     access: &AccessRequest,
-    bucket: BucketId,
+    bucket_id: BucketId,
 ) -> Result<bool, OpError> {
     loop {
         let groups = backend.index_groups();
         for group in &groups {
-            let query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket };
+            let query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket: bucket_id };
             match backend
                 .query(access, IndexGroup::Id(*group), &query)
                 .await?

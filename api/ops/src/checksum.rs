@@ -42,7 +42,7 @@ pub const fn header(kind: ChecksumKind) -> &'static str {
 }
 
 /// Parses a kind's name, ignoring case (`CRC32C`, `crc32c`).
-pub fn kind(text: &str) -> Option<ChecksumKind> {
+pub fn parse_kind(text: &str) -> Option<ChecksumKind> {
     KINDS
         .into_iter()
         .find(|&kind| name(kind).eq_ignore_ascii_case(text))
@@ -125,14 +125,14 @@ pub struct Hashers {
 
 impl Hashers {
     pub fn new(kinds: impl IntoIterator<Item = ChecksumKind>) -> Self {
-        let hashers = |kind| {
+        let hasher_for = |kind| {
             (
                 kind,
                 (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)),
             )
         };
         Self {
-            hashers: kinds.into_iter().map(hashers).collect(),
+            hashers: kinds.into_iter().map(hasher_for).collect(),
         }
     }
 
@@ -151,7 +151,7 @@ impl Hashers {
 
     /// Returns the checksums. `digests` holds the encoder's digests of the same data.
     pub fn finish(self, digests: &ComputedDigests) -> Vec<Checksum> {
-        let checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
+        let finish_checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),
             None => digests.crc64.map(|crc64| Checksum {
                 kind,
@@ -159,7 +159,10 @@ impl Hashers {
                 parts: None,
             }),
         };
-        self.hashers.into_iter().filter_map(checksum).collect()
+        self.hashers
+            .into_iter()
+            .filter_map(finish_checksum)
+            .collect()
     }
 }
 
@@ -200,17 +203,17 @@ pub fn from_parts(
 
 fn combine_crcs(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Checksum> {
     let algorithm = crc_algorithm(kind)?;
-    let mut combined: Option<u64> = None;
+    let mut combined_crc: Option<u64> = None;
     for &(size, checksum) in parts {
         let part_crc = parse_be_u64(&checksum?.value)?;
-        combined = Some(match combined {
+        combined_crc = Some(match combined_crc {
             None => part_crc,
             Some(prefix_crc) => crc_fast::checksum_combine(algorithm, prefix_crc, part_crc, size),
         });
     }
     Some(Checksum {
         kind,
-        value: crc_bytes(kind, combined?),
+        value: crc_bytes(kind, combined_crc?),
         parts: None,
     })
 }
@@ -260,7 +263,7 @@ mod tests {
         );
         for kind in KINDS {
             assert_eq!(compute_checksum(kind, bytes).value.len(), kind.bytes());
-            assert_eq!(super::kind(&name(kind).to_uppercase()), Some(kind));
+            assert_eq!(super::parse_kind(&name(kind).to_uppercase()), Some(kind));
         }
     }
 
@@ -277,23 +280,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn crcs_of_parts_combine_into_that_of_the_whole(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..200), 1..6)) {
-            let whole: Vec<u8> = parts.concat();
+        fn part_crcs_combine_into_full_object_crc(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..200), 1..6)) {
+            let object_data: Vec<u8> = parts.concat();
             for kind in KINDS.into_iter().filter(|&kind| is_combinable(kind)) {
                 let sums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
                 let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
-                prop_assert_eq!(from_parts(kind, true, &pairs), Some(compute_checksum(kind, &whole)));
+                prop_assert_eq!(from_parts(kind, true, &pairs), Some(compute_checksum(kind, &object_data)));
             }
         }
 
         #[test]
-        fn a_composite_is_the_checksum_of_checksums(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 1..6)) {
+        fn composite_checksum_is_checksum_of_part_checksums(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 1..6)) {
             for kind in KINDS {
                 let sums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
                 let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
-                let joined: Vec<u8> = sums.iter().flat_map(|sum| sum.value.clone()).collect();
+                let concatenated_checksums: Vec<u8> = sums.iter().flat_map(|sum| sum.value.clone()).collect();
                 let composite = from_parts(kind, false, &pairs).unwrap();
-                prop_assert_eq!(&composite.value, &compute_checksum(kind, &joined).value);
+                prop_assert_eq!(&composite.value, &compute_checksum(kind, &concatenated_checksums).value);
                 prop_assert_eq!(composite.parts, Some(parts.len() as u32));
             }
         }

@@ -55,8 +55,11 @@ pub type ConditionValue = (String, String);
 /// another protocol's equivalent.
 pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
-    let to_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
-    let mut values: Vec<_> = HEADER_CONDITION_KEYS.iter().filter_map(to_value).collect();
+    let to_condition_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
+    let mut values: Vec<_> = HEADER_CONDITION_KEYS
+        .iter()
+        .filter_map(to_condition_value)
+        .collect();
     values.extend(
         header("x-amz-copy-source")
             .map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
@@ -94,24 +97,24 @@ fn canonical_copy_source(header: &str) -> String {
 
 /// Returns the condition keys for the object tags in a request.
 pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
-    let to_value = |(name, value): (String, String)| {
+    let to_condition_values = |(name, value): (String, String)| {
         [
             (format!("s3:RequestObjectTag/{name}"), value),
             ("s3:RequestObjectTagKeys".to_owned(), name),
         ]
     };
-    tags.flat_map(to_value).collect()
+    tags.flat_map(to_condition_values).collect()
 }
 
 /// Returns the condition keys for the bucket tags in a request.
 pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
-    let to_value = |(name, value): (String, String)| {
+    let to_condition_values = |(name, value): (String, String)| {
         [
             (format!("aws:RequestTag/{name}"), value),
             ("aws:TagKeys".to_owned(), name),
         ]
     };
-    tags.flat_map(to_value).collect()
+    tags.flat_map(to_condition_values).collect()
 }
 
 /// Returns `s3:VersionId` if the request names a version.
@@ -128,9 +131,9 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
         Precondition::None | Precondition::Version(_) => return Vec::new(),
         Precondition::Absent => ("s3:if-none-match", "*".to_owned()),
         Precondition::Present => ("s3:if-match", "*".to_owned()),
-        Precondition::Match(tags) => {
-            let tags: Vec<_> = tags.iter().map(|tag| format!("\"{tag}\"")).collect();
-            ("s3:if-match", tags.join(", "))
+        Precondition::Match(etags) => {
+            let quoted_etags: Vec<_> = etags.iter().map(|tag| format!("\"{tag}\"")).collect();
+            ("s3:if-match", quoted_etags.join(", "))
         }
     };
     vec![(key.to_owned(), value)]
@@ -157,12 +160,15 @@ mod tests {
 
     #[test]
     fn remaining_retention_days_are_computed() {
-        let days = |ms: u64| {
-            let retain_until = iso_date(now_ms() + ms);
+        let remaining_days = |retention_ms: u64| {
+            let retain_until = iso_date(now_ms() + retention_ms);
             let values = from_headers(|name| (name == LOCK_UNTIL).then_some(retain_until.as_str()));
             values.last().unwrap().1.clone()
         };
-        assert_eq!([days(3_600_000), days(10 * 86_400_000)], ["1", "10"]);
+        assert_eq!(
+            [remaining_days(3_600_000), remaining_days(10 * 86_400_000)],
+            ["1", "10"]
+        );
         assert!(from_headers(|_| None::<&str>).is_empty());
     }
 

@@ -15,7 +15,7 @@ impl ETagMatch {
     fn matches(&self, etag: ETag) -> bool {
         match self {
             Self::Any => true,
-            Self::OneOf(tags) => tags.contains(&etag),
+            Self::OneOf(etags) => etags.contains(&etag),
         }
     }
 }
@@ -23,14 +23,14 @@ impl ETagMatch {
 /// Parses an unquoted ETag in canonical form: 32 hexadecimal digits and, for a multipart object,
 /// `-` and the part count.
 pub fn parse_etag(text: &str) -> Option<ETag> {
-    let parse_canonical = |parts: &str| {
+    let parse_part_count = |parts: &str| {
         parts
             .parse()
             .ok()
             .filter(|_| !parts.starts_with(['0', '+']))
     };
     let (digits, parts) = match text.split_once('-') {
-        Some((digits, parts)) => (digits, Some(parse_canonical(parts)?)),
+        Some((digits, parts)) => (digits, Some(parse_part_count(parts)?)),
         None => (text, None),
     };
     let mut md5 = [0; 16];
@@ -64,7 +64,7 @@ pub enum IfRange {
 impl IfRange {
     pub fn matches(&self, manifest: &Manifest) -> bool {
         match self {
-            Self::ETag(tag) => *tag == manifest.etag,
+            Self::ETag(etag) => *etag == manifest.etag,
             Self::Date(seconds) => {
                 u64::try_from(*seconds).is_ok_and(|date| date == manifest.modified_ms / 1000)
             }
@@ -85,18 +85,21 @@ pub enum PreconditionOutcome {
 
 impl Conditions {
     pub fn evaluate(&self, manifest: &Manifest) -> PreconditionOutcome {
-        let modified = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
-        let matches = self.if_match.as_ref().map(|tag| tag.matches(manifest.etag));
-        let none_matches = self
+        let modified_s = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
+        let if_match_hit = self
+            .if_match
+            .as_ref()
+            .map(|condition| condition.matches(manifest.etag));
+        let if_none_match_hit = self
             .if_none_match
             .as_ref()
-            .map(|tag| tag.matches(manifest.etag));
-        let changed_after = |since: Option<i64>| since.map(|since| modified > since);
-        match (matches, changed_after(self.unmodified_since)) {
+            .map(|condition| condition.matches(manifest.etag));
+        let changed_after = |since: Option<i64>| since.map(|since| modified_s > since);
+        match (if_match_hit, changed_after(self.unmodified_since)) {
             (Some(false), _) | (None, Some(true)) => return PreconditionOutcome::Failed,
             _ => {}
         }
-        match (none_matches, changed_after(self.modified_since)) {
+        match (if_none_match_hit, changed_after(self.modified_since)) {
             (Some(true), _) | (None, Some(false)) => PreconditionOutcome::NotModified,
             _ => PreconditionOutcome::Satisfied,
         }
@@ -127,22 +130,22 @@ mod tests {
     }
 
     fn evaluate(
-        matches: Option<bool>,
-        unmodified: Option<i64>,
-        none_matches: Option<bool>,
-        modified: Option<i64>,
+        if_match_hit: Option<bool>,
+        unmodified_since: Option<i64>,
+        if_none_match_hit: Option<bool>,
+        modified_since: Option<i64>,
     ) -> PreconditionOutcome {
-        let tag = |is_match: bool| {
+        let etag_condition = |is_match: bool| {
             ETagMatch::OneOf(vec![ETag {
                 md5: [if is_match { 1 } else { 2 }; 16],
                 parts: None,
             }])
         };
         Conditions {
-            if_match: matches.map(tag),
-            if_none_match: none_matches.map(tag),
-            modified_since: modified,
-            unmodified_since: unmodified,
+            if_match: if_match_hit.map(etag_condition),
+            if_none_match: if_none_match_hit.map(etag_condition),
+            modified_since,
+            unmodified_since,
         }
         .evaluate(&manifest())
     }
@@ -201,11 +204,11 @@ mod tests {
             })
         );
         let suffixes = ["-", "-0", "-01", "-+1", "x"].map(|suffix| format!("{text}{suffix}"));
-        for bad in ["", "ab", "zz"]
+        for invalid_etag in ["", "ab", "zz"]
             .into_iter()
             .chain(suffixes.iter().map(String::as_str))
         {
-            assert_eq!(parse_etag(bad), None, "{bad}");
+            assert_eq!(parse_etag(invalid_etag), None, "{invalid_etag}");
         }
     }
 }

@@ -118,23 +118,23 @@ impl CopyLimiter {
         origin: &CopyOrigin,
         access: &AccessRequest,
         encryption: &WriteEncryption,
-        target: F,
+        make_target: F,
     ) -> Result<(PutResult, Option<VersionId>), OpError>
     where
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
         access.resolve_bucket(backend).await?;
         let _permit = self.acquire().await?;
-        run(backend, origin, access, encryption, target).await
+        run_copy(backend, origin, access, encryption, make_target).await
     }
 }
 
-async fn run<F>(
+async fn run_copy<F>(
     backend: &dyn Backend,
     origin: &CopyOrigin,
     access: &AccessRequest,
     encryption: &WriteEncryption,
-    target: F,
+    make_target: F,
 ) -> Result<(PutResult, Option<VersionId>), OpError>
 where
     F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
@@ -148,11 +148,11 @@ where
     )
     .await;
     let mut object = open_result.map_err(|error| match error {
-        ReadError::Marker { has_version_id: true, .. } => {
-            let text =
+        ReadError::DeleteMarker { has_version_id: true, .. } => {
+            let message =
                 "The source of a copy request may not specifically refer to a delete marker by \
                  version id.";
-            OpError::Invalid(text.to_owned())
+            OpError::Invalid(message.to_owned())
         }
         error => error.into(),
     })?;
@@ -169,44 +169,44 @@ where
     }
     let (start, end) = object.range;
     if end - start > PUT_BYTES_MAX {
-        let text = format!(
+        let message = format!(
             "The specified copy source is larger than the maximum allowable size for a copy \
              source: {PUT_BYTES_MAX}"
         );
-        return Err(OpError::Invalid(text));
+        return Err(OpError::Invalid(message));
     }
-    let target = target(&object.manifest, &object.attributes)?;
-    let mut source = Relay::new(object.body, end - start, target.checksum_kinds);
+    let target = make_target(&object.manifest, &object.attributes)?;
+    let mut source = RelaySource::new(object.body, end - start, target.checksum_kinds);
     source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
     let authorizer = access.with_event_kind(EventKind::Copy);
     match encryption
         .store(backend, &authorizer, target.destination, &mut source)
         .await
     {
-        Ok(mut stored) => {
-            stored.transports.extend(object.transports);
-            Ok((stored, object.version_id))
+        Ok(mut put_result) => {
+            put_result.transports.extend(object.transports);
+            Ok((put_result, object.version_id))
         }
         Err(error) => Err(source.root_cause(error)),
     }
 }
 
 /// Adapts a GET pipeline `BodyStream` into a PUT pipeline `Source`.
-pub struct Relay {
+pub struct RelaySource {
     stream: Box<dyn BodyStream>,
-    buffered: Bytes,
+    buffered_bytes: Bytes,
     size: u64,
     bytes_read: u64,
     hashers: Option<Hashers>,
     read_error: Option<ReadError>,
 }
 
-impl Relay {
+impl RelaySource {
     /// Reads `size` bytes from `stream`, and computes a checksum for each of `checksum_kinds`.
-    pub fn new(sink: Box<dyn BodyStream>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
+    pub fn new(stream: Box<dyn BodyStream>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
         Self {
-            stream: sink,
-            buffered: Bytes::new(),
+            stream,
+            buffered_bytes: Bytes::new(),
             size,
             bytes_read: 0,
             hashers: Some(Hashers::new(checksum_kinds)),
@@ -231,21 +231,21 @@ impl Relay {
             };
             prefix.extend_from_slice(&bytes?);
         }
-        self.buffered = prefix.into();
+        self.buffered_bytes = prefix.into();
         Ok(())
     }
 }
 
 #[async_trait::async_trait]
-impl Source for Relay {
+impl Source for RelaySource {
     fn size(&self) -> u64 {
         self.size
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        while self.buffered.is_empty() {
+        while self.buffered_bytes.is_empty() {
             match self.stream.next().await {
-                Some(Ok(bytes)) => self.buffered = bytes,
+                Some(Ok(bytes)) => self.buffered_bytes = bytes,
                 Some(Err(error)) => {
                     self.read_error = Some(error);
                     return Err(SourceError::Truncated);
@@ -255,15 +255,15 @@ impl Source for Relay {
             }
         }
         let chunk = self
-            .buffered
-            .split_to(self.buffered.len().min(buffer.len()));
-        let (filled, _) = buffer.split_at_mut(chunk.len());
-        filled.copy_from_slice(&chunk);
+            .buffered_bytes
+            .split_to(self.buffered_bytes.len().min(buffer.len()));
+        let (output, _) = buffer.split_at_mut(chunk.len());
+        output.copy_from_slice(&chunk);
         if let Some(hashers) = &mut self.hashers {
-            hashers.update(filled);
+            hashers.update(output);
         }
-        self.bytes_read += filled.len() as u64;
-        Ok(filled.len())
+        self.bytes_read += output.len() as u64;
+        Ok(output.len())
     }
 
     fn wants_crc64(&self) -> bool {
@@ -302,7 +302,7 @@ mod tests {
         }
     }
 
-    async fn drain(relay: &mut Relay) -> Result<Vec<u8>, SourceError> {
+    async fn drain(relay: &mut RelaySource) -> Result<Vec<u8>, SourceError> {
         let (mut data, mut buffer) = (Vec::new(), [0; 3]);
         loop {
             match relay.read(&mut buffer).await? {
@@ -320,14 +320,14 @@ mod tests {
                         .await
                         .map(|_| data);
                 }
-                read => data.extend_from_slice(&buffer[..read]),
+                len => data.extend_from_slice(&buffer[..len]),
             }
         }
     }
 
     #[tokio::test]
     async fn bytes_are_relayed_in_order() {
-        let mut relay = Relay::new(
+        let mut relay = RelaySource::new(
             Box::new(MockBodyStream(vec![Ok("hello "), Ok(""), Ok("world")])),
             11,
             Vec::new(),
@@ -338,16 +338,16 @@ mod tests {
     #[tokio::test]
     async fn prefetched_bytes_come_first() {
         for max_bytes in [0, 1, 8, 100] {
-            let mut relay = Relay::new(
+            let mut relay = RelaySource::new(
                 Box::new(MockBodyStream(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
                 11,
                 Vec::new(),
             );
             relay.prefetch(max_bytes).await.unwrap();
-            assert!(relay.buffered.len() >= max_bytes.min(11));
+            assert!(relay.buffered_bytes.len() >= max_bytes.min(11));
             assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
         }
-        let mut relay = Relay::new(
+        let mut relay = RelaySource::new(
             Box::new(MockBodyStream(vec![Err(ReadError::Overloaded)])),
             11,
             Vec::new(),
@@ -380,7 +380,7 @@ mod tests {
 
     #[tokio::test]
     async fn failed_or_short_read_fails_copy_with_cause() {
-        let mut relay = Relay::new(
+        let mut relay = RelaySource::new(
             Box::new(MockBodyStream(vec![
                 Ok("hello"),
                 Err(ReadError::Unavailable("x".into())),
@@ -390,7 +390,8 @@ mod tests {
         );
         assert!(drain(&mut relay).await.is_err());
         assert!(matches!(relay.read_error, Some(ReadError::Unavailable(_))));
-        let mut relay = Relay::new(Box::new(MockBodyStream(vec![Ok("hello")])), 11, Vec::new());
+        let mut relay =
+            RelaySource::new(Box::new(MockBodyStream(vec![Ok("hello")])), 11, Vec::new());
         assert_eq!(drain(&mut relay).await, Err(SourceError::Truncated));
     }
 }

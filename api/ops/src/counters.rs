@@ -67,7 +67,7 @@ pub struct Counters {
     /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
     /// Shards written to a substitute for an absent, failed or slow disk.
-    pub substitutes: AtomicU64,
+    pub substitute_writes: AtomicU64,
     /// Extra shard reads issued because a shard read was slow.
     pub read_hedges: AtomicU64,
     /// Stripe reads that reconstructed a data shard.
@@ -90,12 +90,12 @@ pub struct Counters {
     pub decrypted_bytes: AtomicU64,
     /// Encrypted chunks that failed to decrypt, because of corruption or a wrong key. None of their
     /// data was served.
-    pub damaged_packages: AtomicU64,
+    pub decryption_failures: AtomicU64,
     /// Requests that nodes rejected because this gateway's cluster map was stale. Each was retried
     /// with a newer map.
-    pub stale_views: AtomicU64,
+    pub stale_map_rejections: AtomicU64,
     /// Requests that timed out waiting for memory.
-    pub overloads: AtomicU64,
+    pub memory_timeouts: AtomicU64,
     /// Events accepted by their targets.
     pub events_delivered: AtomicU64,
     /// Failed attempts to deliver an event. Each is retried.
@@ -120,9 +120,9 @@ impl Counters {
     /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and
     /// names ending in `_bytes` are sizes; the rest are counts.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
-        let mut all = Vec::new();
+        let mut values = Vec::new();
         let mut add =
-            |name: String, value: &AtomicU64| all.push((name, value.load(Ordering::Relaxed)));
+            |name: String, value: &AtomicU64| values.push((name, value.load(Ordering::Relaxed)));
         for (name, stage) in self.stages() {
             add(format!("{name}_times"), &stage.count);
             add(format!("{name}_wall_nanos"), &stage.wall_nanos);
@@ -138,7 +138,7 @@ impl Counters {
             ("packed_objects", &self.packed_objects),
             ("repacked_objects", &self.repacked_objects),
             ("write_hedges", &self.write_hedges),
-            ("substitutes", &self.substitutes),
+            ("substitutes", &self.substitute_writes),
             ("read_hedges", &self.read_hedges),
             ("reconstructions", &self.reconstructions),
             ("bad_shards", &self.bad_shards),
@@ -149,9 +149,9 @@ impl Counters {
             ("cache_bytes", &self.cache_bytes),
             ("encrypted_bytes", &self.encrypted_bytes),
             ("decrypted_bytes", &self.decrypted_bytes),
-            ("damaged_packages", &self.damaged_packages),
-            ("stale_views", &self.stale_views),
-            ("overloads", &self.overloads),
+            ("damaged_packages", &self.decryption_failures),
+            ("stale_views", &self.stale_map_rejections),
+            ("overloads", &self.memory_timeouts),
             ("events_delivered", &self.events_delivered),
             ("events_failed", &self.events_failed),
             ("rdma_token_puts", &self.tokens.puts),
@@ -177,7 +177,7 @@ impl Counters {
             );
             add(format!("{provider}_fetched_bytes"), &traffic.fetched_bytes);
         }
-        all
+        values
     }
 
     /// Returns the stages in the order of a PUT, followed by those of a GET.
@@ -234,7 +234,7 @@ impl Stage {
     pub fn measure<F: Future>(&self, work: F) -> TimedFuture<'_, F> {
         TimedFuture {
             stage: self,
-            started: None,
+            started_at: None,
             busy_nanos: 0,
             work: Box::pin(work),
         }
@@ -251,7 +251,7 @@ impl Stage {
 /// A timed future. It is counted only if it completes.
 pub struct TimedFuture<'a, F> {
     stage: &'a Stage,
-    started: Option<Instant>,
+    started_at: Option<Instant>,
     busy_nanos: u64,
     work: Pin<Box<F>>,
 }
@@ -261,7 +261,7 @@ impl<F: Future> Future for TimedFuture<'_, F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let now = Instant::now();
-        let start = *self.started.get_or_insert(now);
+        let start = *self.started_at.get_or_insert(now);
         let poll_result = self.work.as_mut().poll(context);
         self.busy_nanos += now.elapsed().as_nanos() as u64;
         if poll_result.is_ready() {
@@ -272,6 +272,6 @@ impl<F: Future> Future for TimedFuture<'_, F> {
     }
 }
 
-pub fn count(counter: &AtomicU64) {
+pub fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }

@@ -14,13 +14,17 @@ const ISO_DATE: &[BorrowedFormatItem<'_>] =
 const MAX_DATE: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
 
 /// Formats milliseconds since the Unix epoch as an HTTP date.
-pub fn http_date(ms: u64) -> String {
-    date(ms).format(HTTP_DATE).unwrap_or_default()
+pub fn http_date(time_ms: u64) -> String {
+    datetime_from_ms(time_ms)
+        .format(HTTP_DATE)
+        .unwrap_or_default()
 }
 
 /// Formats milliseconds since the Unix epoch as ISO 8601.
-pub fn iso_date(ms: u64) -> String {
-    date(ms).format(ISO_DATE).unwrap_or_default()
+pub fn iso_date(time_ms: u64) -> String {
+    datetime_from_ms(time_ms)
+        .format(ISO_DATE)
+        .unwrap_or_default()
 }
 
 /// Parses an ISO 8601 date, with optional fractional seconds, into milliseconds since the Unix
@@ -31,8 +35,8 @@ pub fn parse_iso_date(text: &str) -> Option<u64> {
 }
 
 /// Converts milliseconds since the Unix epoch to a date, saturating at `MAX_DATE`.
-pub fn date(ms: u64) -> OffsetDateTime {
-    let nanoseconds = i128::from(ms) * 1_000_000;
+pub fn datetime_from_ms(time_ms: u64) -> OffsetDateTime {
+    let nanoseconds = i128::from(time_ms) * 1_000_000;
     OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).unwrap_or(MAX_DATE)
 }
 
@@ -43,8 +47,8 @@ mod tests {
     #[test]
     fn far_future_dates_saturate() {
         assert_eq!(http_date(784_111_777_000), "Sun, 06 Nov 1994 08:49:37 GMT");
-        for ms in [253_402_300_799_000, 253_402_300_800_000, u64::MAX] {
-            assert_eq!(http_date(ms), "Fri, 31 Dec 9999 23:59:59 GMT");
+        for time_ms in [253_402_300_799_000, 253_402_300_800_000, u64::MAX] {
+            assert_eq!(http_date(time_ms), "Fri, 31 Dec 9999 23:59:59 GMT");
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
-use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion};
+use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexDone, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Maximum number of commands in flight per DeleteObjects request. The metadata service batches
@@ -22,7 +22,7 @@ pub struct Deletion {
     /// The version to delete permanently. `None` deletes the current object; a versioned bucket
     /// keeps its versions.
     pub version: Option<VersionRef>,
-    pub conditions: Conditions,
+    pub conditions: DeleteConditions,
     /// Whether to bypass governance-mode retention.
     pub bypass_governance: bool,
 }
@@ -33,12 +33,12 @@ impl Deletion {
         Self {
             key,
             version: None,
-            conditions: Conditions::default(),
+            conditions: DeleteConditions::default(),
             bypass_governance: false,
         }
     }
 
-    fn command(&self, bucket: &AuthorizedBucket, deleted_ms: u64) -> IndexCommand {
+    fn to_command(&self, bucket: &AuthorizedBucket, deleted_ms: u64) -> IndexCommand {
         let Self {
             key,
             version,
@@ -46,17 +46,17 @@ impl Deletion {
             bypass_governance,
         } = self.clone();
         let has_only_object_precondition = conditions
-            == Conditions {
+            == DeleteConditions {
                 object: conditions.object.clone(),
-                ..Conditions::default()
+                ..DeleteConditions::default()
             };
         let creates_marker = version.is_none() && bucket.has_versions();
-        let kind = if creates_marker {
+        let event_kind = if creates_marker {
             EventKind::MarkerCreated
         } else {
             EventKind::Deleted
         };
-        let notification = bucket.notification(kind, &key, deleted_ms);
+        let notification = bucket.notification(event_kind, &key, deleted_ms);
         // `DeleteObject` suffices in unversioned buckets, and every cluster feature level supports
         // it.
         if notification.is_none()
@@ -122,15 +122,15 @@ pub async fn delete_one(
     };
     // Taken from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
-    let command = |bucket: &AuthorizedBucket, _: CommandId| {
+    let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-        deletion.command(bucket, deleted_ms)
+        deletion.to_command(bucket, deleted_ms)
     };
-    let mut result = backend.commit(&access, &deletion.key, &command).await;
+    let mut result = backend.commit(&access, &deletion.key, &build_command).await;
     if matches!(result, Err(OpError::Locked))
         && wait_if_just_expired(backend, &access, &deletion.key, deletion.version).await
     {
-        result = backend.commit(&access, &deletion.key, &command).await;
+        result = backend.commit(&access, &deletion.key, &build_command).await;
     }
     match result? {
         IndexDone::VersionDeleted { id, is_marker } => Ok(DeleteOutcome {

@@ -15,7 +15,7 @@ const SOURCE_IP: &str = "aws:SourceIp";
 /// Condition keys that only the gateway may set.
 const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
 /// Maximum number of interned action names. A few hundred actions exist.
-const ACTIONS_MAX: usize = 2000;
+const INTERNED_ACTIONS_MAX: usize = 2000;
 /// Maximum length of an action name, in bytes.
 const ACTION_BYTES_MAX: usize = 128;
 
@@ -38,15 +38,15 @@ pub struct ExplainQuery {
 #[error("{0}")]
 pub struct ExplainError(String);
 
-fn invalid_query(text: impl Into<String>) -> ExplainError {
-    ExplainError(text.into())
+fn invalid_query(message: impl Into<String>) -> ExplainError {
+    ExplainError(message.into())
 }
 
 /// Rejects malformed and reserved condition keys.
 pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
     if RESERVED_KEYS
         .iter()
-        .any(|reserved| reserved.eq_ignore_ascii_case(key))
+        .any(|reserved_key| reserved_key.eq_ignore_ascii_case(key))
     {
         return Err(invalid_query(
             "the time cannot be set; the current time is always used",
@@ -127,15 +127,15 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut names = INTERNED.lock();
-    if let Some(names) = names.get(action) {
-        return Some(names);
+    if let Some(name) = names.get(action) {
+        return Some(name);
     }
-    if names.len() >= ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
+    if names.len() >= INTERNED_ACTIONS_MAX || action.len() > ACTION_BYTES_MAX {
         return None;
     }
-    let interned: &'static str = action.to_owned().leak();
-    names.insert(interned);
-    Some(interned)
+    let name: &'static str = action.to_owned().leak();
+    names.insert(name);
+    Some(name)
 }
 
 /// Evaluates an action that involves no bucket, such as an IAM action. Only the identity's policies
@@ -183,8 +183,9 @@ fn explain_without_bucket(
 fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {
-        let enabled = Some(user).filter(is_enabled);
-        return enabled.ok_or_else(|| invalid_query(format!("the access key {name} is disabled")));
+        let enabled_user = Some(user).filter(is_enabled);
+        return enabled_user
+            .ok_or_else(|| invalid_query(format!("the access key {name} is disabled")));
     }
     let directory = directory(config);
     let Ok(user) = directory.user(name) else {

@@ -15,14 +15,14 @@ const STANDARD_HEADERS: [&str; 6] = [
     "expires",
 ];
 /// Prefix of user metadata headers.
-pub const USER_PREFIX: &str = "x-amz-meta-";
+pub const USER_METADATA_PREFIX: &str = "x-amz-meta-";
 /// Maximum total size of user metadata in bytes, counting values and names without the prefix (the
 /// S3 limit).
-const USER_BYTES_MAX: usize = 2 << 10;
+const USER_METADATA_BYTES_MAX: usize = 2 << 10;
 
 /// Whether the lower-case header `name` is stored, as a header or as an attribute.
 pub fn is_stored(name: &str) -> bool {
-    name.starts_with(USER_PREFIX) || STANDARD_HEADERS.contains(&name) || is_attribute(name)
+    name.starts_with(USER_METADATA_PREFIX) || STANDARD_HEADERS.contains(&name) || is_attribute(name)
 }
 
 /// Rejects oversized headers and invalid attributes.
@@ -30,21 +30,21 @@ pub fn validate(headers: &Headers) -> Result<(), Rejection> {
     let user_metadata = headers
         .0
         .iter()
-        .filter_map(|(name, value)| Some((name.strip_prefix(USER_PREFIX)?, value)));
+        .filter_map(|(name, value)| Some((name.strip_prefix(USER_METADATA_PREFIX)?, value)));
     let user_bytes: usize = user_metadata
         .map(|(name, value)| name.len() + value.len())
         .sum();
-    if user_bytes > USER_BYTES_MAX {
-        let text = format!(
-            "Your metadata headers exceed the maximum allowed metadata size of {USER_BYTES_MAX} \
+    if user_bytes > USER_METADATA_BYTES_MAX {
+        let message = format!(
+            "Your metadata headers exceed the maximum allowed metadata size of {USER_METADATA_BYTES_MAX} \
              bytes."
         );
-        return Err(Rejection::new("MetadataTooLarge", text));
+        return Err(Rejection::new("MetadataTooLarge", message));
     }
     if headers.bytes() > HEADERS_BYTES_MAX {
-        let text =
+        let message =
             format!("The headers to be stored with the object exceed {HEADERS_BYTES_MAX} bytes.");
-        return Err(Rejection::new("MetadataTooLarge", text));
+        return Err(Rejection::new("MetadataTooLarge", message));
     }
     attributes::parse_attributes(headers).map(drop)
 }

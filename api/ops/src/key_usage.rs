@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 const CONCURRENT_WRITES_MAX: usize = 4;
 /// Maximum number of keys tracked. The map is cleared when it is full, so all keys are recorded
 /// again.
-const KEYS_MAX: usize = 100_000;
+const TRACKED_KEYS_MAX: usize = 100_000;
 /// The MD5 of an empty body.
 const EMPTY_ETAG: ETag = ETag {
     md5: [
@@ -59,7 +59,7 @@ pub struct KeyUsageRecorder {
     backend: Arc<dyn Backend>,
     region: Arc<str>,
     /// Earliest time of each key's next write.
-    next_write: Arc<RwLock<HashMap<String, Instant>>>,
+    next_write_times: Arc<RwLock<HashMap<String, Instant>>>,
     permits: Arc<Semaphore>,
 }
 
@@ -69,7 +69,7 @@ impl KeyUsageRecorder {
         Self {
             backend,
             region: region.into(),
-            next_write: Arc::default(),
+            next_write_times: Arc::default(),
             permits,
         }
     }
@@ -84,23 +84,23 @@ impl KeyUsageRecorder {
             return;
         }
         let now = Instant::now();
-        let is_recently_recorded = |next_write: &HashMap<String, Instant>| {
-            next_write
+        let is_recently_recorded = |next_write_times: &HashMap<String, Instant>| {
+            next_write_times
                 .get(&requester.access_key)
-                .is_some_and(|next_write| *next_write > now)
+                .is_some_and(|next_write_at| *next_write_at > now)
         };
-        if is_recently_recorded(&self.next_write.read()) {
+        if is_recently_recorded(&self.next_write_times.read()) {
             return;
         }
         {
-            let mut next_write = self.next_write.write();
-            if is_recently_recorded(&next_write) {
+            let mut next_write_times = self.next_write_times.write();
+            if is_recently_recorded(&next_write_times) {
                 return;
             }
-            if next_write.len() >= KEYS_MAX {
-                next_write.clear();
+            if next_write_times.len() >= TRACKED_KEYS_MAX {
+                next_write_times.clear();
             }
-            next_write.insert(requester.access_key.clone(), now + RECORD_INTERVAL);
+            next_write_times.insert(requester.access_key.clone(), now + RECORD_INTERVAL);
         }
         let (recorder, access_key) = (self.clone(), requester.access_key.clone());
         tokio::spawn(async move { recorder.persist(access_key, service).await });
@@ -114,7 +114,7 @@ impl KeyUsageRecorder {
         let Ok(key) = ObjectKey::new(&access_key) else {
             return;
         };
-        let command = |bucket: &AuthorizedBucket, version: CommandId| {
+        let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
             let headers = [(SERVICE_HEADER, service), (REGION_HEADER, &*self.region)];
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let manifest = Manifest {
@@ -137,11 +137,11 @@ impl KeyUsageRecorder {
         };
         if let Err(error) = self
             .backend
-            .commit(&KeyUsageAuthorizer, &key, &command)
+            .commit(&KeyUsageAuthorizer, &key, &build_command)
             .await
         {
             tracing::debug!(%error, "failed to record the last use of an access key; will retry");
-            self.next_write
+            self.next_write_times
                 .write()
                 .insert(access_key, Instant::now() + RETRY_INTERVAL.scaled());
         }

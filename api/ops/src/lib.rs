@@ -100,7 +100,7 @@ pub trait Backend: Send + Sync + 'static {
         EncryptionSettings::default()
     }
     /// Returns the cluster feature level, which all processes of the cluster support.
-    fn level(&self) -> Level {
+    fn feature_level(&self) -> Level {
         Level::NEWEST
     }
     /// Returns the cached configuration (buckets and users).
@@ -171,11 +171,11 @@ pub trait Backend: Send + Sync + 'static {
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
-    ) -> Result<tenfour_metadata_client::api::cluster::ClusterDone, OpError>;
+    ) -> Result<tenfour_metadata_client::api::cluster::ClusterSuccess, OpError>;
     fn index_groups(&self) -> Vec<MetaGroupId>;
     /// Returns the length of a day in lifecycle rules.
     fn lifecycle_day(&self) -> Duration {
-        lifecycle::DAY
+        lifecycle::DEFAULT_DAY_LENGTH
     }
 }
 
@@ -189,7 +189,7 @@ pub type MakeQuery<'a> = dyn Fn(&AuthorizedBucket) -> IndexQuery + Send + Sync +
 pub struct AdminHandles<'a> {
     pub metadata: &'a Metadata,
     /// The name of this gateway.
-    pub gateway: &'a str,
+    pub gateway_name: &'a str,
     pub counters: &'a Counters,
 }
 
@@ -264,7 +264,7 @@ impl From<MetadataError> for OpError {
     fn from(error: MetadataError) -> Self {
         match error {
             MetadataError::OutcomeUnknown => Self::OutcomeUnknown,
-            MetadataError::Level { .. } => Self::LevelTooLow(error.to_string()),
+            MetadataError::FeatureLevelTooLow { .. } => Self::LevelTooLow(error.to_string()),
             other => Self::Metadata(other.to_string()),
         }
     }
@@ -277,7 +277,7 @@ impl From<IndexRejection> for OpError {
             IndexRejection::NoSuchKey => Self::NoSuchKey,
             IndexRejection::NoSuchUpload => Self::NoSuchUpload,
             IndexRejection::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
-            IndexRejection::IsMarker => Self::IsDeleteMarker,
+            IndexRejection::IsDeleteMarker => Self::IsDeleteMarker,
             IndexRejection::Locked => Self::Locked,
             IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,

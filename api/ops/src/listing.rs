@@ -23,27 +23,27 @@ pub struct PageRequest {
     /// Keys are rolled up into common prefixes at this delimiter.
     pub delimiter: Option<String>,
     /// Start after this key or common prefix.
-    pub after: Option<String>,
+    pub start_after: Option<String>,
     /// Maximum number of entries, capped at 1,000.
     pub limit: u32,
 }
 
 /// Lists one page. It reflects every PUT that was acknowledged before the call.
-pub async fn page(
+pub async fn list_page(
     backend: &dyn Backend,
     access: &AccessRequest,
-    page: &PageRequest,
+    page_request: &PageRequest,
 ) -> Result<ListPage, OpError> {
-    let limit = page
+    let limit = page_request
         .limit
         .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
-    let list = |bucket| {
+    let fetch_page = |bucket| {
         let PageRequest {
             prefix,
             delimiter,
-            after,
+            start_after: after,
             ..
-        } = page.clone();
+        } = page_request.clone();
         backend.list(ListRequest {
             bucket,
             prefix,
@@ -52,24 +52,24 @@ pub async fn page(
             limit,
         })
     };
-    list_authorized(backend, access, limit, list).await
+    list_authorized(backend, access, limit, fetch_page).await
 }
 
 /// Lists one page of versions, starting after `start_after`. `page_request.start_after` is ignored.
-pub async fn versions(
+pub async fn list_versions(
     backend: &dyn Backend,
     access: &AccessRequest,
-    page: &PageRequest,
-    after: Option<(String, Option<VersionRef>)>,
+    page_request: &PageRequest,
+    start_after: Option<(String, Option<VersionRef>)>,
 ) -> Result<VersionPage, OpError> {
-    let limit = page
+    let limit = page_request
         .limit
         .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
-    let list = |bucket| {
+    let fetch_page = |bucket| {
         let PageRequest {
             prefix, delimiter, ..
-        } = page.clone();
-        let after = after.clone();
+        } = page_request.clone();
+        let after = start_after.clone();
         let request = VersionsRequest {
             bucket,
             prefix,
@@ -80,14 +80,14 @@ pub async fn versions(
         };
         backend.list_versions(request)
     };
-    list_authorized(backend, access, limit, list).await
+    list_authorized(backend, access, limit, fetch_page).await
 }
 
 async fn list_authorized<P, F>(
     backend: &dyn Backend,
     access: &AccessRequest,
     limit: u32,
-    list: impl Fn(BucketId) -> F,
+    fetch_page: impl Fn(BucketId) -> F,
 ) -> Result<P, OpError>
 where
     P: Default,
@@ -101,12 +101,13 @@ where
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.config();
         let bucket = access.check(&config)?;
-        let (version, page) = list(bucket.id).await?;
-        if version <= config.version {
+        let (config_version, page) = fetch_page(bucket.id).await?;
+        if config_version <= config.version {
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        if access.check(&latest_config)?.id == bucket.id && version <= latest_config.version {
+        if access.check(&latest_config)?.id == bucket.id && config_version <= latest_config.version
+        {
             return Ok(page);
         }
     }
@@ -138,20 +139,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tokens_survive(after in ".*") {
+        fn tokens_round_trip(after in ".*") {
             prop_assert_eq!(parse_token(&encode_token(&after)), Some(after));
         }
 
         #[test]
-        fn no_text_makes_the_token_reader_panic(text in ".*") {
+        fn parse_token_never_panics(text in ".*") {
             let _ = parse_token(&text);
         }
     }
 
     #[test]
-    fn foreign_tokens_are_rejected() {
-        for bad in ["", "abc", "1ueGcxLPRx1Tr", &URL_SAFE_NO_PAD.encode([9, 65])] {
-            assert_eq!(parse_token(bad), None, "{bad}");
+    fn invalid_tokens_are_rejected() {
+        for invalid_token in ["", "abc", "1ueGcxLPRx1Tr", &URL_SAFE_NO_PAD.encode([9, 65])] {
+            assert_eq!(parse_token(invalid_token), None, "{invalid_token}");
         }
     }
 }

@@ -13,7 +13,7 @@ use tenfour_types::ObjectKey;
 use thiserror::Error;
 
 /// Name of the configuration among a bucket's documents.
-pub const DOCUMENT: &str = "notification";
+pub const DOCUMENT_NAME: &str = "notification";
 /// Maximum number of rules per bucket.
 const RULES_MAX: usize = 100;
 /// Maximum length of a prefix or suffix, in bytes.
@@ -53,7 +53,7 @@ const KNOWN_EVENTS: &[&str] = &[
 ];
 
 /// Returns the S3 name of an event kind.
-pub const fn name(kind: EventKind) -> &'static str {
+pub const fn event_name(kind: EventKind) -> &'static str {
     match kind {
         EventKind::Put => "s3:ObjectCreated:Put",
         EventKind::Post => "s3:ObjectCreated:Post",
@@ -92,21 +92,21 @@ pub struct Rule {
 pub enum RuleError {
     /// A rule has no events, or an unknown one.
     #[error("The event is not supported for notifications")]
-    Event,
+    UnsupportedEvent,
     /// Two rules can match the same change.
     #[error(
         "Configuration is ambiguously defined. Cannot have overlapping suffixes in two rules if \
          the prefixes are overlapping for the same event type."
     )]
-    Overlap,
+    OverlappingRules,
     #[error("Same ID used for multiple configurations. IDs must be unique")]
     DuplicateId,
     #[error("The ID of a configuration must be at most 255 characters")]
-    LongId,
+    IdTooLong,
     #[error("Size of filter rule value cannot exceed 1024 bytes in UTF-8 representation")]
-    LongFilter,
+    FilterTooLong,
     #[error("A bucket can have at most 100 notification configurations")]
-    TooMany,
+    TooManyRules,
 }
 
 /// Returns an event target's ARN. It has the form of an SQS queue ARN, because S3 accepts any name
@@ -124,7 +124,7 @@ pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
 impl NotificationRules {
     /// Returns a bucket's rules, which are parsed once and cached in `settings`.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
-        let text = settings.documents.get(DOCUMENT)?;
+        let text = settings.documents.get(DOCUMENT_NAME)?;
         Some(settings.memo.get_or_init(|| Self::from_text(text)))
     }
 
@@ -149,18 +149,18 @@ impl NotificationRules {
         let mut rules = self.0.iter().filter(|rule| {
             rule.events
                 .iter()
-                .any(|event| events_overlap(event, name(kind)))
+                .any(|event| events_overlap(event, event_name(kind)))
         });
-        let decoded = rules
+        let decoded_match = rules
             .clone()
             .find(|rule| matches(&decode_filter(rule.prefix()), &decode_filter(rule.suffix())));
-        decoded.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
+        decoded_match.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
     }
 
     /// Performs all of S3's checks, except whether the targets exist.
     pub fn check(&self) -> Result<(), RuleError> {
         if self.0.len() > RULES_MAX {
-            return Err(RuleError::TooMany);
+            return Err(RuleError::TooManyRules);
         }
         for (index, rule) in self.0.iter().enumerate() {
             rule.check()?;
@@ -169,7 +169,7 @@ impl NotificationRules {
                     return Err(RuleError::DuplicateId);
                 }
                 if rule.overlaps(other) {
-                    return Err(RuleError::Overlap);
+                    return Err(RuleError::OverlappingRules);
                 }
             }
         }
@@ -193,13 +193,13 @@ impl Rule {
                 .iter()
                 .all(|event| KNOWN_EVENTS.contains(&event.as_str()))
         {
-            return Err(RuleError::Event);
+            return Err(RuleError::UnsupportedEvent);
         }
         if self.id.chars().count() > ID_CHARS_MAX {
-            return Err(RuleError::LongId);
+            return Err(RuleError::IdTooLong);
         }
         if self.prefix().len().max(self.suffix().len()) > FILTER_BYTES_MAX {
-            return Err(RuleError::LongFilter);
+            return Err(RuleError::FilterTooLong);
         }
         Ok(())
     }
@@ -225,10 +225,12 @@ impl Rule {
 /// Decodes a filter. S3 expects filters encoded like the keys in events, with `+` for a space.
 /// Invalid encodings such as `100%` are taken literally.
 fn decode_filter(filter: &str) -> Cow<'_, str> {
-    let decoded = filter
+    let decoded_filter = filter
         .contains(['%', '+'])
         .then(|| percent_decode(filter, true));
-    decoded.flatten().map_or(Cow::Borrowed(filter), Cow::Owned)
+    decoded_filter
+        .flatten()
+        .map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
 /// Whether some event matches both names.
@@ -236,7 +238,7 @@ fn events_overlap(first: &str, second: &str) -> bool {
     let covers = |pattern: &str, name: &str| {
         pattern
             .strip_suffix('*')
-            .is_some_and(|kind| name.starts_with(kind))
+            .is_some_and(|category| name.starts_with(category))
     };
     first == second || covers(first, second) || covers(second, first)
 }
@@ -246,13 +248,13 @@ mod tests {
     use super::*;
 
     fn rule(id: &str, events: &[&str], prefix: &str, suffix: &str) -> Rule {
-        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         Rule {
             id: id.into(),
             arn: arn("audit", "webhook"),
             events: events.iter().copied().map(str::to_owned).collect(),
-            prefix: text(prefix),
-            suffix: text(suffix),
+            prefix: non_empty(prefix),
+            suffix: non_empty(suffix),
         }
     }
 
@@ -285,51 +287,66 @@ mod tests {
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
         let check_pair = |first: Rule, second: Rule| NotificationRules(vec![first, second]).check();
-        let created = ["s3:ObjectCreated:*"];
-        let put = ["s3:ObjectCreated:Put"];
+        let created_events = ["s3:ObjectCreated:*"];
+        let put_events = ["s3:ObjectCreated:Put"];
         assert_eq!(
-            check_pair(rule("1", &created, "a/", ""), rule("2", &put, "a/b", "")),
-            Err(RuleError::Overlap)
+            check_pair(
+                rule("1", &created_events, "a/", ""),
+                rule("2", &put_events, "a/b", "")
+            ),
+            Err(RuleError::OverlappingRules)
         );
         assert_eq!(
-            check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "a", "pg")),
-            Err(RuleError::Overlap)
+            check_pair(
+                rule("1", &created_events, "", ".jpg"),
+                rule("2", &put_events, "a", "pg")
+            ),
+            Err(RuleError::OverlappingRules)
         );
         assert_eq!(
-            check_pair(rule("1", &created, "a/", ""), rule("2", &put, "b/", "")),
-            Ok(())
-        );
-        assert_eq!(
-            check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "", ".png")),
+            check_pair(
+                rule("1", &created_events, "a/", ""),
+                rule("2", &put_events, "b/", "")
+            ),
             Ok(())
         );
         assert_eq!(
             check_pair(
-                rule("1", &put, "", ""),
+                rule("1", &created_events, "", ".jpg"),
+                rule("2", &put_events, "", ".png")
+            ),
+            Ok(())
+        );
+        assert_eq!(
+            check_pair(
+                rule("1", &put_events, "", ""),
                 rule("2", &["s3:ObjectCreated:Copy"], "", "")
             ),
             Ok(())
         );
         assert_eq!(
-            check_pair(rule("1", &created, "a/", ""), rule("1", &put, "b/", "")),
+            check_pair(
+                rule("1", &created_events, "a/", ""),
+                rule("1", &put_events, "b/", "")
+            ),
             Err(RuleError::DuplicateId)
         );
         assert_eq!(
             NotificationRules(vec![rule("1", &["s3:ObjectMade:*"], "", "")]).check(),
-            Err(RuleError::Event)
+            Err(RuleError::UnsupportedEvent)
         );
         assert_eq!(
             NotificationRules(vec![rule("1", &[], "", "")]).check(),
-            Err(RuleError::Event)
+            Err(RuleError::UnsupportedEvent)
         );
-        let long = "a".repeat(1025);
+        let long_text = "a".repeat(1025);
         assert_eq!(
-            NotificationRules(vec![rule("1", &created, &long, "")]).check(),
-            Err(RuleError::LongFilter)
+            NotificationRules(vec![rule("1", &created_events, &long_text, "")]).check(),
+            Err(RuleError::FilterTooLong)
         );
         assert_eq!(
-            NotificationRules(vec![rule(&long, &created, "", "")]).check(),
-            Err(RuleError::LongId)
+            NotificationRules(vec![rule(&long_text, &created_events, "", "")]).check(),
+            Err(RuleError::IdTooLong)
         );
     }
 
@@ -340,13 +357,13 @@ mod tests {
             parse_arn("arn:tenfour:sqs:us-east-1:audit:webhook"),
             Some(("audit", "webhook"))
         );
-        for other in [
+        for invalid_arn in [
             "arn:aws:sqs:us-east-1:123:queue",
             "arn:tenfour:sqs::audit",
             "audit",
             "",
         ] {
-            assert_eq!(parse_arn(other), None, "{other}");
+            assert_eq!(parse_arn(invalid_arn), None, "{invalid_arn}");
         }
     }
 }

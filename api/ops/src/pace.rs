@@ -13,11 +13,11 @@ use tokio::time::{Instant, timeout};
 /// Maximum idle time within a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Waiting time over which the rate is measured. The first window is a grace period.
-const WINDOW: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Minimum average rate in a window, in bytes per second of waiting.
 const RATE_MIN: u64 = 64 << 10;
 /// More lenient limits for object data, which may share a slow link with other transfers.
-const OBJECT_WINDOW: Duration = Duration::from_secs(60);
+const OBJECT_RATE_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_RATE_MIN: u64 = 1 << 10;
 /// During a shortage, this is both the idle timeout and the waiting time after which the minimum
 /// rate applies.
@@ -32,14 +32,14 @@ pub struct SlowClientGuard {
     rate_min: u64,
     in_grace_period: bool,
     wait_time: Duration,
-    bytes: u64,
+    window_bytes: u64,
     /// Signals a shortage of the resource that this body holds.
     shortage: Option<Shortage>,
 }
 
 impl Default for SlowClientGuard {
     fn default() -> Self {
-        Self::new(IDLE_TIMEOUT.scaled(), WINDOW.scaled())
+        Self::new(IDLE_TIMEOUT.scaled(), RATE_WINDOW.scaled())
     }
 }
 
@@ -51,7 +51,7 @@ impl SlowClientGuard {
             rate_min: RATE_MIN,
             in_grace_period: true,
             wait_time: Duration::ZERO,
-            bytes: 0,
+            window_bytes: 0,
             shortage: None,
         }
     }
@@ -69,48 +69,48 @@ impl SlowClientGuard {
     pub fn for_object() -> Self {
         Self {
             rate_min: OBJECT_RATE_MIN,
-            ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_WINDOW.scaled())
+            ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_RATE_WINDOW.scaled())
         }
     }
 
     /// Waits for the client's next data. Returns `None` if the client is too slow.
-    pub async fn wait<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
+    pub async fn wait<T>(&mut self, next_data: impl Future<Output = T>) -> Option<T> {
         if self.is_too_slow() || self.should_evict(Duration::ZERO) {
             return None;
         }
-        let mut next = std::pin::pin!(next);
-        if let std::task::Poll::Ready(ready) = futures::poll!(next.as_mut()) {
-            return Some(ready);
+        let mut next_data = std::pin::pin!(next_data);
+        if let std::task::Poll::Ready(output) = futures::poll!(next_data.as_mut()) {
+            return Some(output);
         }
-        let started = Instant::now();
-        let ready = tokio::select! {
-            ready = timeout(self.idle_timeout, next) => ready.ok(),
-            () = self.wait_for_eviction(started) => None,
+        let started_at = Instant::now();
+        let output = tokio::select! {
+            ready = timeout(self.idle_timeout, next_data) => ready.ok(),
+            () = self.wait_for_eviction(started_at) => None,
         };
-        self.wait_time += started.elapsed();
-        ready
+        self.wait_time += started_at.elapsed();
+        output
     }
 
-    async fn wait_for_eviction(&self, started: Instant) {
+    async fn wait_for_eviction(&self, started_at: Instant) {
         if self.shortage.is_none() {
             std::future::pending::<()>().await;
         }
-        while !self.should_evict(started.elapsed()) {
+        while !self.should_evict(started_at.elapsed()) {
             tokio::time::sleep(SHORTAGE_POLL_INTERVAL).await;
         }
     }
 
     /// Whether there is a shortage, and this body is too slow or has been idle for too long.
     fn should_evict(&self, idle_time: Duration) -> bool {
-        let (waited, grace) = (self.wait_time + idle_time, SHORTAGE_GRACE.scaled());
+        let (total_wait, grace) = (self.wait_time + idle_time, SHORTAGE_GRACE.scaled());
         self.shortage.as_ref().is_some_and(Shortage::is_active)
-            && waited >= grace
-            && (idle_time >= grace || self.bytes < bytes_in(waited, self.rate_min))
+            && total_wait >= grace
+            && (idle_time >= grace || self.window_bytes < bytes_at_rate(total_wait, self.rate_min))
     }
 
     /// Records received bytes.
     pub fn record_received(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
+        self.window_bytes += bytes as u64;
     }
 
     /// Checks the rate at the end of a window, and starts the next one.
@@ -118,17 +118,17 @@ impl SlowClientGuard {
         if self.wait_time < self.window {
             return false;
         }
-        let is_slow = self.bytes < bytes_in(self.wait_time, self.rate_min);
+        let is_slow = self.window_bytes < bytes_at_rate(self.wait_time, self.rate_min);
         let in_grace_period = std::mem::replace(&mut self.in_grace_period, false);
-        (self.wait_time, self.bytes) = (Duration::ZERO, 0);
+        (self.wait_time, self.window_bytes) = (Duration::ZERO, 0);
         is_slow && !in_grace_period
     }
 }
 
-fn bytes_in(time: Duration, rate: u64) -> u64 {
-    u64::try_from(time.as_millis())
+fn bytes_at_rate(duration: Duration, bytes_per_second: u64) -> u64 {
+    u64::try_from(duration.as_millis())
         .unwrap_or(u64::MAX)
-        .saturating_mul(rate)
+        .saturating_mul(bytes_per_second)
         / 1000
 }
 
@@ -148,8 +148,8 @@ impl Shortage {
     /// Awaits `acquire`, and signals a shortage once that has taken longer than `max_wait`.
     pub async fn track_wait<T>(&self, max_wait: Duration, acquire: impl Future<Output = T>) -> T {
         let mut acquire = pin!(acquire);
-        if let Ok(acquire) = timeout(max_wait, acquire.as_mut()).await {
-            return acquire;
+        if let Ok(output) = timeout(max_wait, acquire.as_mut()).await {
+            return output;
         }
         self.stalled_waiters.fetch_add(1, Ordering::Relaxed);
         let _waiter = StalledWaiter(&self.stalled_waiters);
@@ -181,45 +181,46 @@ mod tests {
 
     #[tokio::test]
     async fn slow_client_is_dropped_after_grace_and_fast_one_continues() {
-        let mut trickle = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
-        let mut fast = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
-        let mut waits = 0;
-        while trickle.wait(tokio::time::sleep(TICK)).await.is_some() {
-            trickle.record_received(1);
-            assert!(fast.wait(tokio::time::sleep(TICK)).await.is_some());
-            fast.record_received(1 << 20);
-            waits += 1;
-            assert!(waits < 100, "the slow client was not detected");
+        let mut slow_guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
+        let mut fast_guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
+        let mut wait_count = 0;
+        while slow_guard.wait(tokio::time::sleep(TICK)).await.is_some() {
+            slow_guard.record_received(1);
+            assert!(fast_guard.wait(tokio::time::sleep(TICK)).await.is_some());
+            fast_guard.record_received(1 << 20);
+            wait_count += 1;
+            assert!(wait_count < 100, "the slow client was not detected");
         }
-        assert!(waits >= 2);
+        assert!(wait_count >= 2);
     }
 
     #[test]
     fn shortage_evicts_slow_and_idle_bodies() {
-        let guard_after = |waited, bytes, shortage| SlowClientGuard {
-            wait_time: waited,
-            bytes,
+        let guard_after = |wait_time, bytes, shortage| SlowClientGuard {
+            wait_time,
+            window_bytes: bytes,
             ..SlowClientGuard::default().with_shortage(shortage)
         };
-        let active = Shortage {
+        let active_shortage = Shortage {
             stalled_waiters: Arc::new(AtomicUsize::new(1)),
         };
         let grace = SHORTAGE_GRACE.scaled();
-        let typical_link_bytes = bytes_in(grace, 100 << 10);
-        assert!(guard_after(grace, 100_000, active.clone()).should_evict(Duration::ZERO));
-        assert!(!guard_after(grace / 2, 0, active.clone()).should_evict(Duration::ZERO));
+        let typical_link_bytes = bytes_at_rate(grace, 100 << 10);
+        assert!(guard_after(grace, 100_000, active_shortage.clone()).should_evict(Duration::ZERO));
+        assert!(!guard_after(grace / 2, 0, active_shortage.clone()).should_evict(Duration::ZERO));
         assert!(
-            !guard_after(grace, typical_link_bytes, active.clone()).should_evict(Duration::ZERO)
+            !guard_after(grace, typical_link_bytes, active_shortage.clone())
+                .should_evict(Duration::ZERO)
         );
-        assert!(guard_after(Duration::ZERO, 1 << 30, active).should_evict(grace));
+        assert!(guard_after(Duration::ZERO, 1 << 30, active_shortage).should_evict(grace));
         assert!(!guard_after(grace, 100_000, Shortage::default()).should_evict(grace));
     }
 
     #[test]
     fn object_upload_tolerates_slow_link() {
         let guard_after = |bytes| SlowClientGuard {
-            wait_time: OBJECT_WINDOW * 2,
-            bytes,
+            wait_time: OBJECT_RATE_WINDOW * 2,
+            window_bytes: bytes,
             in_grace_period: false,
             ..SlowClientGuard::for_object()
         };
@@ -249,11 +250,11 @@ mod tests {
     async fn fast_start_does_not_excuse_later_slowness() {
         let mut guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         guard.record_received(1 << 40);
-        let mut waits = 0;
+        let mut wait_count = 0;
         while guard.wait(tokio::time::sleep(TICK)).await.is_some() {
             guard.record_received(1);
-            waits += 1;
-            assert!(waits < 100, "the slow client was not detected");
+            wait_count += 1;
+            assert!(wait_count < 100, "the slow client was not detected");
         }
     }
 

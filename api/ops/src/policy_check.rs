@@ -9,22 +9,22 @@ use tenfour_metadata_client::api::Config;
 /// its policy.
 pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     let directory = directory(config);
-    let mut all = Vec::new();
+    let mut policy_findings = Vec::new();
     for bucket in config.buckets.values() {
-        let settings = config.settings_of(bucket.id);
-        let Some(stored) = StoredPolicy::from_settings(&settings) else {
+        let settings = config.bucket_settings(bucket.id);
+        let Some(stored_policy) = StoredPolicy::from_settings(&settings) else {
             continue;
         };
-        let name = format!("policy of bucket {}", bucket.name);
-        all.extend(
+        let policy_label = format!("policy of bucket {}", bucket.name);
+        policy_findings.extend(
             directory
-                .findings(stored.parse())
+                .findings(stored_policy.parse())
                 .into_iter()
-                .map(|finding| (name.clone(), finding)),
+                .map(|finding| (policy_label.clone(), finding)),
         );
     }
-    all.extend(directory.all_findings());
-    all
+    policy_findings.extend(directory.all_findings());
+    policy_findings
 }
 
 /// Returns a description of a policy whose `Deny` matches `arn` by name only, not by the
@@ -34,9 +34,10 @@ pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
         policy.is_ok_and(|policy| policy.has_unbound_deny(arn))
     };
     let bucket = config.buckets.values().find(|bucket| {
-        let settings = config.settings_of(bucket.id);
-        StoredPolicy::from_settings(&settings)
-            .is_some_and(|stored| stored.ids.is_empty() && denies(stored.parse()))
+        let settings = config.bucket_settings(bucket.id);
+        StoredPolicy::from_settings(&settings).is_some_and(|stored_policy| {
+            stored_policy.ids.is_empty() && denies(stored_policy.parse())
+        })
     });
     bucket
         .map(|bucket| format!("policy of bucket {}", bucket.name))

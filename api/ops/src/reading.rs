@@ -29,12 +29,12 @@ pub struct ReadRequest {
     /// The SSE-C key.
     pub customer_key: Option<CustomerKey>,
     /// Whether a metadata-only read requests the checksums.
-    pub checksums: bool,
+    pub wants_checksums: bool,
 }
 
 pub enum ReadOutcome {
     /// The range to return after evaluating `If-Range`, and the open object.
-    Reading(ReadRange, OpenObject),
+    Open(ReadRange, OpenObject),
     /// The client's copy is up to date.
     NotModified(ObjectMetadata),
 }
@@ -112,7 +112,7 @@ impl ReadRequest {
         ranges: (ReadRange, ReadRange),
     ) -> Result<ReadOutcome, OpError> {
         let scope = match ranges.1 {
-            ReadRange::Head if self.checksums => ReadScope::Checksums,
+            ReadRange::Head if self.wants_checksums => ReadScope::Checksums,
             ReadRange::Head => ReadScope::Metadata,
             _ => ReadScope::Bytes,
         };
@@ -129,23 +129,24 @@ impl ReadRequest {
                     return Ok(not_modified(object));
                 }
                 if self.range_applies(&object.manifest) {
-                    return Ok(ReadOutcome::Reading(self.range, object));
+                    return Ok(ReadOutcome::Open(self.range, object));
                 }
             }
-            Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
-                let mut head = open(backend, access, key, self.version, ReadRange::Head).await?;
+            Err(error @ (ReadError::InvalidRange { .. } | ReadError::NoSuchPart)) => {
+                let mut head_object =
+                    open(backend, access, key, self.version, ReadRange::Head).await?;
                 unlock(
                     backend,
                     access,
-                    &mut head,
+                    &mut head_object,
                     customer_key,
                     ReadScope::Metadata,
                 )
                 .await?;
-                if self.is_not_modified(&head.manifest)? {
-                    return Ok(not_modified(head));
+                if self.is_not_modified(&head_object.manifest)? {
+                    return Ok(not_modified(head_object));
                 }
-                if self.range_applies(&head.manifest) {
+                if self.range_applies(&head_object.manifest) {
                     return Err(error.into());
                 }
             }
@@ -156,7 +157,7 @@ impl ReadRequest {
         if self.is_not_modified(&object.manifest)? {
             return Ok(not_modified(object));
         }
-        Ok(ReadOutcome::Reading(ReadRange::All, object))
+        Ok(ReadOutcome::Open(ReadRange::All, object))
     }
 
     /// Whether `If-Range` is absent or matches the object.
@@ -281,7 +282,9 @@ pub(super) async fn with_object_state<'a>(
         .await
     {
         Ok(object) => Some(object.attributes),
-        Err(ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::Marker { .. }) => None,
+        Err(ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::DeleteMarker { .. }) => {
+            None
+        }
         Err(error) => return Err(error),
     };
     Ok(Cow::Owned(access.with_object(attributes)))
@@ -296,12 +299,12 @@ fn must_hide_absence(
 ) -> bool {
     let action = match error {
         ReadError::NoSuchKey
-        | ReadError::Marker {
+        | ReadError::DeleteMarker {
             has_version_id: false,
             ..
         } => LIST_BUCKET,
         ReadError::NoSuchVersion
-        | ReadError::Marker {
+        | ReadError::DeleteMarker {
             has_version_id: true,
             ..
         } => LIST_VERSIONS,
@@ -309,13 +312,13 @@ fn must_hide_absence(
     };
     // Either kind of listing would reveal the absence: one with the key as its prefix, or one of
     // the whole bucket.
-    let listing = access
+    let bucket_listing = access
         .for_actions(&[action], None)
         .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
-    let by_prefix =
-        listing.with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
+    let prefix_listing =
+        bucket_listing.with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
     let config = backend.config();
-    !by_prefix.is_allowed(&config) && listing.check(&config).is_err()
+    !prefix_listing.is_allowed(&config) && bucket_listing.check(&config).is_err()
 }
 
 /// Applies `must_hide_absence` to the error of an operation that changes an object.
@@ -343,23 +346,23 @@ pub async fn list_parts(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
-    (version, id): (CommandId, VersionId),
-    after: u32,
+    (version, version_id): (CommandId, VersionId),
+    after_part: u32,
     limit: u32,
 ) -> Result<PartPage, OpError> {
-    let query = |bucket: &AuthorizedBucket| {
+    let build_query = |bucket: &AuthorizedBucket| {
         let (bucket, key) = (bucket.id, key.clone());
         IndexQuery::ObjectParts {
             bucket,
             key,
             version,
-            id,
-            after,
+            id: version_id,
+            after: after_part,
             limit,
         }
     };
     match backend
-        .query(access, IndexGroup::ForKey(key), &query)
+        .query(access, IndexGroup::ForKey(key), &build_query)
         .await?
     {
         IndexResponse::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),

@@ -63,7 +63,7 @@ impl Rejection {
         &self.headers
     }
     /// Adds a response header.
-    pub fn header(mut self, name: &'static str, value: &str) -> Self {
+    pub fn with_header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));
         self
     }
@@ -107,9 +107,9 @@ fn rejection_with_status(
 }
 
 fn unavailable(reason: &str) -> Rejection {
-    let text = format!("{reason}. Nothing was changed; try again shortly.");
-    rejection("ServiceUnavailable", text)
-        .header("retry-after", "1")
+    let message = format!("{reason}. Nothing was changed; try again shortly.");
+    rejection("ServiceUnavailable", message)
+        .with_header("retry-after", "1")
         .with_retry(Retry::Later)
 }
 
@@ -119,7 +119,7 @@ pub fn slow_down() -> Rejection {
         "SlowDown",
         "Too many requests are waiting for memory. Please reduce your request rate.",
     )
-    .header("retry-after", "1")
+    .with_header("retry-after", "1")
     .with_retry(Retry::Later)
 }
 
@@ -138,36 +138,36 @@ fn no_such_version() -> Rejection {
     rejection("NoSuchVersion", "The specified version does not exist.")
 }
 
-fn delete_marker(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
+fn delete_marker_error(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
     let error = if has_version_id {
-        let text = "The specified method is not allowed against this resource: the version is a delete \
+        let message = "The specified method is not allowed against this resource: the version is a delete \
              marker.";
-        rejection("MethodNotAllowed", text)
-            .header("allow", "DELETE")
-            .header("last-modified", &http_date(modified_ms))
+        rejection("MethodNotAllowed", message)
+            .with_header("allow", "DELETE")
+            .with_header("last-modified", &http_date(modified_ms))
     } else {
         no_such_key()
     };
     error
-        .header("x-amz-delete-marker", "true")
-        .header("x-amz-version-id", &id.to_string())
+        .with_header("x-amz-delete-marker", "true")
+        .with_header("x-amz-version-id", &id.to_string())
 }
 
 fn no_such_upload() -> Rejection {
-    let text = "The specified upload does not exist. The upload ID may be invalid, or the upload may \
+    let message = "The specified upload does not exist. The upload ID may be invalid, or the upload may \
          have been aborted or completed.";
-    rejection("NoSuchUpload", text)
+    rejection("NoSuchUpload", message)
 }
 
 fn precondition_failed() -> Rejection {
-    let text = "At least one of the pre-conditions you specified did not hold";
-    rejection("PreconditionFailed", text)
+    let message = "At least one of the pre-conditions you specified did not hold";
+    rejection("PreconditionFailed", message)
 }
 
 fn outcome_unknown() -> Rejection {
-    let text = "The metadata service did not respond in time. The change was applied either completely \
+    let message = "The metadata service did not respond in time. The change was applied either completely \
          or not at all: read it back to check, or send it again.";
-    rejection("InternalError", text).with_retry(Retry::OutcomeUnknown)
+    rejection("InternalError", message).with_retry(Retry::OutcomeUnknown)
 }
 
 impl From<KeyError> for Rejection {
@@ -188,14 +188,14 @@ impl From<KeyError> for Rejection {
             KeyError::Denied(_) => rejection("AccessDenied", format!("Access Denied: {error}")),
             KeyError::Unavailable(_) => unavailable(&error.to_string()),
             KeyError::WrongCustomerKey => {
-                let text = "Access Denied: Requests specifying Server Side Encryption with Customer \
+                let message = "Access Denied: Requests specifying Server Side Encryption with Customer \
                      provided keys must provide the correct secret key.";
-                rejection("AccessDenied", text)
+                rejection("AccessDenied", message)
             }
             KeyError::CustomerKeyNeeded => {
-                let text = "The object was stored using a form of Server Side Encryption. The correct \
+                let message = "The object was stored using a form of Server Side Encryption. The correct \
                      parameters must be provided to retrieve the object.";
-                rejection("InvalidRequest", text)
+                rejection("InvalidRequest", message)
             }
             KeyError::Damaged | KeyError::Rejected(_) => {
                 rejection("InternalError", error.to_string())
@@ -222,9 +222,9 @@ impl From<SourceError> for Rejection {
     fn from(error: SourceError) -> Self {
         match error {
             SourceError::Truncated | SourceError::TooLong => {
-                let text = "You did not provide the number of bytes specified by the Content-Length HTTP \
+                let message = "You did not provide the number of bytes specified by the Content-Length HTTP \
                      header.";
-                rejection("IncompleteBody", text)
+                rejection("IncompleteBody", message)
             }
             SourceError::Md5Mismatch => rejection(
                 "BadDigest",
@@ -238,16 +238,16 @@ impl From<SourceError> for Rejection {
                 )
             }
             SourceError::SignatureMismatch => {
-                let text = "The provided 'x-amz-content-sha256' header, or the signature of a chunk, \
+                let message = "The provided 'x-amz-content-sha256' header, or the signature of a chunk, \
                      does not match what was computed.";
-                rejection_with_status("XAmzContentSHA256Mismatch", 400, text)
+                rejection_with_status("XAmzContentSHA256Mismatch", 400, message)
             }
             SourceError::Malformed(reason) => rejection("InvalidRequest", reason),
             SourceError::NoMemory => slow_down(),
             SourceError::TimedOut => {
-                let text = "Your socket connection to the server was not written to within the timeout \
+                let message = "Your socket connection to the server was not written to within the timeout \
                      period.";
-                rejection("RequestTimeout", text).with_retry(Retry::Later)
+                rejection("RequestTimeout", message).with_retry(Retry::Later)
             }
         }
     }
@@ -264,14 +264,14 @@ impl From<WriteError> for Rejection {
             WriteError::Locked => object_locked(),
             WriteError::LevelTooLow(reason) => rejection("NotImplemented", reason),
             WriteError::TooLarge => {
-                let text = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use \
+                let message = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use \
                      a multipart upload.";
-                rejection("EntityTooLarge", text)
+                rejection("EntityTooLarge", message)
             }
             WriteError::Full(reason) => {
-                let text =
+                let message =
                     format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks.");
-                rejection_with_status("InsufficientStorage", 507, text)
+                rejection_with_status("InsufficientStorage", 507, message)
             }
             WriteError::Overloaded => slow_down(),
             WriteError::Unavailable(_)
@@ -288,14 +288,14 @@ impl From<ReadError> for Rejection {
             ReadError::Access(error) => error.into(),
             ReadError::NoSuchKey => no_such_key(),
             ReadError::NoSuchVersion => no_such_version(),
-            ReadError::Marker {
+            ReadError::DeleteMarker {
                 id,
                 modified_ms,
                 has_version_id,
-            } => delete_marker(id, modified_ms, has_version_id),
-            ReadError::Range { size } => {
+            } => delete_marker_error(id, modified_ms, has_version_id),
+            ReadError::InvalidRange { size } => {
                 rejection("InvalidRange", "The requested range is not satisfiable")
-                    .header("content-range", &format!("bytes */{size}"))
+                    .with_header("content-range", &format!("bytes */{size}"))
             }
             ReadError::NoSuchPart => rejection_with_status(
                 "InvalidPartNumber",
@@ -304,7 +304,7 @@ impl From<ReadError> for Rejection {
             ),
             ReadError::Overloaded => slow_down(),
             ReadError::Unavailable(_) | ReadError::Metadata(_) => unavailable(&error.to_string()),
-            ReadError::Encrypted(_) => rejection("InternalError", error.to_string()),
+            ReadError::Undecryptable(_) => rejection("InternalError", error.to_string()),
         }
     }
 }
@@ -313,14 +313,14 @@ impl From<ClusterRejection> for Rejection {
     fn from(error: ClusterRejection) -> Self {
         match error {
             ClusterRejection::BucketExists => {
-                let text = "The requested bucket name is not available: it is owned by another user. \
+                let message = "The requested bucket name is not available: it is owned by another user. \
                      Select a different name.";
-                rejection("BucketAlreadyExists", text)
+                rejection("BucketAlreadyExists", message)
             }
             ClusterRejection::BucketOwnedByYou => {
-                let text = "Your previous request to create the named bucket succeeded and you already \
+                let message = "Your previous request to create the named bucket succeeded and you already \
                      own it.";
-                rejection("BucketAlreadyOwnedByYou", text)
+                rejection("BucketAlreadyOwnedByYou", message)
             }
             ClusterRejection::NoSuchBucket => AccessError::NoSuchBucket.into(),
             ClusterRejection::NotClosing => OpError::BucketClosing.into(),
@@ -330,15 +330,15 @@ impl From<ClusterRejection> for Rejection {
                 "You have attempted to create more buckets than allowed",
             ),
             ClusterRejection::NoSuchUser => AccessError::Denied.into(),
-            ClusterRejection::VersioningNeeded => {
-                let text = "An Object Lock configuration is present on this bucket, so the versioning \
+            ClusterRejection::CannotSuspendVersioning => {
+                let message = "An Object Lock configuration is present on this bucket, so the versioning \
                      state cannot be changed.";
-                rejection_with_status("InvalidBucketState", 409, text)
+                rejection_with_status("InvalidBucketState", 409, message)
             }
             ClusterRejection::VersioningOff => {
-                let text = "Versioning must be 'Enabled' on the bucket to apply a Object Lock \
+                let message = "Versioning must be 'Enabled' on the bucket to apply a Object Lock \
                      configuration";
-                rejection_with_status("InvalidBucketState", 409, text)
+                rejection_with_status("InvalidBucketState", 409, message)
             }
             ClusterRejection::SettingTooLong
             | ClusterRejection::BucketSettingsTooLarge
@@ -351,9 +351,9 @@ impl From<ClusterRejection> for Rejection {
 }
 
 fn bucket_not_empty() -> Rejection {
-    let text = "The bucket you tried to delete is not empty. Delete all objects, versions and delete \
+    let message = "The bucket you tried to delete is not empty. Delete all objects, versions and delete \
          markers first.";
-    rejection("BucketNotEmpty", text)
+    rejection("BucketNotEmpty", message)
 }
 
 impl From<OpError> for Rejection {
@@ -366,37 +366,37 @@ impl From<OpError> for Rejection {
             OpError::Key(error) => error.into(),
             OpError::BucketNotEmpty => bucket_not_empty(),
             OpError::BucketClosing => {
-                let text = "The bucket is being deleted. Please try again.";
-                rejection("OperationAborted", text).with_retry(Retry::Later)
+                let message = "The bucket is being deleted. Please try again.";
+                rejection("OperationAborted", message).with_retry(Retry::Later)
             }
             OpError::NoSuchKey => no_such_key(),
             OpError::NoSuchUpload => no_such_upload(),
             OpError::Locked => object_locked(),
             OpError::IsDeleteMarker => {
-                let text = "The specified method is not allowed against this resource: the version is a \
+                let message = "The specified method is not allowed against this resource: the version is a \
                      delete marker.";
-                rejection("MethodNotAllowed", text)
-                    .header("allow", "DELETE")
-                    .header("x-amz-delete-marker", "true")
+                rejection("MethodNotAllowed", message)
+                    .with_header("allow", "DELETE")
+                    .with_header("x-amz-delete-marker", "true")
             }
             OpError::PreconditionFailed => precondition_failed(),
             OpError::InvalidPart(number) => {
-                let text = format!(
+                let message = format!(
                     "Part {number} could not be found. It may not have been uploaded, or its \
                      entity tag or checksum does not match."
                 );
-                rejection("InvalidPart", text)
+                rejection("InvalidPart", message)
             }
             OpError::InvalidPartOrder => {
-                let text = "The list of parts was not in ascending order. The parts list must be \
+                let message = "The list of parts was not in ascending order. The parts list must be \
                      specified in order by part number.";
-                rejection("InvalidPartOrder", text)
+                rejection("InvalidPartOrder", message)
             }
             OpError::PartTooSmall(number) => {
-                let text = format!(
+                let message = format!(
                     "Your proposed upload is smaller than the minimum allowed size: part {number}."
                 );
-                rejection("EntityTooSmall", text)
+                rejection("EntityTooSmall", message)
             }
             OpError::TooLarge => rejection(
                 "EntityTooLarge",

@@ -12,9 +12,9 @@ mod stored_policy;
 mod trail;
 
 pub use access_request::{AccessRequest, LookupAccess};
-pub use bucket_policies::{PUBLIC_ACCESS, PublicAccess};
+pub use bucket_policies::{PUBLIC_ACCESS_DOCUMENT, PublicAccess};
 pub use log_delivery::LogDelivery;
-pub use stored_policy::{POLICY, StoredPolicy};
+pub use stored_policy::{POLICY_DOCUMENT, StoredPolicy};
 pub use trail::{AuditTrail, Entry, Verdict};
 
 use crate::condition_keys::ConditionValue;
@@ -134,25 +134,25 @@ impl RequestContext {
 /// Returns the IAM directory for `config`, derived incrementally from an earlier one.
 pub fn directory(config: &Config) -> Arc<Directory> {
     config.derive(|previous: &Arc<Directory>, previous_config| {
-        let keys = previous_config.users.diff(&config.users);
-        let mut keys = keys
-            .map(|(access_key, _, user)| (access_key.as_str(), user.map(credential)))
+        let changed_keys = previous_config.users.diff(&config.users);
+        let mut changed_keys = changed_keys
+            .map(|(access_key, _, user)| (access_key.as_str(), user.map(to_credential)))
             .peekable();
-        let documents = previous_config
+        let changed_documents = previous_config
             .identities
             .documents
             .diff(&config.identities.documents);
-        let mut documents = documents
+        let mut changed_documents = changed_documents
             .map(|(name, _, text)| (name.as_str(), text.map(String::as_str)))
             .peekable();
-        if keys.peek().is_none() && documents.peek().is_none() {
+        if changed_keys.peek().is_none() && changed_documents.peek().is_none() {
             return Arc::clone(previous);
         }
-        Arc::new(previous.with_updates(keys, documents))
+        Arc::new(previous.with_updates(changed_keys, changed_documents))
     })
 }
 
-fn credential(user: &User) -> Credential<'_> {
+fn to_credential(user: &User) -> Credential<'_> {
     Credential {
         access_key: &user.access_key,
         display_name: &user.display_name,
@@ -162,7 +162,7 @@ fn credential(user: &User) -> Credential<'_> {
 }
 
 /// Returns the root user, which owns all buckets that have no other owner.
-pub fn root(config: &Config) -> Option<&User> {
+pub fn root_user(config: &Config) -> Option<&User> {
     directory(config)
         .root_keys()
         .find_map(|key| config.users.get(key.access_key))
@@ -301,12 +301,12 @@ impl Requester {
             is_owner: identity.owner.is_some(),
             ..identity_policies(&identity)
         };
-        let context = || Arc::new(self.context(config, &identity));
+        let build_context = || Arc::new(self.condition_context(config, &identity));
         let is_allowed = self.decide(
             &policies,
             &identity,
             AccessQuery { action, resource },
-            context,
+            build_context,
         );
         if is_allowed {
             Ok(identity)
@@ -321,21 +321,26 @@ impl Requester {
         &self,
         config: &Config,
         action: &str,
-        key: &str,
+        key_arn: &str,
     ) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
-        let unaudited = self.unaudited();
-        let context = || Arc::new(self.context(config, &identity));
+        let unaudited_requester = self.unaudited();
+        let build_context = || Arc::new(self.condition_context(config, &identity));
         let query = AccessQuery {
             action,
-            resource: key,
+            resource: key_arn,
         };
-        if unaudited.decide(&identity_policies(&identity), &identity, query, context) {
+        if unaudited_requester.decide(
+            &identity_policies(&identity),
+            &identity,
+            query,
+            build_context,
+        ) {
             return Ok(());
         }
-        let verdict = unaudited
+        let verdict = unaudited_requester
             .request_context
-            .and_then(|unaudited| unaudited.verdict());
+            .and_then(|request_context| request_context.verdict());
         if let Some((request_context, verdict)) = self.request_context.as_ref().zip(verdict) {
             request_context.record_verdict(verdict);
         }
@@ -349,7 +354,7 @@ impl Requester {
         policies: &ApplicablePolicies<'_>,
         identity: &Identity,
         AccessQuery { action, resource }: AccessQuery<'_>,
-        context: impl FnOnce() -> Arc<Context>,
+        build_context: impl FnOnce() -> Arc<Context>,
     ) -> bool {
         static EMPTY_CONTEXT: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
         let has_policies = !policies.identity.is_empty()
@@ -357,7 +362,7 @@ impl Requester {
             || policies.boundary.is_some()
             || policies.resource.is_some();
         let context = if has_policies {
-            context()
+            build_context()
         } else {
             EMPTY_CONTEXT.clone()
         };
@@ -371,10 +376,15 @@ impl Requester {
                 context: &context,
             },
         );
-        self.record(identity, AccessQuery { action, resource }, decision)
+        self.record_decision(identity, AccessQuery { action, resource }, decision)
     }
 
-    fn record(&self, identity: &Identity, query: AccessQuery<'_>, decision: Decision) -> bool {
+    fn record_decision(
+        &self,
+        identity: &Identity,
+        query: AccessQuery<'_>,
+        decision: Decision,
+    ) -> bool {
         let is_allowed = decision.is_allowed;
         let AccessQuery { action, resource } = query;
         if let Some(request_context) = self
@@ -394,7 +404,7 @@ impl Requester {
 
     /// Builds the condition keys that do not depend on the action. Keys that describe the principal
     /// are supplied during evaluation.
-    fn context(&self, config: &Config, identity: &Identity) -> Context {
+    fn condition_context(&self, config: &Config, identity: &Identity) -> Context {
         let mut context = base_context();
         if let Some(session) = &self.session {
             session
@@ -429,7 +439,7 @@ impl Requester {
         }
         self.condition_values
             .iter()
-            .for_each(|values| overwrite(&mut context, values));
+            .for_each(|values| overwrite_condition_keys(&mut context, values));
         context
     }
 }
@@ -443,7 +453,7 @@ fn base_context() -> Context {
     context
 }
 
-fn overwrite(context: &mut Context, values: &[ConditionValue]) {
+fn overwrite_condition_keys(context: &mut Context, values: &[ConditionValue]) {
     values.iter().for_each(|(key, _)| context.remove(key));
     values
         .iter()
@@ -469,15 +479,15 @@ mod tests {
 
     fn config() -> Config {
         let mut config = Config::default();
-        for (key, root) in [("alice", false), ("bob", false), ("root", true)] {
+        for (access_key, root) in [("alice", false), ("bob", false), ("root", true)] {
             let user = User {
-                access_key: key.into(),
-                secret_key: format!("secret-{key}"),
-                display_name: key.into(),
+                access_key: access_key.into(),
+                secret_key: format!("secret-{access_key}"),
+                display_name: access_key.into(),
                 enabled: true,
                 root,
             };
-            config.users.insert(key.into(), user);
+            config.users.insert(access_key.into(), user);
         }
         let name = BucketName::new("photos").unwrap();
         let bucket = Bucket {
@@ -491,9 +501,13 @@ mod tests {
         config
     }
 
-    fn access_request(key: &str, bucket: &str, owner: Option<&str>) -> AccessRequest {
-        Requester::new(key, &format!("secret-{key}"))
-            .access_request(BucketName::new(bucket).unwrap(), owner)
+    fn access_request(
+        access_key: &str,
+        bucket: &str,
+        expected_owner: Option<&str>,
+    ) -> AccessRequest {
+        Requester::new(access_key, &format!("secret-{access_key}"))
+            .access_request(BucketName::new(bucket).unwrap(), expected_owner)
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub async fn require_object_lock(
 ) -> Result<(), OpError> {
     let has_lock = |config: &Config| -> Result<bool, AccessError> {
         Ok(config
-            .settings_of(access.check(config)?.id)
+            .bucket_settings(access.check(config)?.id)
             .object_lock
             .is_some())
     };
@@ -53,29 +53,36 @@ pub fn with_governance_bypass(
     is_requested: bool,
 ) -> (AccessRequest, bool) {
     if is_requested && access.also_allows(&backend.config(), BYPASS_GOVERNANCE) {
-        return (access.and_action(BYPASS_GOVERNANCE), true);
+        return (access.with_required_action(BYPASS_GOVERNANCE), true);
     }
     (access.clone(), false)
 }
 
 /// Sets or removes the retention of a version. `is_bypass_requested` is the request's
 /// `x-amz-bypass-governance-retention`.
-pub async fn set(
+pub async fn set_retention(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
     mut version: Option<VersionRef>,
     retention: Option<Retention>,
-    bypass: bool,
+    is_bypass_requested: bool,
 ) -> Result<(), OpError> {
-    let (access, bypass_governance) = with_governance_bypass(backend, access, bypass);
+    let (access, bypass_governance) = with_governance_bypass(backend, access, is_bypass_requested);
     // The metadata service accepts any stricter retention. But changing GOVERNANCE to COMPLIANCE
     // rules out any later bypass, so S3 requires the bypass permission for that change.
-    if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
+    if !bypass_governance
+        && retention.is_some_and(|new_retention| new_retention.mode == RetentionMode::Compliance)
+    {
         let object = reading::open(backend, &access, key, version, ReadRange::Head).await?;
-        let is_governed =
-            |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
-        if object.attributes.retention.is_some_and(is_governed) {
+        let is_active_governance = |old_retention: Retention| {
+            old_retention.mode == RetentionMode::Governance && old_retention.until_ms > now_ms()
+        };
+        if object
+            .attributes
+            .retention
+            .is_some_and(is_active_governance)
+        {
             return Err(OpError::Locked);
         }
         // Change the version that was checked, even if a PUT replaces it meanwhile.

@@ -34,7 +34,7 @@ pub const TOKEN_BYTES_MAX: usize = 7168;
 /// A gateway's configuration never lags by this many versions, so a token that is further ahead is
 /// invalid.
 const VERSIONS_AHEAD_MAX: u64 = 10_000;
-const FORMAT: u8 = 1;
+const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
@@ -57,7 +57,7 @@ pub enum TokenError {
     Expired,
     /// The token was issued under a configuration newer than this gateway's copy.
     #[error("the token is newer than this gateway's copy of the configuration")]
-    Newer,
+    NewerThanConfig,
 }
 
 /// Session keys, derived from a secret that only the gateways share.
@@ -82,14 +82,14 @@ pub fn new_key_document(secret: [u8; 32]) -> String {
 }
 
 /// Returns the keyring, or `None` if no session has ever been issued.
-pub fn keys(config: &Config) -> Option<Arc<SessionKeyring>> {
-    let keys = config.memo.get_or_init(|| {
+pub fn session_keyring(config: &Config) -> Option<Arc<SessionKeyring>> {
+    let keyring = config.memo.get_or_init(|| {
         let text = config.identities.documents.get(KEY_DOCUMENT)?;
         let document: KeyDocument = serde_json::from_str(text).ok()?;
         let secret: [u8; 32] = hex::decode(document.secret).ok()?.try_into().ok()?;
         Some(Arc::new(SessionKeyring::new(&secret)))
     });
-    Option::clone(&keys)
+    Option::clone(&keyring)
 }
 
 /// Whether `access_key` has the prefix of a session's access key.
@@ -98,27 +98,28 @@ pub fn is_session_key(access_key: &str) -> bool {
 }
 
 /// Decrypts a token, and checks its access key and expiry.
-pub fn session(
+pub fn verify_token(
     config: &Config,
     token: &str,
     access_key: &str,
     now_s: u64,
 ) -> Result<Session, TokenError> {
-    let sealed = (token.len() <= TOKEN_BYTES_MAX)
+    let sealed_token = (token.len() <= TOKEN_BYTES_MAX)
         .then(|| URL_SAFE_NO_PAD.decode(token).ok())
         .flatten();
-    let sealed = sealed.ok_or(TokenError::Invalid)?;
-    let Some(session) = keys(config).and_then(|keys| keys.decrypt(&sealed)) else {
-        let config_version = sealed
+    let sealed_token = sealed_token.ok_or(TokenError::Invalid)?;
+    let Some(session) = session_keyring(config).and_then(|keyring| keyring.decrypt(&sealed_token))
+    else {
+        let config_version = sealed_token
             .get(1..HEADER_BYTES)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_le_bytes);
         let versions_ahead =
             config_version.and_then(|version| version.checked_sub(config.version.0));
-        let is_newer =
-            versions_ahead.is_some_and(|versions| (1..VERSIONS_AHEAD_MAX).contains(&versions));
+        let is_newer = versions_ahead
+            .is_some_and(|versions_ahead| (1..VERSIONS_AHEAD_MAX).contains(&versions_ahead));
         return Err(if is_newer {
-            TokenError::Newer
+            TokenError::NewerThanConfig
         } else {
             TokenError::Invalid
         });
@@ -136,7 +137,8 @@ pub fn session(
 /// Whether a session whose request was signed with `secret_key` is still valid: neither the
 /// cluster's session secret nor the issuing user's secret key has changed.
 pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
-    let Some(keys) = keys(config).filter(|keys| keys.secret_key(&session.access_key) == secret_key)
+    let Some(keyring) = session_keyring(config)
+        .filter(|keyring| keyring.secret_key(&session.access_key) == secret_key)
     else {
         return false;
     };
@@ -152,7 +154,7 @@ pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
         } => config
             .users
             .get(access_key)
-            .is_some_and(|user| keys.digest(&user.secret_key) == *secret_digest),
+            .is_some_and(|user| keyring.digest(&user.secret_key) == *secret_digest),
         SessionSubject::Role { .. } => true,
     }
 }
@@ -187,32 +189,32 @@ impl SessionKeyring {
         config: &Config,
         nonce: [u8; NONCE_BYTES],
     ) -> Option<String> {
-        let mut sealed = vec![FORMAT];
-        sealed.extend_from_slice(&config.version.0.to_le_bytes());
-        let header = sealed.clone();
-        let mut content = serde_json::to_vec(session).ok()?;
+        let mut sealed_token = vec![TOKEN_FORMAT];
+        sealed_token.extend_from_slice(&config.version.0.to_le_bytes());
+        let header = sealed_token.clone();
+        let mut payload = serde_json::to_vec(session).ok()?;
         let (cipher, short_nonce) = xchacha20_poly1305(&self.token_key, &nonce)?;
         let tag = cipher
-            .seal_in_place_separate_tag(short_nonce, Aad::from(header), &mut content)
+            .seal_in_place_separate_tag(short_nonce, Aad::from(header), &mut payload)
             .ok()?;
-        sealed.extend_from_slice(&nonce);
-        sealed.extend_from_slice(&content);
-        sealed.extend_from_slice(tag.as_ref());
-        Some(URL_SAFE_NO_PAD.encode(sealed)).filter(|token| token.len() <= TOKEN_BYTES_MAX)
+        sealed_token.extend_from_slice(&nonce);
+        sealed_token.extend_from_slice(&payload);
+        sealed_token.extend_from_slice(tag.as_ref());
+        Some(URL_SAFE_NO_PAD.encode(sealed_token)).filter(|token| token.len() <= TOKEN_BYTES_MAX)
     }
 
-    fn decrypt(&self, sealed: &[u8]) -> Option<Session> {
-        let (header, rest) = sealed.split_first_chunk::<HEADER_BYTES>()?;
+    fn decrypt(&self, sealed_token: &[u8]) -> Option<Session> {
+        let (header, rest) = sealed_token.split_first_chunk::<HEADER_BYTES>()?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>()?;
-        let (content, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
-        let mut content = content.to_vec();
+        let (payload, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
+        let mut payload = payload.to_vec();
         let (cipher, short_nonce) = xchacha20_poly1305(&self.token_key, nonce)?;
         cipher
-            .open_in_place_separate_tag(short_nonce, Aad::from(header), tag, &mut content)
+            .open_in_place_separate_tag(short_nonce, Aad::from(header), tag, &mut payload)
             .ok()?;
-        serde_json::from_slice(&content)
+        serde_json::from_slice(&payload)
             .ok()
-            .filter(|_| header[0] == FORMAT)
+            .filter(|_| header[0] == TOKEN_FORMAT)
     }
 }
 
@@ -297,20 +299,20 @@ mod tests {
     #[test]
     fn token_round_trips_until_it_expires() {
         let config = config(7, 1);
-        let token = keys(&config)
+        let token = session_keyring(&config)
             .unwrap()
             .issue_token(&sample_session(), &config, [9; 24])
             .unwrap();
         assert_eq!(
-            session(&config, &token, "ASIAEXAMPLE", 999),
+            verify_token(&config, &token, "ASIAEXAMPLE", 999),
             Ok(sample_session())
         );
         assert_eq!(
-            session(&config, &token, "ASIAEXAMPLE", 1000),
+            verify_token(&config, &token, "ASIAEXAMPLE", 1000),
             Err(TokenError::Expired)
         );
         assert_eq!(
-            session(&config, &token, "ASIAOTHER", 999),
+            verify_token(&config, &token, "ASIAOTHER", 999),
             Err(TokenError::Invalid)
         );
     }
@@ -334,16 +336,22 @@ mod tests {
     #[test]
     fn tampered_token_is_rejected() {
         let config = config(7, 1);
-        let token = keys(&config)
+        let token = session_keyring(&config)
             .unwrap()
             .issue_token(&sample_session(), &config, [9; 24])
             .unwrap();
-        let sealed = URL_SAFE_NO_PAD.decode(&token).unwrap();
-        for index in 0..sealed.len() {
-            let mut tampered = sealed.clone();
-            tampered[index] ^= 1;
+        let sealed_token = URL_SAFE_NO_PAD.decode(&token).unwrap();
+        for index in 0..sealed_token.len() {
+            let mut tampered_token = sealed_token.clone();
+            tampered_token[index] ^= 1;
             assert!(
-                session(&config, &URL_SAFE_NO_PAD.encode(tampered), "ASIAEXAMPLE", 1).is_err(),
+                verify_token(
+                    &config,
+                    &URL_SAFE_NO_PAD.encode(tampered_token),
+                    "ASIAEXAMPLE",
+                    1
+                )
+                .is_err(),
                 "{index}"
             );
         }
@@ -356,7 +364,7 @@ mod tests {
             &"A".repeat(TOKEN_BYTES_MAX + 1),
         ] {
             assert_eq!(
-                session(&config, token, "ASIAEXAMPLE", 1),
+                verify_token(&config, token, "ASIAEXAMPLE", 1),
                 Err(TokenError::Invalid),
                 "{token}"
             );
@@ -364,48 +372,60 @@ mod tests {
     }
 
     #[test]
-    fn new_secret_revokes_and_newer_token_is_retryable() {
-        let (old, new) = (config(7, 1), config(8, 2));
+    fn new_secret_revokes_old_tokens_and_newer_tokens_are_retryable() {
+        let (old_config, new_config) = (config(7, 1), config(8, 2));
         let token_for = |config: &Config| {
-            keys(config)
+            session_keyring(config)
                 .unwrap()
                 .issue_token(&sample_session(), config, [9; 24])
                 .unwrap()
         };
         assert_eq!(
-            session(&new, &token_for(&old), "ASIAEXAMPLE", 1),
+            verify_token(&new_config, &token_for(&old_config), "ASIAEXAMPLE", 1),
             Err(TokenError::Invalid)
         );
         assert_eq!(
-            session(&old, &token_for(&new), "ASIAEXAMPLE", 1),
-            Err(TokenError::Newer)
+            verify_token(&old_config, &token_for(&new_config), "ASIAEXAMPLE", 1),
+            Err(TokenError::NewerThanConfig)
         );
         assert_eq!(
-            session(&Config::default(), &token_for(&new), "ASIAEXAMPLE", 1),
-            Err(TokenError::Newer)
+            verify_token(
+                &Config::default(),
+                &token_for(&new_config),
+                "ASIAEXAMPLE",
+                1
+            ),
+            Err(TokenError::NewerThanConfig)
         );
-        let secret = |config: &Config, key| keys(config).unwrap().secret_key(key);
-        assert_eq!(secret(&old, "ASIAEXAMPLE").len(), 40);
-        assert_ne!(secret(&old, "ASIAEXAMPLE"), secret(&new, "ASIAEXAMPLE"));
-        assert_ne!(secret(&old, "ASIAEXAMPLE"), secret(&old, "ASIAOTHER"));
+        let session_secret_key =
+            |config: &Config, access_key| session_keyring(config).unwrap().secret_key(access_key);
+        assert_eq!(session_secret_key(&old_config, "ASIAEXAMPLE").len(), 40);
+        assert_ne!(
+            session_secret_key(&old_config, "ASIAEXAMPLE"),
+            session_secret_key(&new_config, "ASIAEXAMPLE")
+        );
+        assert_ne!(
+            session_secret_key(&old_config, "ASIAEXAMPLE"),
+            session_secret_key(&old_config, "ASIAOTHER")
+        );
     }
 
     #[test]
     fn rotating_user_secret_ends_session() {
         let mut config = config(7, 1);
-        let keys = keys(&config).unwrap();
+        let keyring = session_keyring(&config).unwrap();
         let subject = SessionSubject::User {
             access_key: "alice".into(),
-            secret_digest: keys.digest("leaked"),
+            secret_digest: keyring.digest("leaked"),
         };
-        let (session, secret) = (
+        let (session, session_secret_key) = (
             Session {
                 of: subject,
                 ..sample_session()
             },
-            keys.secret_key("ASIAEXAMPLE"),
+            keyring.secret_key("ASIAEXAMPLE"),
         );
-        let mut is_valid = |secret_key: &str| {
+        let mut is_valid_with_user_secret = |secret_key: &str| {
             let user = User {
                 access_key: "alice".into(),
                 secret_key: secret_key.into(),
@@ -414,13 +434,13 @@ mod tests {
                 root: false,
             };
             config.users.insert("alice".into(), user);
-            super::is_valid(&config, &session, &secret)
+            super::is_valid(&config, &session, &session_secret_key)
         };
-        assert!(is_valid("leaked"));
-        assert!(!is_valid("renewed"));
+        assert!(is_valid_with_user_secret("leaked"));
+        assert!(!is_valid_with_user_secret("renewed"));
         config.users.remove("alice");
         assert!(
-            !super::is_valid(&config, &session, &secret),
+            !super::is_valid(&config, &session, &session_secret_key),
             "the user was removed"
         );
     }
@@ -433,7 +453,7 @@ mod tests {
             ..sample_session()
         };
         assert_eq!(
-            keys(&config)
+            session_keyring(&config)
                 .unwrap()
                 .issue_token(&oversized_session, &config, [9; 24]),
             None

@@ -1,7 +1,7 @@
 //! Access control lists, stored in bucket settings and in object attributes.
 
 use std::sync::Arc;
-use tenfour_access::acl::AclTarget;
+use tenfour_access::acl::AclResource;
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::{Acl, Identity};
 use tenfour_metadata_client::api::Bucket;
@@ -9,14 +9,18 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Attributes;
 
 /// Name of the bucket document that holds its grants, in the format of [`Acl::to_text`].
-pub const ACL: &str = "acl";
+pub const ACL_DOCUMENT: &str = "acl";
 /// Name of the bucket document that holds its [`Ownership`] setting.
-pub const OWNERSHIP: &str = "ownershipControls";
+pub const OWNERSHIP_DOCUMENT: &str = "ownershipControls";
 
 /// Returns the bucket's object ownership setting. If the ownership controls were deleted, returns
 /// [`Ownership::ObjectWriter`], as S3 does.
 pub fn ownership(settings: &BucketSettings) -> Ownership {
-    match settings.documents.get(OWNERSHIP).map(String::as_str) {
+    match settings
+        .documents
+        .get(OWNERSHIP_DOCUMENT)
+        .map(String::as_str)
+    {
         Some("") => Ownership::ObjectWriter,
         Some(name) => Ownership::from_name(name).unwrap_or_default(),
         None => Ownership::default(),
@@ -33,14 +37,14 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
     let parse_acl = || {
         let text = settings
             .documents
-            .get(ACL)
+            .get(ACL_DOCUMENT)
             .filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
-    let cached = settings.memo.get_or_init(parse_acl);
+    let cached_acl = settings.memo.get_or_init(parse_acl);
     // The cached ACL may name a previous owner: a deleted user's buckets pass to root.
-    if cached.owner == bucket.owner {
-        cached
+    if cached_acl.owner == bucket.owner {
+        cached_acl
     } else {
         Arc::new(parse_acl())
     }
@@ -60,7 +64,7 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
 /// Returns the grant, in the bucket's ACL or the given object's, that allows `action`.
 pub fn find_grant(
     (bucket, settings): (&Bucket, &BucketSettings),
-    object: Option<&Attributes>,
+    object_attributes: Option<&Attributes>,
     identity: &Identity,
     action: &str,
     ignores_public: impl Fn() -> bool,
@@ -70,11 +74,15 @@ pub fn find_grant(
     }
     let ignores_public = ignores_public();
     let requester = (&identity.principal, identity.owner.as_deref());
-    let bucket_grant =
-        bucket_acl(bucket, settings).allows(AclTarget::Bucket, requester, action, ignores_public);
+    let bucket_grant = bucket_acl(bucket, settings).allow_reason(
+        AclResource::Bucket,
+        requester,
+        action,
+        ignores_public,
+    );
     bucket_grant.or_else(|| {
-        object_acl(bucket, settings, object?).allows(
-            AclTarget::Object,
+        object_acl(bucket, settings, object_attributes?).allow_reason(
+            AclResource::Object,
             requester,
             action,
             ignores_public,
@@ -115,7 +123,7 @@ mod tests {
 
     fn settings_with(ownership: Option<&str>) -> BucketSettings {
         let documents = ownership
-            .map(|name| (OWNERSHIP.to_owned(), name.to_owned()))
+            .map(|name| (OWNERSHIP_DOCUMENT.to_owned(), name.to_owned()))
             .into_iter()
             .collect();
         BucketSettings {
@@ -144,7 +152,7 @@ mod tests {
 
     #[test]
     fn version_is_owned_by_writer_or_upload_initiator() {
-        let owner = |initial_owner: Option<&str>, writer, ownership| {
+        let assigned_owner = |initial_owner: Option<&str>, writer, ownership| {
             let mut attributes = Attributes::default();
             attributes.set_access(initial_owner.map(str::to_owned), Some("[]".into()));
             assign_owner(
@@ -157,17 +165,20 @@ mod tests {
             attributes.owner().map(str::to_owned)
         };
         assert_eq!(
-            owner(None, Some("bob"), "ObjectWriter").as_deref(),
+            assigned_owner(None, Some("bob"), "ObjectWriter").as_deref(),
             Some("bob")
         );
         assert_eq!(
-            owner(Some("carol"), Some("bob"), "ObjectWriter").as_deref(),
+            assigned_owner(Some("carol"), Some("bob"), "ObjectWriter").as_deref(),
             Some("carol")
         );
-        assert_eq!(owner(Some("alice"), Some("bob"), "ObjectWriter"), None);
-        assert_eq!(owner(None, None, "ObjectWriter"), None);
         assert_eq!(
-            owner(Some("carol"), Some("bob"), "BucketOwnerEnforced"),
+            assigned_owner(Some("alice"), Some("bob"), "ObjectWriter"),
+            None
+        );
+        assert_eq!(assigned_owner(None, None, "ObjectWriter"), None);
+        assert_eq!(
+            assigned_owner(Some("carol"), Some("bob"), "BucketOwnerEnforced"),
             None
         );
     }

@@ -1,7 +1,7 @@
 //! Protocol-independent types exchanged between the front ends (HTTP and RDMA) and the `put` and
 //! `get` pipelines.
 
-use crate::notification::{DOCUMENT, NotificationRules, parse_arn};
+use crate::notification::{DOCUMENT_NAME, NotificationRules, parse_arn};
 use crate::stored_acls;
 use crate::transport::Transports;
 use bytes::Bytes;
@@ -74,7 +74,7 @@ impl Deref for AuthorizedBucket {
 impl AuthorizedBucket {
     /// Pairs a bucket with its settings in `config`.
     pub fn new(bucket: Bucket, config: &Config) -> Self {
-        let settings = config.settings_of(bucket.id);
+        let settings = config.bucket_settings(bucket.id);
         Self {
             bucket,
             settings,
@@ -92,7 +92,7 @@ impl AuthorizedBucket {
         self.event_origin = self
             .settings
             .documents
-            .contains_key(DOCUMENT)
+            .contains_key(DOCUMENT_NAME)
             .then(|| Arc::new(authorizer.event_origin()));
         self
     }
@@ -110,7 +110,7 @@ impl AuthorizedBucket {
         let EventOrigin {
             user,
             address,
-            request_id: request,
+            request_id,
             ..
         } = self.event_origin.as_deref().cloned().unwrap_or_default();
         let (bucket, owner) = (self.name.to_string(), self.owner.clone());
@@ -119,8 +119,8 @@ impl AuthorizedBucket {
             kind,
             user,
             address,
-            request,
-            at_ms,
+            request_id,
+            timestamp_ms: at_ms,
             bucket,
             owner,
             rule: rule.id.clone(),
@@ -163,10 +163,10 @@ impl AuthorizedBucket {
             .map(|event_origin| event_origin.event_kind)
             .unwrap_or_default();
         let notification = self.notification(event_kind, key, now_ms);
-        let is_plain =
+        let needs_no_version =
             !self.has_versions() && attributes == Attributes::default() && notification.is_none();
         let versioning = self.settings.versioning;
-        (!is_plain).then(|| NewVersion {
+        (!needs_no_version).then(|| NewVersion {
             versioning,
             nonce: rand::random(),
             attributes,
@@ -325,7 +325,7 @@ pub enum ReadRange {
     /// From a start offset to an optional exclusive end.
     From(u64, Option<u64>),
     /// A suffix of this many bytes.
-    Last(u64),
+    Suffix(u64),
     /// One part of a multipart object (`partNumber`).
     Part(u32),
 }
@@ -340,7 +340,7 @@ impl ReadRange {
                 let end = end.unwrap_or(size).min(size);
                 (start < end).then_some((start, end))
             }
-            Self::Last(bytes) => (bytes > 0).then(|| (size.saturating_sub(bytes), size)),
+            Self::Suffix(bytes) => (bytes > 0).then(|| (size.saturating_sub(bytes), size)),
         }
     }
 }
@@ -352,7 +352,7 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     /// The S3 version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
     /// Number of parts, for a multipart object.
-    pub parts: Option<u32>,
+    pub part_count: Option<u32>,
     /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
     /// Transports of the shards that will be fetched first, as known when the object was opened.
@@ -369,7 +369,7 @@ impl<B: BodyStream + 'static> OpenObject<B> {
             manifest,
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             range,
             transports,
             body,
@@ -378,7 +378,7 @@ impl<B: BodyStream + 'static> OpenObject<B> {
             manifest,
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             range,
             transports,
             body: Box::new(body),
@@ -448,7 +448,7 @@ pub enum ReadError {
     NoSuchVersion,
     /// The version is a delete marker, which has no data.
     #[error("the version is a delete marker")]
-    Marker {
+    DeleteMarker {
         id: VersionId,
         /// Time of the deletion, in milliseconds since the Unix epoch.
         modified_ms: u64,
@@ -457,7 +457,7 @@ pub enum ReadError {
     },
     /// The range begins past the end.
     #[error("the range is not satisfiable: the object has {size} bytes")]
-    Range { size: u64 },
+    InvalidRange { size: u64 },
     #[error("no such part")]
     NoSuchPart,
     /// Fewer than 10 good shards can be read now.
@@ -471,7 +471,7 @@ pub enum ReadError {
     Metadata(String),
     /// The object cannot be decrypted. Not retryable.
     #[error("the object cannot be decrypted: {0}")]
-    Encrypted(&'static str),
+    Undecryptable(&'static str),
 }
 
 #[cfg(test)]
@@ -488,9 +488,9 @@ mod tests {
         assert_eq!(ReadRange::From(9, Some(3)).resolve(10), None);
         assert_eq!(ReadRange::From(10, None).resolve(10), None);
         assert_eq!(ReadRange::From(0, None).resolve(0), None);
-        assert_eq!(ReadRange::Last(3).resolve(10), Some((7, 10)));
-        assert_eq!(ReadRange::Last(30).resolve(10), Some((0, 10)));
-        assert_eq!(ReadRange::Last(0).resolve(10), None);
-        assert_eq!(ReadRange::Last(1).resolve(0), Some((0, 0)));
+        assert_eq!(ReadRange::Suffix(3).resolve(10), Some((7, 10)));
+        assert_eq!(ReadRange::Suffix(30).resolve(10), Some((0, 10)));
+        assert_eq!(ReadRange::Suffix(0).resolve(10), None);
+        assert_eq!(ReadRange::Suffix(1).resolve(0), Some((0, 0)));
     }
 }

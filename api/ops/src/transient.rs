@@ -104,10 +104,10 @@ impl TransientVerifier {
     /// announced as a trailer.
     pub fn finish(
         self,
-        trailer: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
+        read_trailer: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
     ) -> Result<(), SourceError> {
         let kind = self.expected.kind;
-        let value = match self.state {
+        let actual = match self.state {
             State::Md5(digest) => digest.finish().to_vec(),
             State::Sha512(digest) => digest.finish().as_ref().to_vec(),
             State::Xxhash64(digest) => digest.digest().to_be_bytes().to_vec(),
@@ -116,8 +116,8 @@ impl TransientVerifier {
             }
             State::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
         };
-        let expected = self.expected.value.map_or_else(|| trailer(kind), Ok)?;
-        if expected == value {
+        let expected = self.expected.value.map_or_else(|| read_trailer(kind), Ok)?;
+        if expected == actual {
             Ok(())
         } else {
             Err(SourceError::ChecksumMismatch(kind.name()))
@@ -142,15 +142,15 @@ mod tests {
         (TransientKind::Xxhash128, "33119477ede5dcd5e9716427681d5860"),
     ];
 
-    fn check(
+    fn verify(
         kind: TransientKind,
         value: Option<Vec<u8>>,
         trailer: Vec<u8>,
     ) -> Result<(), SourceError> {
-        let mut check = TransientVerifier::new(TransientChecksum { kind, value });
-        check.update(b"1234");
-        check.update(b"56789");
-        check.finish(|_| Ok(trailer))
+        let mut verifier = TransientVerifier::new(TransientChecksum { kind, value });
+        verifier.update(b"1234");
+        verifier.update(b"56789");
+        verifier.finish(|_| Ok(trailer))
     }
 
     #[test]
@@ -164,14 +164,17 @@ mod tests {
                 ),
                 (kind.digest_len(), Some(kind))
             );
-            assert_eq!(check(kind, Some(value.clone()), Vec::new()), Ok(()));
-            assert_eq!(check(kind, None, value.clone()), Ok(()));
-            let rejected = Err(SourceError::ChecksumMismatch(kind.name()));
+            assert_eq!(verify(kind, Some(value.clone()), Vec::new()), Ok(()));
+            assert_eq!(verify(kind, None, value.clone()), Ok(()));
+            let mismatch_error = Err(SourceError::ChecksumMismatch(kind.name()));
             assert_eq!(
-                check(kind, Some(vec![0; kind.digest_len()]), value),
-                rejected
+                verify(kind, Some(vec![0; kind.digest_len()]), value),
+                mismatch_error
             );
-            assert_eq!(check(kind, None, vec![0; kind.digest_len()]), rejected);
+            assert_eq!(
+                verify(kind, None, vec![0; kind.digest_len()]),
+                mismatch_error
+            );
         }
     }
 }

@@ -46,13 +46,16 @@ impl FromIterator<Provider> for Transports {
 
 /// Formats as, for example, `shm`, `verbs,tcp` or `cache`.
 impl fmt::Display for Transports {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let providers = PROVIDERS
             .iter()
             .filter(|provider| self.0 & 1 << index_of(**provider) != 0);
-        let cached = (self.0 & CACHE_FLAG != 0).then(|| "cache".to_owned());
-        let names: Vec<String> = providers.map(Provider::to_string).chain(cached).collect();
-        out.write_str(&names.join(","))
+        let cache_name = (self.0 & CACHE_FLAG != 0).then(|| "cache".to_owned());
+        let names: Vec<String> = providers
+            .map(Provider::to_string)
+            .chain(cache_name)
+            .collect();
+        f.write_str(&names.join(","))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Multipart uploads: create, list parts, complete and abort. The PUT pipeline stores the parts.
 
 use crate::checksum::{from_parts, multipart_etag, name};
-use crate::encryption::request_headers::KEY_ID;
+use crate::encryption::request_headers::KEY_ID_HEADER;
 use crate::encryption::{WriteEncryption, response_headers};
 use crate::requester::{AccessRequest, LookupAccess};
 use crate::transfer::{Authorize, AuthorizedBucket, WriteError};
@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::index::{EventKind, IndexDone};
 use tenfour_metadata_client::api::{
-    IndexCommand, IndexQuery, IndexResponse, Part, PartView, Precondition, UploadView,
+    IndexCommand, IndexQuery, IndexResponse, Part, Precondition, UploadPartsPage, UploadView,
 };
-use tenfour_types::level::VERSIONS;
+use tenfour_types::level::OBJECT_VERSIONING;
 use tenfour_types::limits::{OBJECT_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
     Body, Checksum, ChecksumKind, CommandId, ETag, Encryption, Headers, LeaseId, Manifest,
@@ -36,7 +36,7 @@ pub async fn create(
     checksum: Option<(ChecksumKind, bool)>,
 ) -> Result<UploadId, OpError> {
     write_encryption.add_to_headers(&mut headers);
-    attributes::check_feature_level(&headers, backend.level())
+    attributes::check_feature_level(&headers, backend.feature_level())
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
@@ -44,8 +44,8 @@ pub async fn create(
     // on completion.
     let initiator = access
         .writer(&backend.config())
-        .filter(|_| backend.level() >= VERSIONS);
-    let command = |bucket: &AuthorizedBucket, id: CommandId| {
+        .filter(|_| backend.feature_level() >= OBJECT_VERSIONING);
+    let build_command = |bucket: &AuthorizedBucket, id: CommandId| {
         *command_id.lock() = Some(id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
@@ -62,7 +62,7 @@ pub async fn create(
         }
     };
     let authorizer = write_encryption.guard(access);
-    let result = backend.commit(&authorizer, key, &command).await;
+    let result = backend.commit(&authorizer, key, &build_command).await;
     result.map_err(|error| {
         if authorizer.has_changed() {
             WriteError::EncryptionChanged.into()
@@ -81,18 +81,18 @@ pub async fn list_parts(
     authorizer: &dyn Authorize,
     key: &ObjectKey,
     upload: UploadId,
-    after: u32,
+    after_part: u32,
     limit: u32,
-) -> Result<PartView, OpError> {
-    let query = |bucket: &AuthorizedBucket| IndexQuery::Parts {
+) -> Result<UploadPartsPage, OpError> {
+    let build_query = |bucket: &AuthorizedBucket| IndexQuery::Parts {
         bucket: bucket.id,
         key: key.clone(),
         upload,
-        after,
+        after: after_part,
         limit,
     };
     match backend
-        .query(authorizer, IndexGroup::ForKey(key), &query)
+        .query(authorizer, IndexGroup::ForKey(key), &build_query)
         .await?
     {
         IndexResponse::Parts(view) => view.ok_or(OpError::NoSuchUpload),
@@ -106,23 +106,25 @@ pub async fn with_upload_context(
     backend: &dyn Backend,
     access: AccessRequest,
     key: &str,
-    upload: &str,
+    upload_id: &str,
 ) -> AccessRequest {
     if access.is_allowed(&backend.config()) {
         return access;
     }
-    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else {
+    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload_id.parse()) else {
         return access;
     };
-    let view = list_parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
-    let headers = view.map(|view| view.upload.headers).unwrap_or_default();
+    let parts_page = list_parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
+    let headers = parts_page
+        .map(|view| view.upload.headers)
+        .unwrap_or_default();
     let encryption_headers =
         response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
     let header = |name: &str| match attributes::key_name(&headers) {
-        Some(key_name) if name == KEY_ID => Some(key_name),
+        Some(key_name) if name == KEY_ID_HEADER => Some(key_name),
         _ => encryption_headers
             .iter()
-            .find(|(known, _)| *known == name)
+            .find(|(header_name, _)| *header_name == name)
             .map(|(_, value)| value.as_str()),
     };
     access
@@ -164,12 +166,12 @@ pub async fn abort(
     key: &ObjectKey,
     upload: UploadId,
 ) -> Result<(), OpError> {
-    let command = |bucket: &AuthorizedBucket, _: CommandId| IndexCommand::AbortUpload {
+    let build_command = |bucket: &AuthorizedBucket, _: CommandId| IndexCommand::AbortUpload {
         bucket: bucket.id,
         key: key.clone(),
         upload,
     };
-    backend.commit(access, key, &command).await.map(drop)
+    backend.commit(access, key, &build_command).await.map(drop)
 }
 
 /// A part as listed in CompleteMultipartUpload.
@@ -200,7 +202,7 @@ pub struct Completion {
 
 /// The result of a completed upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Completed {
+pub struct CompletedUpload {
     pub etag: ETag,
     /// `None` if the upload had already been completed.
     pub checksum: Option<Checksum>,
@@ -217,14 +219,14 @@ pub async fn complete(
     key: &ObjectKey,
     upload: UploadId,
     completion: &Completion,
-) -> Result<Completed, OpError> {
+) -> Result<CompletedUpload, OpError> {
     check_order(&completion.parts)?;
     let access =
         reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
     let access = &access.with_event_kind(EventKind::Complete);
-    let manifest = match all_parts(backend, access, key, upload).await {
-        Ok((view, stored)) => {
-            let manifest = build_manifest(&view, &stored, completion)?;
+    let manifest = match fetch_all_parts(backend, access, key, upload).await {
+        Ok((view, stored_parts)) => {
+            let manifest = build_manifest(&view, &stored_parts, completion)?;
             backend.admit_completion(access, key).await?;
             manifest
         }
@@ -237,7 +239,7 @@ pub async fn complete(
         WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
     // Taken from the bucket against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
-    let command = |bucket: &AuthorizedBucket, version: CommandId| {
+    let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         let new_version = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
         let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
@@ -260,27 +262,27 @@ pub async fn complete(
                 upload,
                 precondition,
                 manifest,
-                new: new_version,
+                new_version,
             },
         }
     };
     let authorizer = write_encryption.guard(access);
-    let commit_result = backend.commit(&authorizer, key, &command).await;
-    let commit_result = commit_result.map_err(|error| {
+    let commit_result = backend.commit(&authorizer, key, &build_command).await;
+    let commit_outcome = commit_result.map_err(|error| {
         if authorizer.has_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
         }
     })?;
-    let (etag, id) = match commit_result {
+    let (etag, id) = match commit_outcome {
         IndexDone::Completed { etag, .. } => (etag, None),
         IndexDone::CompletedVersion { etag, id, .. } => (etag, Some(id)),
         _ => return Err(OpError::unexpected("CompleteUpload")),
     };
     let version_id = id.filter(|_| has_versions.into_inner());
     let (checksum, encryption) = (manifest.checksums.into_iter().next(), attributes.encryption);
-    Ok(Completed {
+    Ok(CompletedUpload {
         etag,
         checksum,
         version_id,
@@ -294,17 +296,17 @@ fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
             "You must specify at least one part, and at most 10,000.".into(),
         ));
     }
-    let ascending = parts
+    let is_ascending = parts
         .windows(2)
         .all(|pair| matches!(pair, [a, b] if a.number < b.number));
-    if ascending {
+    if is_ascending {
         Ok(())
     } else {
         Err(OpError::InvalidPartOrder)
     }
 }
 
-async fn all_parts(
+async fn fetch_all_parts(
     backend: &dyn Backend,
     access: &AccessRequest,
     key: &ObjectKey,
@@ -312,10 +314,10 @@ async fn all_parts(
 ) -> Result<(UploadView, BTreeMap<u32, Part>), OpError> {
     let mut parts_by_number = BTreeMap::new();
     loop {
-        let after = parts_by_number
+        let after_part = parts_by_number
             .last_key_value()
             .map_or(0, |(&number, _)| number);
-        let page = list_parts(backend, access, key, upload, after, PARTS_PAGE_SIZE).await?;
+        let page = list_parts(backend, access, key, upload, after_part, PARTS_PAGE_SIZE).await?;
         let has_more = page.has_more && !page.parts.is_empty();
         parts_by_number.extend(page.parts.into_iter().map(|part| (part.number, part)));
         if !has_more {
@@ -327,12 +329,12 @@ async fn all_parts(
 /// Validates the client's part list, size and checksum, and builds the object's manifest.
 fn build_manifest(
     view: &UploadView,
-    stored: &BTreeMap<u32, Part>,
+    stored_parts: &BTreeMap<u32, Part>,
     completion: &Completion,
 ) -> Result<Manifest, OpError> {
     let mut parts = Vec::with_capacity(completion.parts.len());
     for listed_part in &completion.parts {
-        let part = stored
+        let part = stored_parts
             .get(&listed_part.number)
             .filter(|part| part_matches(listed_part, part));
         parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
@@ -351,19 +353,22 @@ fn build_manifest(
     if size > OBJECT_BYTES_MAX {
         return Err(OpError::TooLarge);
     }
-    if completion.size.is_some_and(|declared| declared != size) {
+    if completion
+        .size
+        .is_some_and(|declared_size| declared_size != size)
+    {
         return Err(OpError::Invalid(
             "The provided 'x-amz-mp-object-size' header does not match the parts.".into(),
         ));
     }
-    let checksum = checksum(view, &parts, completion)?;
+    let checksum = derive_object_checksum(view, &parts, completion)?;
     let to_part_ref = |part: &&Part| PartRef {
         number: part.number,
         version: part.version,
         bytes: part.size,
     };
     Ok(Manifest {
-        version: NO_COMMAND,
+        version: PLACEHOLDER_COMMAND_ID,
         size,
         etag: multipart_etag(parts.iter().map(|part| part.etag)),
         modified_ms: now_ms(),
@@ -376,25 +381,25 @@ fn build_manifest(
     })
 }
 
-const NO_COMMAND: CommandId = CommandId {
+const PLACEHOLDER_COMMAND_ID: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
 };
 
-fn part_matches(listed: &ListedPart, part: &Part) -> bool {
-    let checksum_matches = |declared: &Checksum| match part
+fn part_matches(listed_part: &ListedPart, part: &Part) -> bool {
+    let checksum_matches = |declared_checksum: &Checksum| match part
         .checksums
         .iter()
-        .find(|checksum_matches| checksum_matches.kind == declared.kind)
+        .find(|checksum| checksum.kind == declared_checksum.kind)
     {
-        Some(checksum_matches) => checksum_matches == declared,
+        Some(checksum) => checksum == declared_checksum,
         None => false,
     };
-    listed.etag == Some(part.etag) && listed.checksums.iter().all(checksum_matches)
+    listed_part.etag == Some(part.etag) && listed_part.checksums.iter().all(checksum_matches)
 }
 
 /// Derives the object's checksum from its parts, and verifies it against the client's.
-fn checksum(
+fn derive_object_checksum(
     view: &UploadView,
     parts: &[&Part],
     completion: &Completion,
@@ -402,11 +407,11 @@ fn checksum(
     let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
     if completion
         .full_object
-        .is_some_and(|declared| declared != full_object)
+        .is_some_and(|declared_full_object| declared_full_object != full_object)
     {
-        let text = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of \
+        let message = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of \
              CreateMultipartUpload.";
-        return Err(OpError::Invalid(text.into()));
+        return Err(OpError::Invalid(message.into()));
     }
     let find_checksum = |part: &&Part| {
         part.checksums
@@ -420,17 +425,20 @@ fn checksum(
         .collect();
     let part_checksums: Vec<(u64, Option<&Checksum>)> = part_checksums
         .iter()
-        .map(|(size, sum)| (*size, sum.as_ref()))
+        .map(|(size, checksum)| (*size, checksum.as_ref()))
         .collect();
     let object_checksum = from_parts(kind, full_object, &part_checksums);
     match (&completion.checksum, &object_checksum) {
         (None, _) => Ok(object_checksum),
-        (Some(declared), Some(object_checksum))
-            if declared.kind == object_checksum.kind && declared.value == object_checksum.value =>
+        (Some(declared_checksum), Some(object_checksum))
+            if declared_checksum.kind == object_checksum.kind
+                && declared_checksum.value == object_checksum.value =>
         {
             Ok(Some(object_checksum.clone()))
         }
-        (Some(declared), _) => Err(OpError::ChecksumMismatch(name(declared.kind))),
+        (Some(declared_checksum), _) => {
+            Err(OpError::ChecksumMismatch(name(declared_checksum.kind)))
+        }
     }
 }
 
@@ -439,7 +447,7 @@ fn checksum(
 fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
-        version: NO_COMMAND,
+        version: PLACEHOLDER_COMMAND_ID,
         size: 0,
         etag: multipart_etag(parts.clone().filter_map(|part| part.etag)),
         modified_ms: now_ms(),
@@ -450,7 +458,7 @@ fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
             parts: parts
                 .map(|part| PartRef {
                     number: part.number,
-                    version: NO_COMMAND,
+                    version: PLACEHOLDER_COMMAND_ID,
                     bytes: 0,
                 })
                 .collect(),
@@ -519,12 +527,12 @@ mod tests {
         completion: &Completion,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
-        let stored = parts
+        let stored_parts = parts
             .iter()
             .map(|part| (part.number, part.clone()))
             .collect();
         check_order(&completion.parts)
-            .and_then(|()| build_manifest(&view(checksum), &stored, completion))
+            .and_then(|()| build_manifest(&view(checksum), &stored_parts, completion))
             .map_err(|error| error.to_string())
     }
 
@@ -542,28 +550,35 @@ mod tests {
         );
         assert_eq!(manifest.checksums.len(), 1);
         assert_eq!(manifest.checksums[0].parts, None);
-        let composite =
+        let composite_manifest =
             validate_and_build(&parts, &completion, Some((ChecksumKind::Sha1, false))).unwrap();
-        assert_eq!(composite.checksums[0].parts, Some(2));
+        assert_eq!(composite_manifest.checksums[0].parts, Some(2));
     }
 
     #[test]
     fn invalid_part_lists_are_rejected() {
         let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
-        let all: Vec<ListedPart> = parts.iter().map(listed_part).collect();
+        let listed_parts: Vec<ListedPart> = parts.iter().map(listed_part).collect();
         let completion_with = |parts: Vec<ListedPart>| Completion {
             parts,
             ..Completion::default()
         };
         assert_eq!(
-            validate_and_build(&parts, &completion_with(all.clone()), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(listed_parts.clone()), None).unwrap_err(),
             "part 1 is too small"
         );
-        assert!(validate_and_build(&parts, &completion_with(vec![all[0].clone()]), None).is_ok());
+        assert!(
+            validate_and_build(
+                &parts,
+                &completion_with(vec![listed_parts[0].clone()]),
+                None
+            )
+            .is_ok()
+        );
         assert_eq!(
             validate_and_build(
                 &parts,
-                &completion_with(vec![all[1].clone(), all[0].clone()]),
+                &completion_with(vec![listed_parts[1].clone(), listed_parts[0].clone()]),
                 None
             )
             .unwrap_err(),
@@ -572,34 +587,35 @@ mod tests {
         assert_eq!(
             validate_and_build(
                 &parts,
-                &completion_with(vec![all[0].clone(), all[0].clone()]),
+                &completion_with(vec![listed_parts[0].clone(), listed_parts[0].clone()]),
                 None
             )
             .unwrap_err(),
             OpError::InvalidPartOrder.to_string()
         );
-        let other = ListedPart {
+        let wrong_etag_part = ListedPart {
             etag: Some(parts[0].etag),
-            ..all[1].clone()
+            ..listed_parts[1].clone()
         };
         assert_eq!(
-            validate_and_build(&parts, &completion_with(vec![other]), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(vec![wrong_etag_part]), None).unwrap_err(),
             OpError::InvalidPart(2).to_string()
         );
-        let absent = ListedPart {
+        let missing_part = ListedPart {
             number: 9,
-            ..all[0].clone()
+            ..listed_parts[0].clone()
         };
         assert_eq!(
-            validate_and_build(&parts, &completion_with(vec![absent]), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(vec![missing_part]), None).unwrap_err(),
             OpError::InvalidPart(9).to_string()
         );
-        let wrong = ListedPart {
+        let wrong_checksum_part = ListedPart {
             checksums: parts[1].checksums.clone(),
-            ..all[0].clone()
+            ..listed_parts[0].clone()
         };
         assert_eq!(
-            validate_and_build(&parts, &completion_with(vec![wrong]), None).unwrap_err(),
+            validate_and_build(&parts, &completion_with(vec![wrong_checksum_part]), None)
+                .unwrap_err(),
             OpError::InvalidPart(1).to_string()
         );
         assert!(validate_and_build(&parts, &completion_with(Vec::new()), None).is_err());
@@ -608,30 +624,30 @@ mod tests {
     #[test]
     fn declared_size_and_checksum_are_verified() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
-        let base = Completion {
+        let base_completion = Completion {
             parts: parts.iter().map(listed_part).collect(),
             ..Completion::default()
         };
-        let whole = validate_and_build(&parts, &base, None)
+        let object_checksum = validate_and_build(&parts, &base_completion, None)
             .unwrap()
             .checksums
             .remove(0);
-        let right = Completion {
-            checksum: Some(whole.clone()),
+        let valid_completion = Completion {
+            checksum: Some(object_checksum.clone()),
             size: Some(PART_BYTES_MIN + 5),
-            ..base.clone()
+            ..base_completion.clone()
         };
-        assert!(validate_and_build(&parts, &right, None).is_ok());
-        let wrong = Checksum {
+        assert!(validate_and_build(&parts, &valid_completion, None).is_ok());
+        let wrong_checksum = Checksum {
             value: vec![0; 8],
-            ..whole
+            ..object_checksum
         };
         assert!(
             validate_and_build(
                 &parts,
                 &Completion {
-                    checksum: Some(wrong),
-                    ..base.clone()
+                    checksum: Some(wrong_checksum),
+                    ..base_completion.clone()
                 },
                 None
             )
@@ -642,7 +658,7 @@ mod tests {
                 &parts,
                 &Completion {
                     size: Some(1),
-                    ..base.clone()
+                    ..base_completion.clone()
                 },
                 None
             )
@@ -653,7 +669,7 @@ mod tests {
                 &parts,
                 &Completion {
                     full_object: Some(false),
-                    ..base
+                    ..base_completion
                 },
                 None
             )

@@ -16,7 +16,7 @@ pub struct UploadsRequest {
     pub delimiter: Option<String>,
     /// The key marker and upload id marker. Without an upload id, all uploads of that key are
     /// skipped.
-    pub after: Option<(String, Option<UploadId>)>,
+    pub start_after: Option<(String, Option<UploadId>)>,
     /// Maximum number of entries; capped at 1,000.
     pub limit: u32,
 }
@@ -29,7 +29,7 @@ pub struct UploadsPage {
     /// Common prefixes.
     pub prefixes: BTreeSet<String>,
     /// The markers for the next page, if there is one.
-    pub next: Option<(String, Option<UploadId>)>,
+    pub next_marker: Option<(String, Option<UploadId>)>,
 }
 
 /// Lists uploads in progress, over all metadata groups.
@@ -42,16 +42,16 @@ pub async fn list(
     let mut listing = UploadsPage::default();
     // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
     let previous_prefix = request
-        .after
+        .start_after
         .as_ref()
         .and_then(|(key, _)| common_prefix(key, request));
-    let mut after = previous_prefix
+    let mut start_after = previous_prefix
         .as_deref()
-        .map(skip_prefix)
-        .or_else(|| request.after.clone());
-    let mut last_marker = request.after.clone();
+        .map(marker_after_prefix)
+        .or_else(|| request.start_after.clone());
+    let mut last_marker = request.start_after.clone();
     loop {
-        let batch = batch(backend, access, request, after.clone()).await?;
+        let batch = fetch_batch(backend, access, request, start_after.clone()).await?;
         if batch.is_empty() {
             return Ok(listing);
         }
@@ -61,24 +61,27 @@ pub async fn list(
                 previous_prefix.as_ref() == Some(prefix) || listing.prefixes.contains(prefix)
             };
             if prefix.as_ref().is_some_and(is_listed) {
-                if after.as_ref().is_none_or(|(key, _)| *key < upload.key) {
-                    after = Some((upload.key, None));
+                if start_after
+                    .as_ref()
+                    .is_none_or(|(key, _)| *key < upload.key)
+                {
+                    start_after = Some((upload.key, None));
                 }
                 continue;
             }
             if listing.uploads.len() + listing.prefixes.len() == limit {
-                listing.next = last_marker;
+                listing.next_marker = last_marker;
                 return Ok(listing);
             }
             match prefix {
                 Some(prefix) => {
-                    after = Some(skip_prefix(&prefix));
+                    start_after = Some(marker_after_prefix(&prefix));
                     last_marker = Some((prefix.clone(), None));
                     listing.prefixes.insert(prefix);
                 }
                 None => {
-                    after = Some((upload.key.clone(), Some(upload.upload)));
-                    last_marker.clone_from(&after);
+                    start_after = Some((upload.key.clone(), Some(upload.upload)));
+                    last_marker.clone_from(&start_after);
                     listing.uploads.push(upload);
                 }
             }
@@ -87,7 +90,7 @@ pub async fn list(
 }
 
 /// Returns a marker past almost all keys with this prefix; any others are skipped individually.
-fn skip_prefix(prefix: &str) -> (String, Option<UploadId>) {
+fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }
 
@@ -102,22 +105,25 @@ fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
 }
 
 /// Returns up to 1,000 uploads after `start_after`, merged from all groups in order.
-async fn batch(
+async fn fetch_batch(
     backend: &dyn Backend,
     access: &AccessRequest,
     request: &UploadsRequest,
-    after: Option<(String, Option<UploadId>)>,
+    start_after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
-    let (mut merged, groups) = (Vec::new(), backend.index_groups());
+    let (mut merged_uploads, groups) = (Vec::new(), backend.index_groups());
     for group in groups.iter().copied() {
-        let query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
+        let build_query = |bucket: &AuthorizedBucket| IndexQuery::Uploads {
             bucket: bucket.id,
             prefix: request.prefix.clone(),
-            after: after.clone(),
+            after: start_after.clone(),
             limit: LIST_KEYS_MAX as u32,
         };
-        match backend.query(access, IndexGroup::Id(group), &query).await? {
-            IndexResponse::Uploads(uploads) => merged.extend(uploads),
+        match backend
+            .query(access, IndexGroup::Id(group), &build_query)
+            .await?
+        {
+            IndexResponse::Uploads(uploads) => merged_uploads.extend(uploads),
             _ => return Err(OpError::unexpected("Uploads")),
         }
     }
@@ -125,7 +131,7 @@ async fn batch(
     if backend.index_groups() != groups {
         return Err(MetadataError::GroupSplit.into());
     }
-    merged.sort_by(|a, b| (&a.key, a.upload).cmp(&(&b.key, b.upload)));
-    merged.truncate(LIST_KEYS_MAX);
-    Ok(merged)
+    merged_uploads.sort_by(|a, b| (&a.key, a.upload).cmp(&(&b.key, b.upload)));
+    merged_uploads.truncate(LIST_KEYS_MAX);
+    Ok(merged_uploads)
 }

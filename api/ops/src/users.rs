@@ -38,8 +38,8 @@ impl ConfigRefresher {
     /// long.
     pub async fn refresh(&self) -> Result<Arc<Config>, OpError> {
         let called_at = Instant::now();
-        let mut last = self.last_attempt.lock().await;
-        match &*last {
+        let mut last_attempt = self.last_attempt.lock().await;
+        match &*last_attempt {
             Some(RefreshAttempt {
                 failure: Some((failed_at, error)),
                 ..
@@ -47,28 +47,25 @@ impl ConfigRefresher {
                 return Err(error.clone());
             }
             Some(RefreshAttempt {
-                started_at: started,
+                started_at,
                 failure: None,
-            }) if *started >= called_at => {
+            }) if *started_at >= called_at => {
                 return Ok(self.backend.config());
             }
-            Some(RefreshAttempt {
-                started_at: started,
-                ..
-            }) => {
-                tokio::time::sleep_until(*started + MIN_REFRESH_INTERVAL).await;
+            Some(RefreshAttempt { started_at, .. }) => {
+                tokio::time::sleep_until(*started_at + MIN_REFRESH_INTERVAL).await;
             }
             None => {}
         }
-        let started = Instant::now();
+        let started_at = Instant::now();
         let response = self.backend.refresh_config().await;
-        let failed = response
+        let failure = response
             .as_ref()
             .err()
             .map(|error| (Instant::now(), error.clone()));
-        *last = Some(RefreshAttempt {
-            started_at: started,
-            failure: failed,
+        *last_attempt = Some(RefreshAttempt {
+            started_at,
+            failure,
         });
         response
     }

@@ -37,31 +37,34 @@ const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
 pub(super) struct ExpectedDigests {
-    digest: [u8; 32],
+    blake3_digest: [u8; 32],
     md5: Option<[u8; 16]>,
     checksum: Option<Checksum>,
-    kind: ChecksumKind,
+    checksum_kind: ChecksumKind,
 }
 
 impl ExpectedDigests {
     /// `kind` is the checksum algorithm to store if the client gives no checksum.
     pub(super) fn from_content(content: &Content, kind: ChecksumKind) -> Result<Self, Rejection> {
         let checksum = content.checksum.clone();
-        if let Some(declared) = &checksum
-            && (declared.value.len() != declared.kind.bytes() || declared.parts.is_some())
+        if let Some(declared_checksum) = &checksum
+            && (declared_checksum.value.len() != declared_checksum.kind.bytes()
+                || declared_checksum.parts.is_some())
         {
-            let text = format!(
+            let message = format!(
                 "Value for x-amz-checksum-{} header is invalid.",
-                name(declared.kind)
+                name(declared_checksum.kind)
             );
-            return Err(Rejection::new("InvalidRequest", text));
+            return Err(Rejection::new("InvalidRequest", message));
         }
-        let kind = checksum.as_ref().map_or(kind, |declared| declared.kind);
+        let kind = checksum
+            .as_ref()
+            .map_or(kind, |declared_checksum| declared_checksum.kind);
         Ok(Self {
-            digest: content.digest,
+            blake3_digest: content.digest,
             md5: content.md5,
             checksum,
-            kind,
+            checksum_kind: kind,
         })
     }
 }
@@ -74,7 +77,7 @@ pub(super) struct Body<'a> {
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
     hashers: Option<Hashers>,
-    digest: blake3::Hasher,
+    blake3_hasher: blake3::Hasher,
     expected: ExpectedDigests,
 }
 
@@ -86,19 +89,19 @@ enum Transfer<'a> {
 }
 
 struct Push<'a> {
-    id: u32,
+    request_id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Granted chunks that the client has not yet reported as written, oldest first.
     open_grants: VecDeque<(u32, Grant<Open>, Permit)>,
-    next_chunk: u32,
+    next_chunk_index: u32,
     granted_bytes: u64,
-    current: Option<ReceivedChunk>,
+    current_chunk: Option<ReceivedChunk>,
 }
 
 struct Pull {
     ranges: VecDeque<Remote>,
-    reads: VecDeque<(Completion<Buffer>, usize, Permit)>,
-    current: Option<ReceivedChunk>,
+    pending_reads: VecDeque<(Completion<Buffer>, usize, Permit)>,
+    current_chunk: Option<ReceivedChunk>,
 }
 
 /// A chunk that the client can no longer modify.
@@ -125,20 +128,20 @@ impl<'a> Body<'a> {
                 let slot_request = state
                     .slot
                     .as_ref()
-                    .filter(|slot_request| slot_request.content.len() as u64 == size);
+                    .filter(|slot_request| slot_request.content_range.len() as u64 == size);
                 let slot_request = slot_request.ok_or(SourceError::Truncated)?;
-                Transfer::Inline(&slot_request.buffer, slot_request.content.clone())
+                Transfer::Inline(&slot_request.buffer, slot_request.content_range.clone())
             }
             TransferMode::Push => {
                 let follow_ups = state.follow_ups.as_mut().ok_or(SourceError::Truncated)?;
-                let open = VecDeque::new();
+                let open_grants = VecDeque::new();
                 Transfer::Push(Push {
-                    id: state.id,
+                    request_id: state.id,
                     follow_ups,
-                    open_grants: open,
-                    next_chunk: 0,
+                    open_grants,
+                    next_chunk_index: 0,
                     granted_bytes: 0,
-                    current: None,
+                    current_chunk: None,
                 })
             }
             TransferMode::Pull(ranges) => {
@@ -149,8 +152,8 @@ impl<'a> Body<'a> {
                 let ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
                 Transfer::Pull(Pull {
                     ranges,
-                    reads: VecDeque::new(),
-                    current: None,
+                    pending_reads: VecDeque::new(),
+                    current_chunk: None,
                 })
             }
         };
@@ -163,8 +166,8 @@ impl<'a> Body<'a> {
                 context.shared.idle_timeout.scaled(),
                 RATE_CHECK_WINDOW.scaled(),
             ),
-            hashers: Some(Hashers::new([expected.kind])),
-            digest: blake3::Hasher::new(),
+            hashers: Some(Hashers::new([expected.checksum_kind])),
+            blake3_hasher: blake3::Hasher::new(),
             expected,
         })
     }
@@ -173,14 +176,14 @@ impl<'a> Body<'a> {
     /// WRITE would break the connection and all its other requests, and the client revokes its own
     /// grants as soon as it receives the rejection.
     pub(super) async fn drain(&mut self) {
-        let draining = async {
+        let drain_future = async {
             match &mut self.transfer {
                 Transfer::Inline(..) => {}
                 Transfer::Push(push) => push.drain().await,
                 Transfer::Pull(pull) => pull.drain().await,
             }
         };
-        if timeout(DRAIN_TIMEOUT.scaled(), draining).await.is_err() {
+        if timeout(DRAIN_TIMEOUT.scaled(), drain_future).await.is_err() {
             tracing::debug!("timed out draining the transfers of a rejected PUT");
         }
     }
@@ -195,64 +198,69 @@ impl Push<'_> {
         size: u64,
     ) -> Result<(), SourceError> {
         while self.open_grants.len() < CHUNKS_OPEN_MAX && self.granted_bytes < size {
-            let bytes = usize::try_from(size - self.granted_bytes)
+            let chunk_len = usize::try_from(size - self.granted_bytes)
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let Some((mut buffer, permit)) =
-                lease_chunk(&context.allocator, bytes, self.open_grants.is_empty()).await?
+                lease_chunk(&context.allocator, chunk_len, self.open_grants.is_empty()).await?
             else {
                 return Ok(());
             };
             // Zero the buffer, so that a client that skips the write cannot learn the buffer's
             // previous contents by guessing digests.
             buffer.fill(0);
-            let truncated = |_| SourceError::Truncated;
+            let to_truncated_error = |_| SourceError::Truncated;
             let grant =
                 context
                     .outgoing
                     .connection
-                    .grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
+                    .grant_write(buffer, 0..chunk_len, GRANT_TTL.scaled());
             let grant = grant.map_err(|_| SourceError::Truncated)?;
-            let (id, chunk, remote) = (self.id, self.next_chunk, grant.remote());
-            self.open_grants.push_back((chunk, grant, permit));
-            self.next_chunk += 1;
-            self.granted_bytes += bytes as u64;
+            let (id, chunk_index, remote) =
+                (self.request_id, self.next_chunk_index, grant.remote());
+            self.open_grants.push_back((chunk_index, grant, permit));
+            self.next_chunk_index += 1;
+            self.granted_bytes += chunk_len as u64;
             context
                 .outgoing
-                .send(&ToClient::WriteHere { id, chunk, remote })
+                .send(&ToClient::WriteHere {
+                    id,
+                    chunk: chunk_index,
+                    remote,
+                })
                 .await
-                .map_err(truncated)?;
+                .map_err(to_truncated_error)?;
         }
         Ok(())
     }
 
-    async fn next(
+    async fn next_received_chunk(
         &mut self,
         context: &SessionContext,
         size: u64,
-        pace: &mut SlowClientGuard,
+        slow_client_guard: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
         self.grant_chunks(context, size).await?;
-        let written = pace
+        let follow_up = slow_client_guard
             .wait(self.follow_ups.recv())
             .await
             .ok_or(SourceError::TimedOut)?;
-        let Some(FollowUp::Written(chunk)) = written else {
+        let Some(FollowUp::ChunkWritten(chunk_index)) = follow_up else {
             return Err(SourceError::Truncated);
         };
-        let first = self
+        let oldest_grant = self
             .open_grants
             .pop_front()
-            .filter(|(number, ..)| *number == chunk);
-        let Some((_, grant, permit)) = first else {
+            .filter(|(granted_index, ..)| *granted_index == chunk_index);
+        let Some((_, grant, permit)) = oldest_grant else {
             return Err(SourceError::Malformed(
                 "chunks must be written in order".to_owned(),
             ));
         };
-        let sealed = grant.seal().await;
-        let remaining = 0..sealed.len();
+        let sealed_grant = grant.seal().await;
+        let remaining = 0..sealed_grant.len();
         Ok(ReceivedChunk {
-            buffer: sealed.into_buffer(),
+            buffer: sealed_grant.into_buffer(),
             permit,
             remaining,
         })
@@ -261,7 +269,7 @@ impl Push<'_> {
     async fn drain(&mut self) {
         while !self.open_grants.is_empty() {
             match self.follow_ups.recv().await {
-                Some(FollowUp::Written(_)) => drop(self.open_grants.pop_front()),
+                Some(FollowUp::ChunkWritten(_)) => drop(self.open_grants.pop_front()),
                 Some(_) => {}
                 None => return,
             }
@@ -272,42 +280,54 @@ impl Push<'_> {
 impl Pull {
     /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
-        while self.reads.len() < CHUNKS_OPEN_MAX
+        while self.pending_reads.len() < CHUNKS_OPEN_MAX
             && let Some(range) = self.ranges.front_mut()
         {
-            let bytes = (range.bytes as usize).min(CHUNK_BYTES);
+            let chunk_len = (range.bytes as usize).min(CHUNK_BYTES);
             let Some((buffer, permit)) =
-                lease_chunk(&context.allocator, bytes, self.reads.is_empty()).await?
+                lease_chunk(&context.allocator, chunk_len, self.pending_reads.is_empty()).await?
             else {
                 return Ok(());
             };
-            let length = bytes as u32;
-            let source = range.sub(0, length).ok_or(SourceError::Truncated)?;
+            let length = chunk_len as u32;
+            let source = range.subrange(0, length).ok_or(SourceError::Truncated)?;
             match range
-                .sub(length, range.bytes - length)
+                .subrange(length, range.bytes - length)
                 .filter(|remaining| remaining.bytes > 0)
             {
                 Some(remaining) => *range = remaining,
                 None => drop(self.ranges.pop_front()),
             }
-            let read = context.outgoing.connection.post_read(buffer, source).await;
-            self.reads
-                .push_back((read.map_err(|_| SourceError::Truncated)?, bytes, permit));
+            let post_result = context.outgoing.connection.post_read(buffer, source).await;
+            self.pending_reads.push_back((
+                post_result.map_err(|_| SourceError::Truncated)?,
+                chunk_len,
+                permit,
+            ));
         }
         Ok(())
     }
 
-    async fn next(
+    async fn next_received_chunk(
         &mut self,
         context: &SessionContext,
-        pace: &mut SlowClientGuard,
+        slow_client_guard: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
         self.post_reads(context).await?;
-        let (read, ..) = self.reads.front_mut().ok_or(SourceError::Truncated)?;
+        let (pending_read, ..) = self
+            .pending_reads
+            .front_mut()
+            .ok_or(SourceError::Truncated)?;
         // Leave the READ queued until it completes, since this future may be dropped meanwhile.
-        let read = pace.wait(read).await.ok_or(SourceError::TimedOut)?;
-        let (_, bytes, permit) = self.reads.pop_front().ok_or(SourceError::Truncated)?;
-        let buffer = read.map_err(|_| SourceError::Truncated)?;
+        let read_result = slow_client_guard
+            .wait(pending_read)
+            .await
+            .ok_or(SourceError::TimedOut)?;
+        let (_, bytes, permit) = self
+            .pending_reads
+            .pop_front()
+            .ok_or(SourceError::Truncated)?;
+        let buffer = read_result.map_err(|_| SourceError::Truncated)?;
         Ok(ReceivedChunk {
             buffer,
             permit,
@@ -316,7 +336,7 @@ impl Pull {
     }
 
     async fn drain(&mut self) {
-        while let Some((read, ..)) = self.reads.pop_front() {
+        while let Some((read, ..)) = self.pending_reads.pop_front() {
             let _ = read.await;
         }
     }
@@ -325,37 +345,37 @@ impl Pull {
 async fn lease_chunk(
     allocator: &ClientAllocator,
     bytes: usize,
-    wait: bool,
+    should_wait: bool,
 ) -> Result<Option<(Buffer, Permit)>, SourceError> {
     match allocator.try_lease(bytes) {
-        None if wait => allocator
+        None if should_wait => allocator
             .lease(bytes)
             .await
             .map(Some)
             .map_err(|_| SourceError::NoMemory),
-        leased => Ok(leased),
+        lease => Ok(lease),
     }
 }
 
 /// Copies as much of `remaining` as fits, and returns the byte count.
-fn copy(from: &[u8], remaining: &mut Range<usize>, into: &mut [u8]) -> usize {
-    let bytes = remaining.len().min(into.len());
-    let source = from
+fn copy_remaining(input: &[u8], remaining: &mut Range<usize>, output: &mut [u8]) -> usize {
+    let bytes = remaining.len().min(output.len());
+    let source = input
         .get(remaining.start..remaining.start + bytes)
         .unwrap_or_default();
-    if let Some(into) = into.get_mut(..source.len()) {
-        into.copy_from_slice(source);
+    if let Some(output) = output.get_mut(..source.len()) {
+        output.copy_from_slice(source);
     }
     remaining.start += source.len();
     source.len()
 }
 
 /// Like `copy_remaining`, for a chunk, which is released after its last byte.
-pub(super) fn copy_chunk(current: &mut Option<ReceivedChunk>, into: &mut [u8]) -> usize {
-    let Some(chunk) = current else { return 0 };
-    let bytes = copy(&chunk.buffer, &mut chunk.remaining, into);
+pub(super) fn copy_chunk(current_chunk: &mut Option<ReceivedChunk>, output: &mut [u8]) -> usize {
+    let Some(chunk) = current_chunk else { return 0 };
+    let bytes = copy_remaining(&chunk.buffer, &mut chunk.remaining, output);
     if chunk.remaining.is_empty()
-        && let Some(ReceivedChunk { buffer, permit, .. }) = current.take()
+        && let Some(ReceivedChunk { buffer, permit, .. }) = current_chunk.take()
     {
         drop((buffer, permit));
     }
@@ -368,33 +388,39 @@ impl Source for Body<'_> {
         self.size
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        if self.bytes_read == self.size || into.is_empty() {
+    async fn read(&mut self, output: &mut [u8]) -> Result<usize, SourceError> {
+        if self.bytes_read == self.size || output.is_empty() {
             return Ok(0);
         }
         let bytes = match &mut self.transfer {
-            Transfer::Inline(buffer, remaining) => copy(buffer, remaining, into),
+            Transfer::Inline(buffer, remaining) => copy_remaining(buffer, remaining, output),
             Transfer::Push(push) => {
-                if push.current.is_none() {
-                    push.current = Some(
-                        push.next(self.context, self.size, &mut self.slow_client_guard)
+                if push.current_chunk.is_none() {
+                    push.current_chunk = Some(
+                        push.next_received_chunk(
+                            self.context,
+                            self.size,
+                            &mut self.slow_client_guard,
+                        )
+                        .await?,
+                    );
+                }
+                copy_chunk(&mut push.current_chunk, output)
+            }
+            Transfer::Pull(pull) => {
+                if pull.current_chunk.is_none() {
+                    pull.current_chunk = Some(
+                        pull.next_received_chunk(self.context, &mut self.slow_client_guard)
                             .await?,
                     );
                 }
-                copy_chunk(&mut push.current, into)
-            }
-            Transfer::Pull(pull) => {
-                if pull.current.is_none() {
-                    pull.current =
-                        Some(pull.next(self.context, &mut self.slow_client_guard).await?);
-                }
-                copy_chunk(&mut pull.current, into)
+                copy_chunk(&mut pull.current_chunk, output)
             }
         };
-        let data = into.get(..bytes).unwrap_or_default();
+        let data = output.get(..bytes).unwrap_or_default();
         self.slow_client_guard.record_received(data.len());
         self.bytes_read += data.len() as u64;
-        self.digest.update(data);
+        self.blake3_hasher.update(data);
         if let Some(hashers) = &mut self.hashers {
             hashers.update(data);
         }
@@ -417,7 +443,7 @@ impl Source for Body<'_> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        if self.digest.finalize() != blake3::Hash::from_bytes(self.expected.digest) {
+        if self.blake3_hasher.finalize() != blake3::Hash::from_bytes(self.expected.blake3_digest) {
             return Err(SourceError::SignatureMismatch);
         }
         let checksums = hashers.finish(&digests);
@@ -425,8 +451,8 @@ impl Source for Body<'_> {
             return Err(SourceError::Md5Mismatch);
         }
         match &self.expected.checksum {
-            Some(declared) if !checksums.contains(declared) => {
-                Err(SourceError::ChecksumMismatch(name(declared.kind)))
+            Some(declared_checksum) if !checksums.contains(declared_checksum) => {
+                Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)))
             }
             _ => Ok(BodySummary {
                 etag: digests.etag,

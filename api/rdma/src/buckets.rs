@@ -3,7 +3,7 @@
 
 use crate::context::{RequestState, SessionContext};
 use crate::listing::{EntryStream, ListingParams, invalid_token};
-use crate::objects::{access_request, for_operation};
+use crate::objects::{access_for_operation, access_request};
 use tenfour_access::acl_request::RequestedAcl as Acl;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
@@ -30,7 +30,7 @@ impl SessionContext {
             Operation::List {
                 prefix,
                 delimiter,
-                from,
+                start: from,
                 limit,
                 window,
             } if name.is_empty() => {
@@ -38,9 +38,9 @@ impl SessionContext {
                     ListingParams {
                         prefix,
                         delimiter,
-                        from,
+                        start: from,
                         limit,
-                        window,
+                        initial_credit: window,
                     },
                     state,
                 )
@@ -51,7 +51,7 @@ impl SessionContext {
             } if headers.0.is_empty() && content.size == 0 => self.create_bucket(name).await,
             Operation::Delete { .. } => {
                 let access = access_request(self, name, expected_owner)?;
-                let access = for_operation(
+                let access = access_for_operation(
                     &access,
                     "DeleteBucket",
                     None,
@@ -95,30 +95,31 @@ impl SessionContext {
     /// creation time.
     async fn list_buckets(
         &self,
-        listing: ListingParams,
+        params: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let after = match listing.from {
+        let start_after = match params.start {
             From::Start => String::new(),
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
             From::After(_) | From::Token(_) => return Err(invalid_token()),
         };
         let (_, all_buckets) = buckets::list(&*self.shared.backend, &self.requester).await?;
-        let is_in_range = |name: &str| name.starts_with(&listing.prefix) && name > after.as_str();
+        let is_in_range =
+            |name: &str| name.starts_with(&params.prefix) && name > start_after.as_str();
         let mut page: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| is_in_range(bucket.name.as_str()))
             .map(name_and_creation_time)
             .collect();
-        let limit = usize::try_from(listing.limit).unwrap_or(usize::MAX);
+        let limit = usize::try_from(params.limit).unwrap_or(usize::MAX);
         let is_truncated = page.len() > limit;
         page.truncate(limit);
-        let next = page
+        let next_token = page
             .last()
             .filter(|_| is_truncated)
             .map(|(name, _)| name.clone());
-        let entries = page.len() as u64;
-        let mut stream = EntryStream::new(self, listing.window, state)?;
+        let entry_count = page.len() as u64;
+        let mut stream = EntryStream::new(self, params.initial_credit, state)?;
         for (key, modified_ms) in page {
             let entry = Entry::Object {
                 key,
@@ -130,7 +131,10 @@ impl SessionContext {
             stream.push(entry).await?;
         }
         stream.flush().await?;
-        Ok(Response::Listed { entries, next })
+        Ok(Response::Listed {
+            entries: entry_count,
+            continuation_token: next_token,
+        })
     }
 }
 

@@ -28,7 +28,7 @@ impl Outgoing {
     /// error.
     pub(super) async fn send(&self, message: &ToClient) -> Result<(), OperationError> {
         let mut sealer = self.sealer.lock().await;
-        let frame = frame(&sealer, message)?;
+        let frame = encode_frame(&sealer, message)?;
         self.connection.post_send(frame).await?;
         sealer.advance();
         Ok(())
@@ -42,7 +42,7 @@ impl Outgoing {
         message: &ToClient,
     ) -> Result<Completion<()>, OperationError> {
         let mut sealer = self.sealer.lock().await;
-        let frame = frame(&sealer, message)?;
+        let frame = encode_frame(&sealer, message)?;
         let completion = self
             .connection
             .post_write_then_send(source, destination, frame)
@@ -52,7 +52,7 @@ impl Outgoing {
     }
 }
 
-fn frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
+fn encode_frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
     let message = message.to_bytes();
     if message.len() > BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);

@@ -34,7 +34,7 @@ pub(super) struct ServerState {
     pub(super) idle_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
     pub(super) audit: AuditLog,
-    pub(super) requests: Arc<RequestCounters>,
+    pub(super) request_counters: Arc<RequestCounters>,
 }
 
 /// State shared by the tasks of one session.
@@ -56,7 +56,7 @@ pub(super) struct SlotRequest {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
     /// The range of the PUT's data in `buffer`.
-    pub(super) content: std::ops::Range<usize>,
+    pub(super) content_range: std::ops::Range<usize>,
 }
 
 /// Per-request state.
@@ -68,7 +68,7 @@ pub(super) struct RequestState {
     pub(super) customer_key: Option<CustomerKey>,
     /// The transports that carried the request's shards.
     pub(super) transports: Transports,
-    pub(super) started: Instant,
+    pub(super) started_at: Instant,
     pub(super) audit: AuditInfo,
     pub(super) metrics: Option<RequestMetricsRecorder>,
 }
@@ -91,7 +91,7 @@ impl RequestState {
             follow_ups: None,
             customer_key: None,
             transports: Transports::default(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             audit: AuditInfo::default(),
             metrics: None,
         }
@@ -104,7 +104,7 @@ pub(super) type FinalWrite = Option<(Frozen, Remote, Permit)>;
 impl SessionContext {
     /// Starts a request's metrics and audit record. Rejects the request if the audit log is
     /// required but unavailable.
-    pub(super) fn begin_audit(
+    pub(super) fn start_audit(
         &self,
         state: &mut RequestState,
         request: &Request,
@@ -112,7 +112,7 @@ impl SessionContext {
         self.shared.key_usage.record(&self.requester, "s3");
         let config = self.shared.backend.config();
         state.metrics = Some(RequestMetricsRecorder::new(
-            &self.shared.requests,
+            &self.shared.request_counters,
             request,
             &config,
         ));
@@ -131,7 +131,7 @@ impl SessionContext {
         // The client's address is not known here.
         let request_context = RequestContext::new(None, &self.request_id(state.id));
         state.audit = AuditInfo {
-            method: method(&request.operation),
+            method: method_name(&request.operation),
             path,
             request_context: Some(request_context),
             audit_unavailable,
@@ -158,22 +158,22 @@ impl SessionContext {
         if self.shared.audit.is_enabled() {
             self.write_audit_record(&state, &result);
         }
-        let outcome = Outcome::from_result(&result, state.started);
+        let outcome = Outcome::from_result(&result, state.started_at);
         let RequestState {
             id,
             slot: slot_request,
             transports,
-            started,
+            started_at,
             metrics,
             ..
         } = state;
         let slot = slot_request
             .and_then(|slot_request| self.slots.regrant(slot_request.index, slot_request.buffer));
-        let fabric = transports.to_string();
+        let transport_names = transports.to_string();
         let reply = ToClient::Reply {
             id,
             slot,
-            fabric,
+            fabric: transport_names,
             result: result.map_err(native::Refusal::from),
         };
         self.in_flight.lock().remove(&id);
@@ -197,7 +197,7 @@ impl SessionContext {
             tracing::debug!(%error, "failed to send a response");
         }
         if let Some(metrics) = metrics {
-            metrics.record(&self.shared.requests, started, &outcome, || {
+            metrics.record(&self.shared.request_counters, started_at, &outcome, || {
                 self.request_id(id)
             });
         }
@@ -206,16 +206,18 @@ impl SessionContext {
     /// Writes the audit record. The native protocol has error codes, but no HTTP status.
     fn write_audit_record(
         &self,
-        RequestState { started, audit, .. }: &RequestState,
+        RequestState {
+            started_at, audit, ..
+        }: &RequestState,
         result: &Result<Response, Rejection>,
     ) {
-        let duration = started.elapsed();
+        let duration = started_at.elapsed();
         let duration_ms = u64::try_from(duration.as_millis()).unwrap_or_default();
         let bytes_sent = match result {
             Ok(Response::Read {
-                range: (first, end),
+                range: (start, end),
                 ..
-            }) => end - first,
+            }) => end - start,
             _ => 0,
         };
         let request_context = audit.request_context.as_ref();
@@ -223,7 +225,7 @@ impl SessionContext {
         self.shared.audit.write(&Record {
             time_ms: now_ms().saturating_sub(duration_ms),
             request_id: request_context.map_or("", |request_context| &*request_context.id),
-            source: None,
+            client_ip: None,
             transport: "rdma",
             access_key: Some(&self.requester.access_key),
             verdict: verdict.as_ref(),
@@ -242,7 +244,7 @@ impl SessionContext {
     }
 }
 
-fn method(operation: &Operation) -> &'static str {
+fn method_name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Get { .. } => "GET",
         Operation::Head(_) => "HEAD",

@@ -8,7 +8,7 @@ use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_ops::condition_keys;
 use tenfour_ops::encryption::request_headers::{
-    self, AES256, OBJECT_KEY_HEADERS, conflicting_modes, is_encryption_header,
+    self, AES256, OBJECT_KEY_HEADERS, conflicting_modes_error, is_encryption_header,
 };
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::AccessRequest;
@@ -17,16 +17,16 @@ use tenfour_types::native::{self, Request};
 
 impl SessionContext {
     /// Validates the customer key that was sent with a request.
-    pub(super) fn customer_key(
+    pub(super) fn validate_customer_key(
         &self,
         request: &Request,
         key: Option<native::CustomerKey>,
     ) -> Result<Option<CustomerKey>, Rejection> {
         let Some(key) = key else { return Ok(None) };
         if !self.outgoing.connection.is_encrypted() {
-            let text = "A request with a customer-provided key (SSE-C) must be made over an encrypted \
+            let message = "A request with a customer-provided key (SSE-C) must be made over an encrypted \
                  connection.";
-            return Err(Rejection::new("InvalidRequest", text));
+            return Err(Rejection::new("InvalidRequest", message));
         }
         if !request.takes_customer_key() {
             return Err(Rejection::new(
@@ -64,14 +64,16 @@ pub(super) fn take_requested_encryption(
     .into_iter()
     .any(|name| headers.get(name).is_some())
     {
-        let text = "Over RDMA, a customer-provided key (SSE-C) cannot be sent in headers. Pass it to the \
+        let message = "Over RDMA, a customer-provided key (SSE-C) cannot be sent in headers. Pass it to the \
              client as its customer key.";
-        return Err(Rejection::new("InvalidRequest", text));
+        return Err(Rejection::new("InvalidRequest", message));
     }
-    let requested = request_headers::parse_for_write(|name| headers.get(name), false)?;
+    let encryption_request = request_headers::parse_for_write(|name| headers.get(name), false)?;
     headers.0.retain(|(name, _)| !is_encryption_header(name));
-    match (requested, key) {
-        (Some(_), Some(_)) => Err(conflicting_modes()),
-        (requested, key) => Ok(key.map(EncryptionRequest::Customer).or(requested)),
+    match (encryption_request, key) {
+        (Some(_), Some(_)) => Err(conflicting_modes_error()),
+        (encryption_request, key) => {
+            Ok(key.map(EncryptionRequest::Customer).or(encryption_request))
+        }
     }
 }

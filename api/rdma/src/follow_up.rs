@@ -8,9 +8,9 @@ use tenfour_types::native::{
 use tokio::sync::mpsc;
 
 pub(super) enum FollowUp {
-    Written(u32),
+    ChunkWritten(u32),
     Parts(Vec<NamedPart>),
-    Entries(u32),
+    ListingCredit(u32),
 }
 
 /// The queue for a request's follow-up messages, and the kind that it accepts.
@@ -19,18 +19,18 @@ pub(super) type FollowUpSender = (FollowUpKind, mpsc::Sender<FollowUp>);
 /// The kind of follow-up message that a request accepts.
 #[derive(Clone, Copy)]
 pub(super) enum FollowUpKind {
-    Written,
+    ChunkWritten,
     Parts,
-    Entries,
+    ListingCredit,
 }
 
 impl FollowUpKind {
     pub(super) fn for_operation(operation: &Operation) -> Option<Self> {
         match operation {
             Operation::Put { content, .. } | Operation::UploadPart { content, .. } => {
-                (content.mode == TransferMode::Push).then_some(Self::Written)
+                (content.mode == TransferMode::Push).then_some(Self::ChunkWritten)
             }
-            Operation::List { .. } => Some(Self::Entries),
+            Operation::List { .. } => Some(Self::ListingCredit),
             Operation::CompleteUpload { .. } => Some(Self::Parts),
             _ => None,
         }
@@ -38,7 +38,8 @@ impl FollowUpKind {
 
     pub(super) fn accepts(self, follow_up: &FollowUp) -> bool {
         match (self, follow_up) {
-            (Self::Written, FollowUp::Written(_)) | (Self::Entries, FollowUp::Entries(_)) => true,
+            (Self::ChunkWritten, FollowUp::ChunkWritten(_))
+            | (Self::ListingCredit, FollowUp::ListingCredit(_)) => true,
             (Self::Parts, FollowUp::Parts(parts)) => parts.len() <= PARTS_PER_MESSAGE_MAX,
             _ => false,
         }
@@ -47,9 +48,9 @@ impl FollowUpKind {
     /// Maximum number of follow-up messages of this kind that a conforming client has outstanding.
     pub(super) fn queue_capacity(self) -> usize {
         match self {
-            Self::Written => CHUNKS_OPEN_MAX,
+            Self::ChunkWritten => CHUNKS_OPEN_MAX,
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),
-            Self::Entries => LIST_WINDOW_MAX as usize,
+            Self::ListingCredit => LIST_WINDOW_MAX as usize,
         }
     }
 }

@@ -72,7 +72,7 @@ pub struct RdmaConfig {
     /// The audit log; disabled by default.
     pub audit: AuditLog,
     /// Request metrics; a private set by default.
-    pub requests: Arc<RequestCounters>,
+    pub request_counters: Arc<RequestCounters>,
 }
 
 impl RdmaConfig {
@@ -90,7 +90,7 @@ impl RdmaConfig {
             encryption: WireEncryption::default(),
             tunables: Tunables::default(),
             audit: AuditLog::default(),
-            requests: Arc::default(),
+            request_counters: Arc::default(),
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
-use crate::objects::for_operation;
+use crate::objects::access_for_operation;
 use tenfour_metadata_client::api::ListEntry;
 use tenfour_metadata_client::api::index::{self, VersionListEntry};
 use tenfour_ops::listing::{self, PageRequest};
@@ -27,52 +27,51 @@ const FLUSH_THRESHOLD_BYTES: usize = BODY_BYTES_MAX - ENTRY_OVERHEAD_BYTES - KEY
 pub(super) struct ListingParams {
     pub(super) prefix: String,
     pub(super) delimiter: String,
-    pub(super) from: From,
+    pub(super) start: From,
     pub(super) limit: u64,
-    pub(super) window: u32,
+    pub(super) initial_credit: u32,
 }
 
 impl SessionContext {
     pub(super) async fn list(
         &self,
         access: &AccessRequest,
-        listing: ListingParams,
+        params: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = &listing_access(access, "ListObjectsV2", &listing);
-        let mut stream = EntryStream::new(self, listing.window, state)?;
-        let mut after = match listing.from {
+        let access = &listing_access(access, "ListObjectsV2", &params);
+        let mut stream = EntryStream::new(self, params.initial_credit, state)?;
+        let mut start_after = match params.start {
             From::Start => None,
             From::After(key) => Some(key).filter(|key| !key.is_empty()),
             From::Token(token) => Some(listing::parse_token(&token).ok_or_else(invalid_token)?),
         };
         let mut entries_sent = 0;
         loop {
-            let limit = u32::try_from((listing.limit - entries_sent).min(LIST_KEYS_MAX as u64))
+            let limit = u32::try_from((params.limit - entries_sent).min(LIST_KEYS_MAX as u64))
                 .unwrap_or(u32::MAX);
             let request = PageRequest {
-                prefix: listing.prefix.clone(),
-                delimiter: Some(listing.delimiter.clone())
-                    .filter(|delimiter| !delimiter.is_empty()),
-                after: after.take(),
+                prefix: params.prefix.clone(),
+                delimiter: Some(params.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
+                start_after: start_after.take(),
                 limit,
             };
-            let page = listing::page(&*self.shared.backend, access, &request).await?;
-            after = page.entries.last().map(|entry| entry.sort_key().to_owned());
+            let page = listing::list_page(&*self.shared.backend, access, &request).await?;
+            start_after = page.entries.last().map(|entry| entry.sort_key().to_owned());
             entries_sent += page.entries.len() as u64;
             for entry in page.entries {
                 stream.push(to_wire_entry(entry)).await?;
             }
-            if !page.has_more || entries_sent >= listing.limit {
+            if !page.has_more || entries_sent >= params.limit {
                 stream.flush().await?;
-                let next = if page.has_more {
-                    after.as_deref().map(listing::encode_token)
+                let next_token = if page.has_more {
+                    start_after.as_deref().map(listing::encode_token)
                 } else {
                     None
                 };
                 return Ok(Response::Listed {
                     entries: entries_sent,
-                    next,
+                    continuation_token: next_token,
                 });
             }
         }
@@ -82,30 +81,30 @@ impl SessionContext {
     pub(super) async fn list_versions(
         &self,
         access: &AccessRequest,
-        listing: ListingParams,
+        params: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = &listing_access(access, "ListObjectVersions", &listing);
-        let mut stream = EntryStream::new(self, listing.window, state)?;
-        let mut after = match listing.from {
+        let access = &listing_access(access, "ListObjectVersions", &params);
+        let mut stream = EntryStream::new(self, params.initial_credit, state)?;
+        let mut start_after = match params.start {
             From::Start => None,
             From::After(key) => Some((key, None)).filter(|(key, _)| !key.is_empty()),
             From::Token(token) => Some(parse_version_token(&token).ok_or_else(invalid_token)?),
         };
         let mut entries_sent = 0;
         loop {
-            let limit = u32::try_from((listing.limit - entries_sent).min(LIST_KEYS_MAX as u64))
+            let limit = u32::try_from((params.limit - entries_sent).min(LIST_KEYS_MAX as u64))
                 .unwrap_or(u32::MAX);
             let request = PageRequest {
-                prefix: listing.prefix.clone(),
-                delimiter: Some(listing.delimiter.clone())
-                    .filter(|delimiter| !delimiter.is_empty()),
-                after: None,
+                prefix: params.prefix.clone(),
+                delimiter: Some(params.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
+                start_after: None,
                 limit,
             };
             let page =
-                listing::versions(&*self.shared.backend, access, &request, after.take()).await?;
-            after = page.entries.last().map(|entry| match entry {
+                listing::list_versions(&*self.shared.backend, access, &request, start_after.take())
+                    .await?;
+            start_after = page.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
                 }
@@ -115,14 +114,14 @@ impl SessionContext {
             for entry in page.entries {
                 stream.push(to_wire_version(entry)).await?;
             }
-            if !page.is_truncated || entries_sent >= listing.limit {
+            if !page.is_truncated || entries_sent >= params.limit {
                 stream.flush().await?;
-                let next = after
+                let next_token = start_after
                     .filter(|_| page.is_truncated)
-                    .map(|(key, version)| version_token(&key, version));
+                    .map(|(key, version)| encode_version_token(&key, version));
                 return Ok(Response::Listed {
                     entries: entries_sent,
-                    next,
+                    continuation_token: next_token,
                 });
             }
         }
@@ -132,12 +131,12 @@ impl SessionContext {
 fn listing_access(
     access: &AccessRequest,
     operation: &str,
-    listing: &ListingParams,
+    params: &ListingParams,
 ) -> AccessRequest {
     let condition_keys = [
-        ("s3:prefix", listing.prefix.clone()),
-        ("s3:delimiter", listing.delimiter.clone()),
-        ("s3:max-keys", listing.limit.to_string()),
+        ("s3:prefix", params.prefix.clone()),
+        ("s3:delimiter", params.delimiter.clone()),
+        ("s3:max-keys", params.limit.to_string()),
     ];
     // As over HTTP, an empty prefix is a condition value, but an empty delimiter is absent.
     let condition_keys = condition_keys
@@ -146,7 +145,7 @@ fn listing_access(
     let condition_keys = condition_keys
         .map(|(key, value)| (key.to_owned(), value))
         .collect();
-    for_operation(
+    access_for_operation(
         access,
         operation,
         None,
@@ -165,7 +164,7 @@ pub(super) fn invalid_token() -> Rejection {
 
 /// Builds the continuation token after a version: its id, if any, a space, and the key. These are
 /// S3's version id marker and key marker.
-fn version_token(key: &str, version: Option<VersionRef>) -> String {
+fn encode_version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
         Some(VersionRef::Id(id)) => format!("{} {key}", id.to_marker()),
         _ => format!(" {key}"),
@@ -238,7 +237,7 @@ fn to_wire_version(entry: VersionListEntry) -> VersionEntry {
 /// An entry of an object or version listing.
 pub(super) trait ListingEntry: Sized {
     fn name(&self) -> &str;
-    fn message(id: u32, entries: Vec<Self>) -> ToClient;
+    fn to_message(id: u32, entries: Vec<Self>) -> ToClient;
 }
 
 impl ListingEntry for Entry {
@@ -246,7 +245,7 @@ impl ListingEntry for Entry {
         let (Self::Object { key, .. } | Self::CommonPrefix(key)) = self;
         key
     }
-    fn message(id: u32, entries: Vec<Self>) -> ToClient {
+    fn to_message(id: u32, entries: Vec<Self>) -> ToClient {
         ToClient::Entries { id, entries }
     }
 }
@@ -256,7 +255,7 @@ impl ListingEntry for VersionEntry {
         let (Self::Version { key, .. } | Self::CommonPrefix(key)) = self;
         key
     }
-    fn message(id: u32, entries: Vec<Self>) -> ToClient {
+    fn to_message(id: u32, entries: Vec<Self>) -> ToClient {
         ToClient::Versions { id, entries }
     }
 }
@@ -264,18 +263,18 @@ impl ListingEntry for VersionEntry {
 /// Batches listing entries into messages of maximum size.
 pub(super) struct EntryStream<'a, E> {
     context: &'a SessionContext,
-    id: u32,
+    request_id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Number of messages that may be sent before more credit is needed.
     credit: u32,
     entries: Vec<E>,
-    bytes: usize,
+    buffered_bytes: usize,
 }
 
 impl<'a, E: ListingEntry> EntryStream<'a, E> {
     pub(super) fn new(
         context: &'a SessionContext,
-        window: u32,
+        initial_credit: u32,
         state: &'a mut RequestState,
     ) -> Result<Self, Rejection> {
         let id = state.id;
@@ -284,24 +283,27 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         };
         let mut stream = Self {
             context,
-            id,
+            request_id: id,
             follow_ups,
             credit: 0,
             entries: Vec::new(),
-            bytes: 0,
+            buffered_bytes: 0,
         };
-        stream.add_credit(window);
+        stream.add_credit(initial_credit);
         Ok(stream)
     }
 
-    fn add_credit(&mut self, messages: u32) {
-        self.credit = self.credit.saturating_add(messages).min(LIST_WINDOW_MAX);
+    fn add_credit(&mut self, message_count: u32) {
+        self.credit = self
+            .credit
+            .saturating_add(message_count)
+            .min(LIST_WINDOW_MAX);
     }
 
     pub(super) async fn push(&mut self, entry: E) -> Result<(), Rejection> {
-        self.bytes += entry.name().len() + ENTRY_OVERHEAD_BYTES;
+        self.buffered_bytes += entry.name().len() + ENTRY_OVERHEAD_BYTES;
         self.entries.push(entry);
-        if self.bytes > FLUSH_THRESHOLD_BYTES {
+        if self.buffered_bytes > FLUSH_THRESHOLD_BYTES {
             self.flush().await
         } else {
             Ok(())
@@ -319,7 +321,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             )
             .await
             {
-                Ok(Some(FollowUp::Entries(messages))) => self.add_credit(messages),
+                Ok(Some(FollowUp::ListingCredit(message_count))) => self.add_credit(message_count),
                 Ok(Some(_)) => {
                     return Err(SourceError::Malformed(
                         "unexpected follow-up message for a listing".into(),
@@ -331,8 +333,8 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             }
         }
         self.credit -= 1;
-        self.bytes = 0;
-        let message = E::message(self.id, std::mem::take(&mut self.entries));
+        self.buffered_bytes = 0;
+        let message = E::to_message(self.request_id, std::mem::take(&mut self.entries));
         self.context
             .outgoing
             .send(&message)

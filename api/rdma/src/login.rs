@@ -18,7 +18,7 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, now_ms};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Received};
 use tenfour_types::native::login::{Secrets, SigningKey, TransportBinding, day_number};
-use tenfour_types::native::{self, Greeting, LOGIN_DEADLINE_MS, Login, LoginResponse, SessionKeys};
+use tenfour_types::native::{self, Greeting, LOGIN_TIMEOUT_MS, Login, LoginResponse, SessionKeys};
 use tenfour_types::{DecodeError, Scaled, Wire as _};
 use thiserror::Error;
 use tokio::time::timeout;
@@ -73,13 +73,13 @@ impl Authenticator {
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
     ) -> Result<(Client, SessionKeys), LoginError> {
-        let exchange = self.exchange(connection, greetings);
-        timeout(Duration::from_millis(LOGIN_DEADLINE_MS).scaled(), exchange)
+        let exchange = self.exchange_proofs(connection, greetings);
+        timeout(Duration::from_millis(LOGIN_TIMEOUT_MS).scaled(), exchange)
             .await
             .map_err(|_| LoginError::TimedOut)?
     }
 
-    async fn exchange(
+    async fn exchange_proofs(
         &self,
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
@@ -88,14 +88,18 @@ impl Authenticator {
             return Err(LoginError::UnexpectedMessage);
         };
         let login = Login::from_bytes(&message)?;
-        let (name, binding) = (
+        let (provider_name, binding) = (
             connection.provider().to_string(),
             connection.channel_binding(),
         );
-        let transport =
-            TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
-        let transport = transport.ok_or(LoginError::EncryptionDowngraded)?;
-        match self.verify(&login, greetings, transport).await {
+        let transport_binding = TransportBinding::new(
+            &provider_name,
+            binding,
+            connection.requested_encryption(),
+            greetings.0,
+        );
+        let transport_binding = transport_binding.ok_or(LoginError::EncryptionDowngraded)?;
+        match self.verify(&login, greetings, transport_binding).await {
             Ok((client, secrets)) => {
                 send_response(
                     connection,
@@ -115,16 +119,17 @@ impl Authenticator {
         &self,
         login: &Login,
         greetings: (&Greeting, &Greeting),
-        transport: TransportBinding,
+        transport_binding: TransportBinding,
     ) -> Result<(Client, Secrets), native::Refusal> {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
         let is_recent =
             day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
         let is_login_valid = login.is_well_formed() && is_recent && login.region == self.region;
-        let check_proof =
-            |config: &Config| self.check_proof(config, login, greetings, transport, is_login_valid);
-        if let Ok(verified) = check_proof(&self.backend.config()) {
-            return Ok(verified);
+        let check_proof = |config: &Config| {
+            self.check_proof(config, login, greetings, transport_binding, is_login_valid)
+        };
+        if let Ok(client_and_secrets) = check_proof(&self.backend.config()) {
+            return Ok(client_and_secrets);
         }
         let refreshed_config = self
             .refresher
@@ -139,7 +144,7 @@ impl Authenticator {
         config: &Config,
         login: &Login,
         greetings: (&Greeting, &Greeting),
-        transport: TransportBinding,
+        transport_binding: TransportBinding,
         is_login_valid: bool,
     ) -> Result<(Client, Secrets), Rejection> {
         let (access_key, token) = login.credentials();
@@ -148,7 +153,7 @@ impl Authenticator {
             .get(&login.access_key)
             .filter(|user| user.enabled);
         let session_secret =
-            token.and_then(|_| Some(sessions::keys(config)?.secret_key(access_key)));
+            token.and_then(|_| Some(sessions::session_keyring(config)?.secret_key(access_key)));
         let known_secret = user.map(|user| user.secret_key.clone()).or(session_secret);
         let secret = known_secret.as_ref().unwrap_or(&self.dummy_secret);
         let key = SigningKey::derive(secret, &login.date, &login.region);
@@ -157,13 +162,19 @@ impl Authenticator {
             login.date.as_str(),
             login.region.as_str(),
         );
-        let secrets = Secrets::new(key, greetings.0, greetings.1, transport, credential_scope);
+        let secrets = Secrets::new(
+            key,
+            greetings.0,
+            greetings.1,
+            transport_binding,
+            credential_scope,
+        );
         let is_proof_valid = secrets.verify_client_proof(login.proof);
         if !(is_proof_valid && is_login_valid && known_secret.is_some()) {
-            return Err(invalid_credentials());
+            return Err(invalid_credentials_error());
         }
         let session = match token.filter(|_| user.is_none()) {
-            Some(token) => Some(session(config, token, access_key)?),
+            Some(token) => Some(open_session(config, token, access_key)?),
             None => None,
         };
         let access_key = if session.is_some() {
@@ -171,30 +182,30 @@ impl Authenticator {
         } else {
             &login.access_key
         };
-        let region = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
+        let region_condition = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
         let requester = Requester::new(access_key, secret)
             .with_session(session.as_ref())
-            .with_condition_keys(region);
+            .with_condition_keys(region_condition);
         let client = Client { requester, session };
         client
             .check_still_valid(config)
-            .map_err(|_| invalid_credentials())?;
+            .map_err(|_| invalid_credentials_error())?;
         Ok((client, secrets))
     }
 }
 
-fn invalid_credentials() -> Rejection {
-    let text = "The access key is unknown, or the login proof does not match its secret key, today's \
+fn invalid_credentials_error() -> Rejection {
+    let message = "The access key is unknown, or the login proof does not match its secret key, today's \
          date and this gateway's region.";
-    Rejection::new("AccessDenied", text)
+    Rejection::new("AccessDenied", message)
 }
 
 /// Opens the session of a client that has proved knowledge of its secret key.
-fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Rejection> {
-    match sessions::session(config, token, access_key, now_ms() / 1000) {
+fn open_session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Rejection> {
+    match sessions::verify_token(config, token, access_key, now_ms() / 1000) {
         Ok(session) => Ok(Arc::new(session)),
         Err(TokenError::Expired) => Err(expired_token_error()),
-        Err(TokenError::Invalid | TokenError::Newer) => Err(invalid_credentials()),
+        Err(TokenError::Invalid | TokenError::NewerThanConfig) => Err(invalid_credentials_error()),
     }
 }
 

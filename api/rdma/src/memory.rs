@@ -28,21 +28,21 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// No memory became available in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Exhausted;
+pub(super) struct MemoryExhausted;
 
 /// The client memory of an RDMA server.
-pub(super) struct Memory {
+pub(super) struct ClientMemoryManager {
     /// The fabric domain that accepts connections. `tcp` and `verbs` clients share its pool.
-    pub(super) shared: Domain,
+    pub(super) shared_domain: Domain,
     private_pool_bytes: usize,
     private_pools_max: usize,
     private_pool_permits: Arc<Semaphore>,
     private_pool_config: DomainConfig,
 }
 
-impl Memory {
+impl ClientMemoryManager {
     pub(super) fn open(config: &RdmaConfig) -> Result<Self, OpenError> {
-        let (providers, optional) = providers_of(&config.listen);
+        let (providers, optional_providers) = providers_of(&config.listen);
         let serves_shm = providers.contains(&Provider::Shm);
         let shared_bytes = match (serves_shm, providers.len()) {
             (true, 1) => 0,
@@ -55,14 +55,14 @@ impl Memory {
             0
         };
         let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let mut shared = DomainConfig::with_providers(
+        let mut shared_config = DomainConfig::with_providers(
             providers,
             "door",
             key.clone(),
             shared_bytes.max(UNIT_BYTES),
         );
-        shared.tunables = config.tunables.clone();
-        (shared.encryption, shared.encrypts_payloads) = (config.encryption, true);
+        shared_config.tunables = config.tunables.clone();
+        (shared_config.encryption, shared_config.encrypts_payloads) = (config.encryption, true);
         let mut private_pool_config =
             DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
         private_pool_config.tunables = config.tunables.clone();
@@ -71,7 +71,7 @@ impl Memory {
             private_pool_config.encrypts_payloads,
         ) = (config.encryption, true);
         Ok(Self {
-            shared: Domain::open_with_fallback(shared, &optional)?,
+            shared_domain: Domain::open_with_fallback(shared_config, &optional_providers)?,
             private_pool_bytes: config.shm_client_bytes,
             private_pools_max,
             private_pool_permits: Arc::new(Semaphore::new(private_pools_max)),
@@ -83,7 +83,7 @@ impl Memory {
     pub(super) fn for_client(&self, provider: Provider) -> Option<ClientMemory> {
         if provider != Provider::Shm {
             return Some(ClientMemory {
-                domain: self.shared.clone(),
+                domain: self.shared_domain.clone(),
                 private_pool_permit: None,
             });
         }
@@ -100,10 +100,10 @@ impl Memory {
 
     /// Returns the bytes held by clients.
     pub(super) fn used_bytes(&self) -> usize {
-        let shared = self.shared.pool();
+        let shared_pool = self.shared_domain.pool();
         let private_pools_in_use =
             self.private_pools_max - self.private_pool_permits.available_permits();
-        shared.capacity_bytes() - shared.free_bytes()
+        shared_pool.capacity_bytes() - shared_pool.free_bytes()
             + private_pools_in_use * self.private_pool_bytes
     }
 }
@@ -147,7 +147,7 @@ impl Drop for ClientMemory {
 #[derive(Clone)]
 pub(super) struct ClientAllocator {
     pool: Pool,
-    share: Option<Arc<Semaphore>>,
+    user_share: Option<Arc<Semaphore>>,
 }
 
 /// A charge against the user's share of the shared pool; `None` for a private pool.
@@ -165,35 +165,39 @@ pub(super) fn user_share_bytes(pool: &Pool) -> usize {
 
 impl ClientAllocator {
     /// `user_share` limits the user's use of a shared pool.
-    pub(super) fn new(pool: Pool, share: Option<Arc<Semaphore>>) -> Self {
-        Self { pool, share }
+    pub(super) fn new(pool: Pool, user_share: Option<Arc<Semaphore>>) -> Self {
+        Self { pool, user_share }
     }
 
     /// Waits for a buffer. To avoid deadlock, the caller must not hold a buffer that other requests
     /// are waiting for.
-    pub(super) async fn lease(&self, bytes: usize) -> Result<(Buffer, Permit), Exhausted> {
-        let leasing = async {
-            let permit = match self.share.clone() {
-                Some(share) => Some(
-                    share
+    pub(super) async fn lease(&self, bytes: usize) -> Result<(Buffer, Permit), MemoryExhausted> {
+        let lease_future = async {
+            let permit = match self.user_share.clone() {
+                Some(user_share) => Some(
+                    user_share
                         .acquire_many_owned(bytes_to_units(bytes))
                         .await
-                        .map_err(|_| Exhausted)?,
+                        .map_err(|_| MemoryExhausted)?,
                 ),
                 None => None,
             };
-            let buffer = self.pool.lease(bytes).await.map_err(|_| Exhausted)?;
+            let buffer = self.pool.lease(bytes).await.map_err(|_| MemoryExhausted)?;
             Ok((buffer, permit))
         };
-        timeout(ACQUIRE_TIMEOUT.scaled(), leasing)
+        timeout(ACQUIRE_TIMEOUT.scaled(), lease_future)
             .await
-            .map_err(|_| Exhausted)?
+            .map_err(|_| MemoryExhausted)?
     }
 
     /// Leases a buffer only if it is available now and no other request is waiting.
     pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, Permit)> {
-        let permit = match self.share.clone() {
-            Some(share) => Some(share.try_acquire_many_owned(bytes_to_units(bytes)).ok()?),
+        let permit = match self.user_share.clone() {
+            Some(user_share) => Some(
+                user_share
+                    .try_acquire_many_owned(bytes_to_units(bytes))
+                    .ok()?,
+            ),
             None => None,
         };
         Some((self.pool.try_lease(bytes)?, permit))

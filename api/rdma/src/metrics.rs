@@ -30,38 +30,42 @@ pub(super) struct Outcome {
 }
 
 impl RequestMetricsRecorder {
-    pub(super) fn new(requests: &RequestCounters, request: &Request, config: &Config) -> Self {
+    pub(super) fn new(
+        request_counters: &RequestCounters,
+        request: &Request,
+        config: &Config,
+    ) -> Self {
         let (name, _) = VersionSelector::split(&request.bucket);
         let bucket_resource = native::buckets::parse_resource(name);
         let name = bucket_resource.unwrap_or(name);
-        let exists =
+        let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
-        let counts_bucket = requests.has_bucket_counters() && exists(name);
-        let received = match &request.operation {
+        let has_bucket_counters = request_counters.has_bucket_counters() && bucket_exists(name);
+        let bytes_received = match &request.operation {
             native::Operation::Put { content, .. }
             | native::Operation::UploadPart { content, .. } => content.size,
             _ => 0,
         };
         Self {
             operation: Operation::from_native(&request.operation, bucket_resource.is_some()),
-            bucket: counts_bucket
-                .then(|| requests.bucket_counters(name, exists))
+            bucket: has_bucket_counters
+                .then(|| request_counters.bucket_counters(name, bucket_exists))
                 .flatten(),
             path: format!("/{name}/{}", request.key),
-            bytes_received: received,
+            bytes_received,
         }
     }
 
     /// Records the request after its response was sent.
     pub(super) fn record(
         &self,
-        requests: &RequestCounters,
-        started: Instant,
+        request_counters: &RequestCounters,
+        started_at: Instant,
         outcome: &Outcome,
-        id: impl FnOnce() -> String,
+        request_id: impl FnOnce() -> String,
     ) {
-        let elapsed = started.elapsed();
-        let record = CompletedRequest {
+        let elapsed = started_at.elapsed();
+        let completed_request = CompletedRequest {
             operation: self.operation,
             transport: RequestTransport::Rdma,
             status: Some(outcome.status),
@@ -76,9 +80,9 @@ impl RequestMetricsRecorder {
             bytes_sent: outcome.bytes_sent,
             bucket: self.bucket.as_deref(),
         };
-        requests.record(&record, || SlowRequest {
+        request_counters.record(&completed_request, || SlowRequest {
             time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
-            id: id(),
+            id: request_id(),
             path: percent_encode(&self.path),
             ..SlowRequest::default()
         });
@@ -86,20 +90,20 @@ impl RequestMetricsRecorder {
 }
 
 impl Outcome {
-    pub(super) fn from_result(result: &Result<Response, Rejection>, started: Instant) -> Self {
-        let (status, error, sent) = match result {
+    pub(super) fn from_result(result: &Result<Response, Rejection>, started_at: Instant) -> Self {
+        let (status, error, bytes_sent) = match result {
             Ok(Response::Read {
-                range: (first, end),
+                range: (start, end),
                 ..
-            }) => (200, None, end - first),
+            }) => (200, None, end - start),
             Ok(_) => (200, None, 0),
             Err(rejection) => (http_status(rejection), Some(rejection.code().to_owned()), 0),
         };
         Self {
             status,
             error,
-            bytes_sent: sent,
-            time_to_first_byte: started.elapsed(),
+            bytes_sent,
+            time_to_first_byte: started_at.elapsed(),
         }
     }
 }

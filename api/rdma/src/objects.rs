@@ -41,7 +41,7 @@ pub(super) fn access_request(
 
 /// Adds the actions and condition keys of the equivalent HTTP operation, so that both are
 /// authorized identically.
-pub(super) fn for_operation(
+pub(super) fn access_for_operation(
     access: &AccessRequest,
     operation: &str,
     key: Option<&str>,
@@ -56,10 +56,12 @@ pub(super) fn for_operation(
     let header = |name: &str| headers.get(name);
     let actions = actions::for_operation(operation, version.is_some()).unwrap_or_default();
     let actions = [actions, &actions::for_put_headers(header)].concat();
-    let mut keys = condition_keys::from_version(version);
-    keys.extend(condition_keys::from_headers(header));
-    keys.extend(condition_keys::from_operation(operation));
-    access.for_actions(&actions, key).with_condition_keys(keys)
+    let mut condition_values = condition_keys::from_version(version);
+    condition_values.extend(condition_keys::from_headers(header));
+    condition_values.extend(condition_keys::from_operation(operation));
+    access
+        .for_actions(&actions, key)
+        .with_condition_keys(condition_values)
 }
 
 pub(super) fn object_key(key: &str) -> Result<ObjectKey, Rejection> {
@@ -73,11 +75,11 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
         .iter()
         .find(|(name, _)| !is_stored(name) || !is_header_name(name))
     {
-        let text = format!(
+        let message = format!(
             "The header {name:?} cannot be stored with an object. Use lower-case x-amz-meta-* or \
              a standard header."
         );
-        return Err(Rejection::new("InvalidArgument", text));
+        return Err(Rejection::new("InvalidArgument", message));
     }
     if let Some((name, _)) = headers
         .0
@@ -101,8 +103,8 @@ fn is_header_name(name: &str) -> bool {
     })
 }
 
-pub(super) fn precondition(wire: native::Precondition) -> Precondition {
-    match wire {
+pub(super) fn from_wire_precondition(wire_precondition: native::Precondition) -> Precondition {
+    match wire_precondition {
         native::Precondition::None => Precondition::None,
         native::Precondition::Absent => Precondition::Absent,
         native::Precondition::Present => Precondition::Present,
@@ -112,47 +114,48 @@ pub(super) fn precondition(wire: native::Precondition) -> Precondition {
 
 /// Returns the requested version, or `None` for the current one.
 fn parse_version(version_selector: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
-    let VersionSelector::Id(text) = version_selector else {
+    let VersionSelector::Id(message) = version_selector else {
         return Ok(None);
     };
-    let invalid = |_| Rejection::new("InvalidArgument", "Invalid version id specified");
-    text.parse().map(Some).map_err(invalid)
+    let to_invalid_version_error =
+        |_| Rejection::new("InvalidArgument", "Invalid version id specified");
+    message.parse().map(Some).map_err(to_invalid_version_error)
 }
 
 fn build_read_request(
-    read: Read,
+    wire_read: Read,
     version_selector: VersionSelector<'_>,
-    key: Option<CustomerKey>,
+    customer_key: Option<CustomerKey>,
 ) -> Result<reading::ReadRequest, Rejection> {
-    let tag = |tag| match tag {
+    let to_etag_match = |tag| match tag {
         native::Tag::Any => ETagMatch::Any,
         native::Tag::OneOf(tags) => ETagMatch::OneOf(tags),
     };
-    let wire = read.conditions;
+    let wire_conditions = wire_read.conditions;
     let conditions = Conditions {
-        if_match: wire.matches.map(tag),
-        if_none_match: wire.none_matches.map(tag),
-        modified_since: wire.modified_since,
-        unmodified_since: wire.unmodified_since,
+        if_match: wire_conditions.matches.map(to_etag_match),
+        if_none_match: wire_conditions.none_matches.map(to_etag_match),
+        modified_since: wire_conditions.modified_since,
+        unmodified_since: wire_conditions.unmodified_since,
     };
-    let if_range = read.if_range.map(|condition| match condition {
+    let if_range = wire_read.if_range.map(|condition| match condition {
         native::IfRange::Is(tag) => IfRange::ETag(tag),
         native::IfRange::Date(seconds) => IfRange::Date(seconds),
     });
-    let requested_range = match read.range {
+    let requested_range = match wire_read.range {
         Range::All => ReadRange::All,
-        Range::From(first, Some(end)) if end <= first => {
+        Range::From(start, Some(end)) if end <= start => {
             return Err(Rejection::new(
                 "InvalidArgument",
                 "The range ends before it begins.",
             ));
         }
-        Range::From(first, end) => ReadRange::From(first, end),
-        Range::Last(bytes) => ReadRange::Last(bytes),
+        Range::From(start, end) => ReadRange::From(start, end),
+        Range::Last(bytes) => ReadRange::Suffix(bytes),
         Range::Part(number) if (1..=PARTS_MAX).contains(&number) => ReadRange::Part(number),
         Range::Part(_) => {
-            let text = "Part number must be an integer between 1 and 10000, inclusive";
-            return Err(Rejection::new("InvalidArgument", text));
+            let message = "Part number must be an integer between 1 and 10000, inclusive";
+            return Err(Rejection::new("InvalidArgument", message));
         }
     };
     let version = parse_version(version_selector)?;
@@ -161,8 +164,8 @@ fn build_read_request(
         range: requested_range,
         conditions,
         if_range,
-        customer_key: key,
-        checksums: false,
+        customer_key,
+        wants_checksums: false,
     })
 }
 
@@ -172,13 +175,13 @@ fn object_info(
         attributes,
         version_id,
     }: &ObjectMetadata,
-    parts: Option<u32>,
+    part_count: Option<u32>,
 ) -> ObjectInfo {
     let mut headers = manifest.headers.clone();
-    let encryption = response_headers::for_object(attributes.encryption.as_deref(), None);
+    let encryption_headers = response_headers::for_object(attributes.encryption.as_deref(), None);
     let attribute_headers = attributes::response_headers(attributes, *version_id)
         .into_iter()
-        .chain(encryption);
+        .chain(encryption_headers);
     headers
         .0
         .extend(attribute_headers.map(|(name, value)| (name.to_owned(), value)));
@@ -188,7 +191,7 @@ fn object_info(
         modified_ms: manifest.modified_ms,
         headers,
         checksums: manifest.checksums.clone(),
-        parts,
+        parts: part_count,
     }
 }
 
@@ -200,7 +203,7 @@ impl SessionContext {
         read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "HeadObject",
             Some(key),
@@ -217,9 +220,9 @@ impl SessionContext {
             ReadOutcome::NotModified(object_metadata) => Ok(Response::NotModified {
                 object: self.head_info(access, &object_metadata, None),
             }),
-            ReadOutcome::Reading(requested_range, open_object) => {
+            ReadOutcome::Open(requested_range, open_object) => {
                 let (parts, range) = (
-                    part_count(requested_range, open_object.parts),
+                    reported_part_count(requested_range, open_object.part_count),
                     open_object.range,
                 );
                 let object_metadata = ObjectMetadata::from_open_object(open_object)
@@ -229,7 +232,7 @@ impl SessionContext {
                     ReadRange::Part(_) => range,
                     _ => requested_range
                         .resolve(size)
-                        .ok_or(ReadError::Range { size })?,
+                        .ok_or(ReadError::InvalidRange { size })?,
                 };
                 Ok(Response::Object {
                     object: self.head_info(access, &object_metadata, parts),
@@ -245,9 +248,9 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         object_metadata: &ObjectMetadata,
-        parts: Option<u32>,
+        part_count: Option<u32>,
     ) -> ObjectInfo {
-        let mut object = object_info(object_metadata, parts);
+        let mut object = object_info(object_metadata, part_count);
         if !may_reveal_checksums(
             &*self.shared.backend,
             access,
@@ -281,7 +284,7 @@ impl SessionContext {
         (read, destination): (Read, Option<Remote>),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "GetObject",
             Some(key),
@@ -303,28 +306,28 @@ impl SessionContext {
                     None,
                 ));
             }
-            ReadOutcome::Reading(requested_range, open_object) => (requested_range, open_object),
+            ReadOutcome::Open(requested_range, open_object) => (requested_range, open_object),
         };
         let OpenObject {
             manifest,
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             range,
             transports,
             mut body,
         } = open_object;
         state.transports = transports;
-        let bytes = range.1 - range.0;
+        let range_bytes = range.1 - range.0;
         let capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
-        if bytes > capacity {
-            let text = format!(
-                "The range has {bytes} bytes, but the client's buffer has {capacity}. Provide a \
+        if range_bytes > capacity {
+            let message = format!(
+                "The range has {range_bytes} bytes, but the client's buffer has {capacity}. Provide a \
                  larger buffer, or request a smaller range."
             );
-            return Err(Rejection::new("InvalidRequest", text));
+            return Err(Rejection::new("InvalidRequest", message));
         }
-        let mut writer = Writer::new(self, destination, bytes);
+        let mut writer = ClientMemoryWriter::new(self, destination, range_bytes);
         while writer.remaining() > 0 {
             match body.next().await {
                 Some(data) => writer.push(&data?).await?,
@@ -344,7 +347,10 @@ impl SessionContext {
         .visible_to(access, &self.shared.backend.config());
         Ok((
             Response::Read {
-                object: object_info(&object_metadata, part_count(requested_range, parts)),
+                object: object_info(
+                    &object_metadata,
+                    reported_part_count(requested_range, parts),
+                ),
                 range,
                 digest,
             },
@@ -360,7 +366,7 @@ impl SessionContext {
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "PutObject",
             Some(key),
@@ -371,7 +377,7 @@ impl SessionContext {
         let requested_encryption =
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
         let mut headers = validate_headers(headers)?;
-        let precondition = precondition(wire_precondition);
+        let precondition = from_wire_precondition(wire_precondition);
         let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
         retention::validate_lock_headers(&*self.shared.backend, access, &headers).await?;
         let write_encryption =
@@ -387,10 +393,10 @@ impl SessionContext {
             precondition,
         };
         if let VersionSelector::Id(_) = version_selector {
-            let text = "A PUT creates a new version and cannot specify a version id.";
-            return Err(Rejection::new("InvalidArgument", text));
+            let message = "A PUT creates a new version and cannot specify a version id.";
+            return Err(Rejection::new("InvalidArgument", message));
         }
-        let kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
+        let checksum_kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
         let PutResult {
             summary,
             version_id,
@@ -400,13 +406,13 @@ impl SessionContext {
                 access,
                 (destination, &write_encryption),
                 content,
-                kind,
+                checksum_kind,
                 state,
             )
             .await?;
         let BodySummary { etag, checksums } = summary;
         Ok(match version_selector {
-            VersionSelector::Report => {
+            VersionSelector::ReportVersions => {
                 let version = version_id.map(|id| id.to_string());
                 Response::VersionStored {
                     etag,
@@ -425,21 +431,21 @@ impl SessionContext {
         access: &AccessRequest,
         (destination, write_encryption): (Destination, &WriteEncryption),
         content: Content,
-        kind: ChecksumKind,
+        checksum_kind: ChecksumKind,
         state: &mut RequestState,
     ) -> Result<PutResult, Rejection> {
-        let expected = ExpectedDigests::from_content(&content, kind)?;
+        let expected = ExpectedDigests::from_content(&content, checksum_kind)?;
         let mut body = Body::open(self, content, expected, state)?;
-        let stored = write_encryption
+        let store_result = write_encryption
             .store(&*self.shared.backend, access, destination, &mut body)
             .await;
-        if stored.is_err() {
+        if store_result.is_err() {
             body.drain().await;
         }
         drop(body);
-        let stored = stored?;
-        state.transports = stored.transports;
-        Ok(stored)
+        let put_result = store_result?;
+        state.transports = put_result.transports;
+        Ok(put_result)
     }
 
     pub(super) async fn delete(
@@ -449,11 +455,11 @@ impl SessionContext {
         wire_precondition: native::Precondition,
         version_selector: VersionSelector<'_>,
     ) -> Result<Response, Rejection> {
-        let conditions = metadata::Conditions {
-            object: precondition(wire_precondition),
+        let conditions = metadata::DeleteConditions {
+            object: from_wire_precondition(wire_precondition),
             ..Default::default()
         };
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "DeleteObject",
             Some(key),
@@ -482,7 +488,7 @@ impl SessionContext {
     }
 }
 
-fn part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
+fn reported_part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
     if matches!(requested_range, ReadRange::Part(_)) {
         parts
     } else {
@@ -492,7 +498,7 @@ fn part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
 
 /// Writes a GET's data into the client's memory. The data is copied once into the server's
 /// registered memory, and hashed there.
-struct Writer<'a> {
+struct ClientMemoryWriter<'a> {
     context: &'a SessionContext,
     destination: Option<Remote>,
     total_bytes: u64,
@@ -507,11 +513,11 @@ struct Writer<'a> {
 struct Chunk {
     buffer: Buffer,
     permit: Permit,
-    filled: usize,
+    filled_bytes: usize,
     offset: u64,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ClientMemoryWriter<'a> {
     fn new(context: &'a SessionContext, destination: Option<Remote>, bytes: u64) -> Self {
         let hasher = blake3::Hasher::new();
         Self {
@@ -538,7 +544,7 @@ impl<'a> Writer<'a> {
                 .into());
             }
             let mut chunk = match self.chunk.take() {
-                Some(chunk) if chunk.filled < chunk.buffer.len() => chunk,
+                Some(chunk) if chunk.filled_bytes < chunk.buffer.len() => chunk,
                 previous_chunk => {
                     if let Some(previous_chunk) = previous_chunk {
                         self.post(previous_chunk).await?;
@@ -546,13 +552,16 @@ impl<'a> Writer<'a> {
                     self.next_chunk().await?
                 }
             };
-            let space = chunk.buffer.get_mut(chunk.filled..).unwrap_or_default();
-            let (head, rest) = data.split_at(data.len().min(space.len()));
-            if let Some(space) = space.get_mut(..head.len()) {
+            let free_space = chunk
+                .buffer
+                .get_mut(chunk.filled_bytes..)
+                .unwrap_or_default();
+            let (head, rest) = data.split_at(data.len().min(free_space.len()));
+            if let Some(space) = free_space.get_mut(..head.len()) {
                 space.copy_from_slice(head);
             }
             self.hasher.update(head);
-            chunk.filled += head.len();
+            chunk.filled_bytes += head.len();
             self.copied_bytes += head.len() as u64;
             self.chunk = Some(chunk);
             data = rest;
@@ -563,18 +572,18 @@ impl<'a> Writer<'a> {
     /// Leases the next chunk. Waits for other clients to free memory only if none of this GET's own
     /// WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
-        let bytes = usize::try_from(self.remaining())
+        let chunk_len = usize::try_from(self.remaining())
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
         let offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < CHUNKS_OPEN_MAX
-                && let Some((buffer, permit)) = self.context.allocator.try_lease(bytes)
+                && let Some((buffer, permit)) = self.context.allocator.try_lease(chunk_len)
             {
                 return Ok(Chunk {
                     buffer,
                     permit,
-                    filled: 0,
+                    filled_bytes: 0,
                     offset,
                 });
             }
@@ -582,24 +591,24 @@ impl<'a> Writer<'a> {
                 let (buffer, permit) = self
                     .context
                     .allocator
-                    .lease(bytes)
+                    .lease(chunk_len)
                     .await
                     .map_err(|_| slow_down())?;
                 return Ok(Chunk {
                     buffer,
                     permit,
-                    filled: 0,
+                    filled_bytes: 0,
                     offset,
                 });
             };
-            completion.await.map_err(connection_lost)?;
+            completion.await.map_err(connection_lost_error)?;
             drop(permit);
         }
     }
 
     async fn post(&mut self, chunk: Chunk) -> Result<(), Rejection> {
         let Some(destination) = self.remote_range(&chunk) else {
-            return Err(connection_lost(OperationError::LocalProtection));
+            return Err(connection_lost_error(OperationError::LocalProtection));
         };
         let completion = self
             .context
@@ -608,12 +617,12 @@ impl<'a> Writer<'a> {
             .post_write(chunk.buffer.freeze(), destination, None)
             .await;
         self.pending_writes
-            .push_back((completion.map_err(connection_lost)?, chunk.permit));
+            .push_back((completion.map_err(connection_lost_error)?, chunk.permit));
         Ok(())
     }
 
     fn remote_range(&self, chunk: &Chunk) -> Option<Remote> {
-        self.destination?.sub(
+        self.destination?.subrange(
             u32::try_from(chunk.offset).ok()?,
             u32::try_from(chunk.buffer.len()).ok()?,
         )
@@ -621,16 +630,18 @@ impl<'a> Writer<'a> {
 
     /// Returns the digest of all data, and the last chunk, which is posted with the response.
     fn finish(mut self) -> ([u8; 32], FinalWrite) {
-        let last = self.chunk.take();
-        let destination = last.as_ref().and_then(|chunk| self.remote_range(chunk));
-        let last = last
+        let last_chunk = self.chunk.take();
+        let destination = last_chunk
+            .as_ref()
+            .and_then(|chunk| self.remote_range(chunk));
+        let final_write = last_chunk
             .zip(destination)
             .map(|(chunk, destination)| (chunk.buffer.freeze(), destination, chunk.permit));
-        (*self.hasher.finalize().as_bytes(), last)
+        (*self.hasher.finalize().as_bytes(), final_write)
     }
 }
 
 /// This error never reaches the client, since the connection has failed.
-fn connection_lost(error: OperationError) -> Rejection {
+fn connection_lost_error(error: OperationError) -> Rejection {
     OpError::Metadata(format!("lost the connection to the client: {error}")).into()
 }

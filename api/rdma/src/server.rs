@@ -2,7 +2,7 @@
 
 use crate::context::ServerState;
 use crate::login::{Authenticator, LoginError};
-use crate::memory::{ClientMemory, Memory, user_share_units};
+use crate::memory::{ClientMemory, ClientMemoryManager, user_share_units};
 use crate::session::{Session, wait_for_stop};
 use crate::users::{ConnectedUsers, watch_config};
 use crate::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig};
@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_ops::Backend;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_rdma::{
-    Connection, Endpoint, Incoming, ListenError, Listener, OpenError, UnauthenticatedPeer,
-    UnauthenticatedPeers,
+    Connection, Endpoint, IncomingConnection, ListenError, Listener, OpenError,
+    UnauthenticatedPeer, UnauthenticatedPeers,
 };
 use tenfour_types::WireEncryption;
 use tenfour_types::native::Greeting;
@@ -44,7 +44,7 @@ impl RdmaServerError {
 pub struct RdmaServer {
     shared: Arc<ServerState>,
     authenticator: Arc<Authenticator>,
-    memory: Arc<Memory>,
+    memory: Arc<ClientMemoryManager>,
     listeners: Vec<Listener>,
     config: RdmaConfig,
     connection_permits: Arc<Semaphore>,
@@ -53,7 +53,7 @@ pub struct RdmaServer {
 /// A live view of the server's resource usage, for tests and `status`.
 #[derive(Clone)]
 pub struct RdmaServerStatus {
-    memory: Arc<Memory>,
+    memory: Arc<ClientMemoryManager>,
     connection_permits: Arc<Semaphore>,
     connections_max: usize,
 }
@@ -65,7 +65,7 @@ impl RdmaServerStatus {
     }
 
     /// Returns the number of connections, including unauthenticated ones.
-    pub fn connection_permits(&self) -> usize {
+    pub fn connection_count(&self) -> usize {
         self.connections_max - self.connection_permits.available_permits()
     }
 }
@@ -82,13 +82,13 @@ impl RdmaServer {
             ));
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_bytes) {
-            let text =
+            let message =
                 "the memory per shm client must be at least 2 MiB and at most half of the total";
-            return Err(RdmaServerError::Config(text));
+            return Err(RdmaServerError::Config(message));
         }
-        let memory = Arc::new(Memory::open(&config)?);
+        let memory = Arc::new(ClientMemoryManager::open(&config)?);
         let listeners = memory
-            .shared
+            .shared_domain
             .listen_all(&config.listen)
             .await
             .map_err(|(_, error)| error)?;
@@ -96,20 +96,20 @@ impl RdmaServer {
         let shared = Arc::new(ServerState {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
-            users: ConnectedUsers::new(user_share_units(memory.shared.pool())),
+            users: ConnectedUsers::new(user_share_units(memory.shared_domain.pool())),
             idle_timeout: config.idle_timeout,
             shutdown_timeout: config.shutdown_timeout,
             audit: config.audit.clone(),
-            requests: config.requests.clone(),
+            request_counters: config.request_counters.clone(),
         });
-        let connections = Arc::new(Semaphore::new(config.connections_max));
+        let connection_permits = Arc::new(Semaphore::new(config.connections_max));
         Ok(Self {
             shared,
             authenticator,
             memory,
             listeners,
             config,
-            connection_permits: connections,
+            connection_permits,
         })
     }
 
@@ -151,7 +151,7 @@ impl RdmaServer {
             memory,
             listeners,
             config,
-            connection_permits: connections,
+            connection_permits,
         } = self;
         let (stop_sender, stop_receiver) = watch::channel(false);
         let (config_sender, config_updates) = watch::channel(shared.backend.config());
@@ -161,7 +161,7 @@ impl RdmaServer {
         for listener in listeners {
             accept_tasks.spawn(accept(listener, incoming_sender.clone()));
         }
-        let unauthenticated = UnauthenticatedPeers::new(config.unauthenticated_max);
+        let unauthenticated_peers = UnauthenticatedPeers::new(config.unauthenticated_max);
         let mut sessions = JoinSet::new();
         loop {
             let incoming = tokio::select! {
@@ -170,7 +170,7 @@ impl RdmaServer {
                 Some(_) = sessions.join_next() => continue,
             };
             let Some(incoming) = incoming else { break };
-            let permit = connections.clone().try_acquire_owned().ok();
+            let permit = connection_permits.clone().try_acquire_owned().ok();
             let Some((permit, client_memory)) = permit.zip(memory.for_client(incoming.provider()))
             else {
                 tracing::debug!("rejected a client: too many connections, or out of memory");
@@ -180,7 +180,7 @@ impl RdmaServer {
             let (shared, authenticator, peer) = (
                 shared.clone(),
                 authenticator.clone(),
-                unauthenticated.admit(),
+                unauthenticated_peers.admit(),
             );
             let encryption = config.encryption;
             let pending_client = PendingClient {
@@ -204,7 +204,7 @@ impl RdmaServer {
     }
 }
 
-async fn accept(mut listener: Listener, sender: mpsc::Sender<Incoming>) {
+async fn accept(mut listener: Listener, sender: mpsc::Sender<IncomingConnection>) {
     while let Ok(incoming) = listener.accept().await {
         if sender.send(incoming).await.is_err() {
             return;
@@ -226,9 +226,9 @@ struct PendingClient {
 impl PendingClient {
     async fn run(
         self,
-        incoming: Incoming,
+        incoming: IncomingConnection,
         mut stop_receiver: watch::Receiver<bool>,
-        config: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
+        config_updates: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
         let Ok(client_greeting) = Greeting::decode(incoming.private_data()) else {
             tracing::debug!("rejected a client with an unsupported protocol or version");
@@ -252,13 +252,13 @@ impl PendingClient {
             }
         };
         let is_authenticated = AtomicBool::new(false);
-        let session = self.authenticate(
+        let authenticate_future = self.authenticate(
             &connection,
             (&client_greeting, &server_greeting),
             &is_authenticated,
         );
         let session = tokio::select! {
-            session = self.peer.unless_evicted(session) => session.flatten(),
+            session = self.peer.unless_evicted(authenticate_future) => session.flatten(),
             () = wait_for_stop(&mut stop_receiver) => None,
         };
         let Self {
@@ -269,7 +269,7 @@ impl PendingClient {
         } = self;
         drop(peer);
         if let Some(session) = session {
-            session.run(stop_receiver, config).await;
+            session.run(stop_receiver, config_updates).await;
         }
         connection.close().await;
         drop(connection);
@@ -289,7 +289,7 @@ impl PendingClient {
         is_authenticated: &AtomicBool,
     ) -> Option<Session> {
         let (client, keys) = match self.authenticator.authenticate(connection, greetings).await {
-            Ok(admitted) => admitted,
+            Ok(client_and_keys) => client_and_keys,
             Err(LoginError::Rejected) => {
                 tracing::info!(connection = connection.id(), "login rejected");
                 return None;

@@ -56,7 +56,7 @@ enum SessionEnd {
 pub(super) struct Session {
     context: Arc<SessionContext>,
     client: Client,
-    opener: Opener,
+    frame_opener: Opener,
     tasks: JoinSet<()>,
     is_stopping: bool,
 }
@@ -103,13 +103,13 @@ impl Session {
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;
-        let share = (!has_private_pool).then(|| user_connection.memory.clone());
-        let allocator = ClientAllocator::new(memory.pool().clone(), share);
+        let user_share = (!has_private_pool).then(|| user_connection.memory_permits.clone());
+        let allocator = ClientAllocator::new(memory.pool().clone(), user_share);
         let (slots, granted_slots) = Slots::grant(connection.clone(), &allocator);
         let welcome = Welcome {
             slots: granted_slots,
             requests_max: REQUESTS_MAX as u32,
-            carrier: connection.provider().to_string(),
+            transport: connection.provider().to_string(),
         };
         outgoing.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = SessionContext {
@@ -125,12 +125,12 @@ impl Session {
             in_flight: Mutex::default(),
             user_connection,
         };
-        let opener = Opener::new(keys.to_gateway);
+        let frame_opener = Opener::new(keys.to_gateway);
         let context = Arc::new(context);
         Some(Self {
             context,
             client,
-            opener,
+            frame_opener,
             tasks: JoinSet::new(),
             is_stopping: false,
         })
@@ -141,16 +141,16 @@ impl Session {
     pub(super) async fn run(
         mut self,
         stop_receiver: watch::Receiver<bool>,
-        config: watch::Receiver<Arc<Config>>,
+        config_updates: watch::Receiver<Arc<Config>>,
     ) {
-        let id = self.context.outgoing.connection.id();
-        let end_reason = self.serve(stop_receiver, config).await;
+        let connection_id = self.context.outgoing.connection.id();
+        let end_reason = self.serve(stop_receiver, config_updates).await;
         // Abort running requests. A commit that was already sent continues in its own task.
         self.tasks.shutdown().await;
         match end_reason {
             SessionEnd::Terminated(error) => {
                 tracing::info!(
-                    connection = id,
+                    connection = connection_id,
                     reason = error.message(),
                     "terminating a client session"
                 );
@@ -160,14 +160,14 @@ impl Session {
             | SessionEnd::Frame(_)
             | SessionEnd::Decode(_)) => {
                 tracing::warn!(
-                    connection = id,
+                    connection = connection_id,
                     user = self.context.requester.access_key,
                     end = %end_reason,
                     "closing a client's connection"
                 );
             }
             end_reason => {
-                tracing::debug!(connection = id, end = %end_reason, "client session ended");
+                tracing::debug!(connection = connection_id, end = %end_reason, "client session ended");
             }
         }
     }
@@ -175,12 +175,12 @@ impl Session {
     async fn serve(
         &mut self,
         mut stop_receiver: watch::Receiver<bool>,
-        mut config: watch::Receiver<Arc<Config>>,
+        mut config_updates: watch::Receiver<Arc<Config>>,
     ) -> SessionEnd {
         let connection = self.context.outgoing.connection.clone();
-        let mut max_age = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
+        let mut max_age_timer = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
         let mut shutdown_deadline = std::pin::pin!(sleep(Duration::MAX));
-        let mut expiry =
+        let mut expiry_timer =
             std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
             let result = tokio::select! {
@@ -195,12 +195,12 @@ impl Session {
                 },
                 // The notification may carry a configuration older than the one that admitted this
                 // session, so check the newest.
-                Ok(()) = config.changed() => {
-                    config.mark_unchanged();
+                Ok(()) = config_updates.changed() => {
+                    config_updates.mark_unchanged();
                     self.check_still_authorized(&self.context.shared.backend.config())
                 }
-                () = &mut max_age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
-                () = &mut expiry => Err(SessionEnd::Terminated(expired_token_error())),
+                () = &mut max_age_timer => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
+                () = &mut expiry_timer => Err(SessionEnd::Terminated(expired_token_error())),
                 () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
                     self.is_stopping = true;
                     shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.shared.shutdown_timeout.scaled());
@@ -225,8 +225,8 @@ impl Session {
     }
 
     fn handle_message(&mut self, frame: &[u8]) -> Result<(), SessionEnd> {
-        let (message, trailing) = self.opener.open(frame)?;
-        if !trailing.is_empty() {
+        let (message, trailing_bytes) = self.frame_opener.open(frame)?;
+        if !trailing_bytes.is_empty() {
             return Err(SessionEnd::Protocol("trailing bytes after a message"));
         }
         match native::request::decode(message)? {
@@ -241,39 +241,42 @@ impl Session {
             ToGateway::RequestWithKey { id, request, key } => {
                 self.handle_request(id, (request, Some(key)), None)
             }
-            ToGateway::Written { id, chunk } => self.handle_follow_up(id, FollowUp::Written(chunk)),
+            ToGateway::Written { id, chunk } => {
+                self.handle_follow_up(id, FollowUp::ChunkWritten(chunk))
+            }
             ToGateway::MoreParts { id, parts } => self.handle_follow_up(id, FollowUp::Parts(parts)),
             ToGateway::MoreEntries { id, messages } => {
-                self.handle_follow_up(id, FollowUp::Entries(messages))
+                self.handle_follow_up(id, FollowUp::ListingCredit(messages))
             }
         }
     }
 
     async fn handle_slot(&mut self, index: u32, bytes: u32) -> Result<(), SessionEnd> {
-        let sealed = self.context.slots.seal(index).await;
-        let sealed = sealed.ok_or(SessionEnd::Protocol("write to a slot that was not granted"))?;
-        let written = sealed
+        let sealed_slot = self.context.slots.seal(index).await;
+        let sealed_slot =
+            sealed_slot.ok_or(SessionEnd::Protocol("write to a slot that was not granted"))?;
+        let frame = sealed_slot
             .get(..bytes as usize)
             .ok_or(SessionEnd::Protocol("write exceeds the slot size"))?;
-        let (message, _) = self.opener.open(written)?;
+        let (message, _) = self.frame_opener.open(frame)?;
         let body_start = slot_body_offset(message.len());
         let (id, request, key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
             _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
         };
-        let content = if has_inline_body(&request.operation) {
-            body_start..written.len()
+        let content_range = if has_inline_body(&request.operation) {
+            body_start..frame.len()
         } else {
             0..0
         };
-        if content.start > content.end {
+        if content_range.start > content_range.end {
             return Err(SessionEnd::Protocol("the slot's content is truncated"));
         }
         let slot_request = SlotRequest {
             index: index as u16,
-            buffer: sealed.into_buffer(),
-            content,
+            buffer: sealed_slot.into_buffer(),
+            content_range,
         };
         self.handle_request(id, (request, key), Some(slot_request))
     }
@@ -293,11 +296,11 @@ impl Session {
                 None => (None, None),
             };
         {
-            let mut running = self.context.in_flight.lock();
-            if running.len() >= REQUESTS_MAX {
+            let mut in_flight = self.context.in_flight.lock();
+            if in_flight.len() >= REQUESTS_MAX {
                 return Err(SessionEnd::Protocol("too many concurrent requests"));
             }
-            match running.entry(id) {
+            match in_flight.entry(id) {
                 Entry::Occupied(_) => {
                     return Err(SessionEnd::Protocol("the request id is already in use"));
                 }
@@ -311,10 +314,15 @@ impl Session {
                 follow_ups: follow_up_receiver,
                 ..RequestState::new(id, slot_request)
             };
-            if let Err(error) = context.begin_audit(&mut state, &request) {
+            if let Err(error) = context.start_audit(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
             }
-            let Ok(permit) = context.user_connection.requests.clone().try_acquire_owned() else {
+            let Ok(permit) = context
+                .user_connection
+                .request_permits
+                .clone()
+                .try_acquire_owned()
+            else {
                 return context.finish(state, Err(slow_down()), None).await;
             };
             if is_stopping {
@@ -322,7 +330,7 @@ impl Session {
                     .finish(state, Err(shutting_down_error()), None)
                     .await;
             }
-            match context.customer_key(&request, key) {
+            match context.validate_customer_key(&request, key) {
                 Ok(key) => state.customer_key = key,
                 Err(error) => return context.finish(state, Err(error), None).await,
             }
@@ -382,7 +390,10 @@ impl SessionContext {
         // Box each operation's future, so that a small request's task is not as large as the
         // largest operation's.
         let result = match operation {
-            Operation::Get { read, into } => {
+            Operation::Get {
+                read,
+                destination: into,
+            } => {
                 return Box::pin(self.get(&access, (&key, version_selector), (read, into), state))
                     .await;
             }
@@ -409,16 +420,16 @@ impl SessionContext {
             Operation::List {
                 prefix,
                 delimiter,
-                from,
+                start: from,
                 limit,
                 window,
             } => {
                 let listing = super::listing::ListingParams {
                     prefix,
                     delimiter,
-                    from,
+                    start: from,
                     limit,
-                    window,
+                    initial_credit: window,
                 };
                 match version_selector {
                     VersionSelector::None => Box::pin(self.list(&access, listing, state)).await,
@@ -481,13 +492,13 @@ fn shutting_down_error() -> Rejection {
 }
 
 async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
-    let notice = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
+    let send_future = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
         outgoing.send(&ToClient::Closing(error.into())).await?;
         // The client disconnects once it has read the notice.
         outgoing.connection.closed().await;
         Ok::<_, OperationError>(())
     });
-    if !matches!(notice.await, Ok(Ok(()))) {
+    if !matches!(send_future.await, Ok(Ok(()))) {
         tracing::debug!("failed to notify a client that its session has ended");
     }
 }

@@ -3,7 +3,7 @@
 use crate::context::{RequestState, SessionContext};
 use crate::encryption;
 use crate::follow_up::FollowUp;
-use crate::objects::{for_operation, object_key, precondition, validate_headers};
+use crate::objects::{access_for_operation, from_wire_precondition, object_key, validate_headers};
 use tenfour_ops::checksum::is_combinable;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::rejection::{Rejection, slow_down};
@@ -31,8 +31,8 @@ pub(super) struct CompletionParams {
 }
 
 /// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
-fn parse_upload_id(text: &str) -> Result<UploadId, Rejection> {
-    text.parse().map_err(|_| OpError::NoSuchUpload.into())
+fn parse_upload_id(message: &str) -> Result<UploadId, Rejection> {
+    message.parse().map_err(|_| OpError::NoSuchUpload.into())
 }
 
 impl SessionContext {
@@ -46,16 +46,16 @@ impl SessionContext {
     ) -> Result<Response, Rejection> {
         match checksum {
             Some((kind, true)) if !is_combinable(kind) => {
-                let text = "A full-object checksum is supported only for CRC algorithms.";
-                return Err(Rejection::new("InvalidRequest", text));
+                let message = "A full-object checksum is supported only for CRC algorithms.";
+                return Err(Rejection::new("InvalidRequest", message));
             }
             Some((ChecksumKind::Crc64Nvme, false)) => {
-                let text = "CRC64NVME supports only full-object checksums.";
-                return Err(Rejection::new("InvalidRequest", text));
+                let message = "CRC64NVME supports only full-object checksums.";
+                return Err(Rejection::new("InvalidRequest", message));
             }
             _ => {}
         }
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "CreateMultipartUpload",
             Some(key),
@@ -92,7 +92,7 @@ impl SessionContext {
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "UploadPart",
             Some(key),
@@ -103,22 +103,22 @@ impl SessionContext {
         let access = &upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
         let (key, upload) = (object_key(key)?, parse_upload_id(upload)?);
         if !(1..=PARTS_MAX).contains(&number) {
-            let text = "Part number must be an integer between 1 and 10000, inclusive";
-            return Err(Rejection::new("InvalidArgument", text));
+            let message = "Part number must be an integer between 1 and 10000, inclusive";
+            return Err(Rejection::new("InvalidArgument", message));
         }
-        let view = upload::list_parts(&*self.shared.backend, access, &key, upload, 0, 1)
+        let upload_view = upload::list_parts(&*self.shared.backend, access, &key, upload, 0, 1)
             .await?
             .upload;
         let requested_kind = content
             .checksum
             .as_ref()
-            .map(|declared| declared.kind)
+            .map(|checksum| checksum.kind)
             .or(content.checksum_kind);
-        let kind = upload::part_checksum_kind(&view, requested_kind)?;
+        let checksum_kind = upload::part_checksum_kind(&upload_view, requested_kind)?;
         let write_encryption = WriteEncryption::for_part(
             &*self.shared.backend,
             access,
-            &view.headers,
+            &upload_view.headers,
             state.customer_key.take(),
         )
         .await?;
@@ -127,16 +127,16 @@ impl SessionContext {
             upload,
             number,
         };
-        let stored = self
+        let put_result = self
             .store(
                 access,
                 (destination, &write_encryption),
                 content,
-                kind,
+                checksum_kind,
                 state,
             )
             .await?;
-        let BodySummary { etag, checksums } = stored.summary;
+        let BodySummary { etag, checksums } = put_result.summary;
         Ok(Response::Stored { etag, checksums })
     }
 
@@ -149,8 +149,8 @@ impl SessionContext {
         parts: Vec<NamedPart>,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let precondition = precondition(params.precondition);
-        let access = for_operation(
+        let precondition = from_wire_precondition(params.precondition);
+        let access = access_for_operation(
             access,
             "CompleteMultipartUpload",
             Some(key),
@@ -164,8 +164,8 @@ impl SessionContext {
             || params.part_count > PARTS_MAX
             || parts.len() > params.part_count as usize
         {
-            let text = "You must specify at least one part, and at most 10,000.";
-            return Err(Rejection::new("InvalidRequest", text));
+            let message = "You must specify at least one part, and at most 10,000.";
+            return Err(Rejection::new("InvalidRequest", message));
         }
         let parts = self
             .receive_part_list(params.part_count as usize, parts, state)
@@ -177,14 +177,14 @@ impl SessionContext {
             full_object: params.full_object,
             size: params.size,
         };
-        let completed =
+        let completed_upload =
             upload::complete(&*self.shared.backend, access, &key, upload, &completion).await?;
-        let upload::Completed {
+        let upload::CompletedUpload {
             etag,
             checksum,
             version_id,
             ..
-        } = completed;
+        } = completed_upload;
         Ok(match version_selector {
             VersionSelector::None => Response::Completed { etag, checksum },
             _ => {
@@ -200,11 +200,11 @@ impl SessionContext {
 
     async fn receive_part_list(
         &self,
-        count: usize,
+        part_count: usize,
         mut parts: Vec<NamedPart>,
         state: &mut RequestState,
     ) -> Result<Vec<NamedPart>, Rejection> {
-        if parts.len() == count {
+        if parts.len() == part_count {
             return Ok(parts);
         }
         let Some(follow_ups) = &mut state.follow_ups else {
@@ -214,7 +214,7 @@ impl SessionContext {
             .part_list_permits
             .try_acquire()
             .map_err(|_| slow_down())?;
-        while parts.len() < count {
+        while parts.len() < part_count {
             match timeout(self.shared.idle_timeout.scaled(), follow_ups.recv()).await {
                 Ok(Some(FollowUp::Parts(more_parts)))
                     if !more_parts.is_empty() && more_parts.len() <= PARTS_PER_MESSAGE_MAX =>
@@ -228,7 +228,7 @@ impl SessionContext {
                 Err(_) => return Err(SourceError::TimedOut.into()),
             }
         }
-        if parts.len() > count {
+        if parts.len() > part_count {
             return Err(SourceError::Malformed("more parts than declared".into()).into());
         }
         Ok(parts)
@@ -240,7 +240,7 @@ impl SessionContext {
         key: &str,
         upload: &str,
     ) -> Result<Response, Rejection> {
-        let access = for_operation(
+        let access = access_for_operation(
             access,
             "AbortMultipartUpload",
             Some(key),

@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of connections per user.
-const CONNECTIONS_MAX: usize = 256;
+const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
-const REQUESTS_MAX: usize = 1024;
+const REQUESTS_PER_USER_MAX: usize = 1024;
 /// Intervals for polling and for refreshing the cached users. Their sum is well below the
 /// one-second limit for a revocation to take effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -23,9 +23,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 /// One user's resource limits.
 pub(super) struct UserLimits {
     /// The user's share of the shared pool.
-    pub(super) memory: Arc<Semaphore>,
-    pub(super) requests: Arc<Semaphore>,
-    connections: AtomicUsize,
+    pub(super) memory_permits: Arc<Semaphore>,
+    pub(super) request_permits: Arc<Semaphore>,
+    connection_count: AtomicUsize,
 }
 
 /// The users that are connected.
@@ -47,7 +47,7 @@ impl std::ops::Deref for UserConnection {
 
 impl Drop for UserConnection {
     fn drop(&mut self) {
-        self.0.connections.fetch_sub(1, Ordering::Relaxed);
+        self.0.connection_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -67,18 +67,18 @@ impl ConnectedUsers {
             None => {
                 limits.retain(|_, user_limits| user_limits.strong_count() > 0);
                 let user_limits = Arc::new(UserLimits {
-                    memory: Arc::new(Semaphore::new(self.memory_units)),
-                    requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-                    connections: AtomicUsize::new(0),
+                    memory_permits: Arc::new(Semaphore::new(self.memory_units)),
+                    request_permits: Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX)),
+                    connection_count: AtomicUsize::new(0),
                 });
                 limits.insert(access_key.to_owned(), Arc::downgrade(&user_limits));
                 user_limits
             }
         };
-        if user_limits.connections.load(Ordering::Relaxed) >= CONNECTIONS_MAX {
+        if user_limits.connection_count.load(Ordering::Relaxed) >= CONNECTIONS_PER_USER_MAX {
             return None;
         }
-        user_limits.connections.fetch_add(1, Ordering::Relaxed);
+        user_limits.connection_count.fetch_add(1, Ordering::Relaxed);
         Some(UserConnection(user_limits))
     }
 }

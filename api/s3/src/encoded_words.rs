@@ -77,8 +77,8 @@ fn decode_q_encoding(encoded: &str) -> Option<Vec<u8>> {
     while let Some(byte) = bytes.next() {
         decoded.push(match byte {
             b'=' => {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                u8::try_from(digit()? << 4 | digit()?).ok()?
+                let mut next_digit = || char::from(bytes.next()?).to_digit(16);
+                u8::try_from(next_digit()? << 4 | next_digit()?).ok()?
             }
             b'_' => b' ',
             other => other,
@@ -94,15 +94,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_ascii_and_decodes(text in "[^=\\pC]*") {
+        fn encoded_text_is_ascii_and_round_trips(text in "[^=\\pC]*") {
             let encoded = encode(&text);
             prop_assert!(encoded.is_ascii());
             prop_assert_eq!(decode(&encoded), &*text);
         }
 
         #[test]
-        fn any_value_decodes_to_something(value in "[=?bqUTF8 A-F0-9ä-]*") {
-            prop_assert!(!decode(&value).contains(|letter: char| letter.is_ascii_control()));
+        fn decoded_text_has_no_control_characters(value in "[=?bqUTF8 A-F0-9ä-]*") {
+            prop_assert!(!decode(&value).contains(|character: char| character.is_ascii_control()));
         }
     }
 

@@ -13,14 +13,18 @@ pub fn rejection(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Re
 }
 
 /// Creates an error with a code that the S3 library does not know.
-pub fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>) -> Rejection {
+pub fn custom_rejection(
+    code: &'static str,
+    status: u16,
+    message: impl Into<Cow<'static, str>>,
+) -> Rejection {
     Rejection::new(code, message).with_status(status)
 }
 
 /// The error for an unsupported feature.
 pub fn not_implemented(feature: &str) -> Rejection {
-    let text = format!("{feature} is not supported: send the request without it.");
-    rejection(S3ErrorCode::NotImplemented, text)
+    let message = format!("{feature} is not supported: send the request without it.");
+    rejection(S3ErrorCode::NotImplemented, message)
 }
 
 /// Converts an error to the S3 library's type.
@@ -67,7 +71,7 @@ mod tests {
     use tenfour_ops::OpError;
     use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
 
-    fn status(error: impl Into<Rejection>) -> (String, u16) {
+    fn code_and_status(error: impl Into<Rejection>) -> (String, u16) {
         let error = to_s3_error(error);
         (
             error.code().as_str().to_owned(),
@@ -77,70 +81,109 @@ mod tests {
 
     #[test]
     fn codes_and_statuses_match_s3() {
-        let check = |(code, number): (String, u16), expected: (&str, u16)| {
-            assert_eq!((code.as_str(), number), expected);
+        let check = |(code, status_code): (String, u16), expected: (&str, u16)| {
+            assert_eq!((code.as_str(), status_code), expected);
         };
-        check(status(AccessError::Denied), ("AccessDenied", 403));
-        check(status(AccessError::NoSuchBucket), ("NoSuchBucket", 404));
+        check(code_and_status(AccessError::Denied), ("AccessDenied", 403));
         check(
-            status(AccessError::QuotaExceeded(String::new())),
+            code_and_status(AccessError::NoSuchBucket),
+            ("NoSuchBucket", 404),
+        );
+        check(
+            code_and_status(AccessError::QuotaExceeded(String::new())),
             ("QuotaExceeded", 403),
         );
-        check(status(SourceError::Truncated), ("IncompleteBody", 400));
-        check(status(SourceError::Md5Mismatch), ("BadDigest", 400));
         check(
-            status(SourceError::ChecksumMismatch("crc32")),
+            code_and_status(SourceError::Truncated),
+            ("IncompleteBody", 400),
+        );
+        check(
+            code_and_status(SourceError::Md5Mismatch),
             ("BadDigest", 400),
         );
         check(
-            status(SourceError::SignatureMismatch),
+            code_and_status(SourceError::ChecksumMismatch("crc32")),
+            ("BadDigest", 400),
+        );
+        check(
+            code_and_status(SourceError::SignatureMismatch),
             ("XAmzContentSHA256Mismatch", 400),
         );
-        check(status(SourceError::TimedOut), ("RequestTimeout", 400));
         check(
-            status(WriteError::PreconditionFailed),
+            code_and_status(SourceError::TimedOut),
+            ("RequestTimeout", 400),
+        );
+        check(
+            code_and_status(WriteError::PreconditionFailed),
             ("PreconditionFailed", 412),
         );
         check(
-            status(WriteError::Full(String::new())),
+            code_and_status(WriteError::Full(String::new())),
             ("InsufficientStorage", 507),
         );
-        check(status(WriteError::OutcomeUnknown), ("InternalError", 500));
-        check(status(WriteError::Overloaded), ("SlowDown", 503));
         check(
-            status(WriteError::Unavailable(String::new())),
+            code_and_status(WriteError::OutcomeUnknown),
+            ("InternalError", 500),
+        );
+        check(code_and_status(WriteError::Overloaded), ("SlowDown", 503));
+        check(
+            code_and_status(WriteError::Unavailable(String::new())),
             ("ServiceUnavailable", 503),
         );
-        check(status(ReadError::NoSuchKey), ("NoSuchKey", 404));
-        check(status(ReadError::Range { size: 1 }), ("InvalidRange", 416));
-        check(status(ReadError::NoSuchPart), ("InvalidPart", 400));
+        check(code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
         check(
-            status(ClusterRejection::BucketExists),
+            code_and_status(ReadError::InvalidRange { size: 1 }),
+            ("InvalidRange", 416),
+        );
+        check(code_and_status(ReadError::NoSuchPart), ("InvalidPart", 400));
+        check(
+            code_and_status(ClusterRejection::BucketExists),
             ("BucketAlreadyExists", 409),
         );
         check(
-            status(ClusterRejection::BucketOwnedByYou),
+            code_and_status(ClusterRejection::BucketOwnedByYou),
             ("BucketAlreadyOwnedByYou", 409),
         );
-        check(status(OpError::BucketNotEmpty), ("BucketNotEmpty", 409));
-        check(status(OpError::InvalidPartOrder), ("InvalidPartOrder", 400));
-        check(status(OpError::PartTooSmall(1)), ("EntityTooSmall", 400));
-        check(status(not_implemented("x")), ("NotImplemented", 501));
         check(
-            status(KeyError::NoSuchKey("k".into())),
+            code_and_status(OpError::BucketNotEmpty),
+            ("BucketNotEmpty", 409),
+        );
+        check(
+            code_and_status(OpError::InvalidPartOrder),
+            ("InvalidPartOrder", 400),
+        );
+        check(
+            code_and_status(OpError::PartTooSmall(1)),
+            ("EntityTooSmall", 400),
+        );
+        check(
+            code_and_status(not_implemented("x")),
+            ("NotImplemented", 501),
+        );
+        check(
+            code_and_status(KeyError::NoSuchKey("k".into())),
             ("KMS.NotFoundException", 400),
         );
         check(
-            status(KeyError::Disabled("k".into())),
+            code_and_status(KeyError::Disabled("k".into())),
             ("KMS.DisabledException", 400),
         );
         check(
-            status(KeyError::Unavailable("x".into())),
+            code_and_status(KeyError::Unavailable("x".into())),
             ("ServiceUnavailable", 503),
         );
-        check(status(KeyError::WrongCustomerKey), ("AccessDenied", 403));
-        check(status(KeyError::CustomerKeyNeeded), ("InvalidRequest", 400));
-        check(status(KeyError::NoMasterKey), ("NotImplemented", 501));
+        check(
+            code_and_status(KeyError::WrongCustomerKey),
+            ("AccessDenied", 403),
+        );
+        check(
+            code_and_status(KeyError::CustomerKeyNeeded),
+            ("InvalidRequest", 400),
+        );
+        check(
+            code_and_status(KeyError::NoMasterKey),
+            ("NotImplemented", 501),
+        );
     }
 
     #[test]
@@ -158,9 +201,9 @@ mod tests {
             let error = to_s3_error(error);
             assert_eq!(error.headers().unwrap().get("retry-after").unwrap(), "1");
         }
-        let range = to_s3_error(ReadError::Range { size: 7 });
+        let range_error = to_s3_error(ReadError::InvalidRange { size: 7 });
         assert_eq!(
-            range.headers().unwrap().get("content-range").unwrap(),
+            range_error.headers().unwrap().get("content-range").unwrap(),
             "bytes */7"
         );
     }

@@ -33,11 +33,11 @@ const DATE: &str = "20261123T000000Z";
 const SCOPE: &str = "20261123/us-east-1/s3/aws4_request";
 const SEED: &str = "00";
 
-type Decoded = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
+type DecodeResult = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
 
 /// Checks that an `aws-chunked` body decodes identically however it is split into frames.
 pub fn chunked(bytes: &[u8]) -> bool {
-    let Some((cuts, body)) = bytes.split_first_chunk::<SPLIT_POINT_COUNT>() else {
+    let Some((split_points, body)) = bytes.split_first_chunk::<SPLIT_POINT_COUNT>() else {
         return false;
     };
     let decoders: [fn() -> Decoder; 3] = [
@@ -46,10 +46,14 @@ pub fn chunked(bytes: &[u8]) -> bool {
         || Decoder::new(Some(ChunkVerifier::new(SECRET, DATE, SCOPE, SEED)), true),
     ];
     let mut any_decoded = false;
-    for decoder in decoders {
-        let unsplit = decode(decoder(), body, &[]);
-        assert_eq!(decode(decoder(), body, cuts), unsplit, "cut at {cuts:?}");
-        any_decoded |= unsplit.is_ok();
+    for new_decoder in decoders {
+        let unsplit_result = decode(new_decoder(), body, &[]);
+        assert_eq!(
+            decode(new_decoder(), body, split_points),
+            unsplit_result,
+            "cut at {split_points:?}"
+        );
+        any_decoded |= unsplit_result.is_ok();
     }
     if let Ok((data, trailers)) = decode(Decoder::new(None, false), body, &[]) {
         assert!(data.len() <= body.len());
@@ -70,7 +74,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
         });
         reencoded.extend_from_slice(trailer_lines.join("\n").as_bytes());
         assert_eq!(
-            decode(Decoder::new(None, false), &reencoded, cuts),
+            decode(Decoder::new(None, false), &reencoded, split_points),
             Ok((data, trailers.clone()))
         );
         for kind in KINDS {
@@ -83,19 +87,19 @@ pub fn chunked(bytes: &[u8]) -> bool {
     any_decoded
 }
 
-fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
-    let mut ends: Vec<usize> = cuts
+fn decode(mut decoder: Decoder, body: &[u8], split_points: &[u8]) -> DecodeResult {
+    let mut frame_ends: Vec<usize> = split_points
         .iter()
-        .map(|cut| usize::from(*cut) % (body.len() + 1))
+        .map(|split_point| usize::from(*split_point) % (body.len() + 1))
         .collect();
-    ends.push(body.len());
-    ends.sort_unstable();
+    frame_ends.push(body.len());
+    frame_ends.sort_unstable();
     let (mut data, mut start) = (Vec::new(), 0);
-    for end in ends {
+    for end in frame_ends {
         let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
         start = end;
-        while let Step::Data(available) = decoder.step(&mut frame)? {
-            let chunk = frame.split_to(available);
+        while let Step::Data(available_bytes) = decoder.step(&mut frame)? {
+            let chunk = frame.split_to(available_bytes);
             data.extend_from_slice(&chunk);
             decoder.consume(&chunk)?;
         }
@@ -119,15 +123,15 @@ pub fn request(bytes: &[u8]) -> bool {
     };
     let [v2_disabled, v2_presigned_only, v2_enabled] = [SigV2::Off, SigV2::Presigned, SigV2::On]
         .map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
-    for admitted in [&v2_disabled, &v2_presigned_only, &v2_enabled]
+    for admitted_request in [&v2_disabled, &v2_presigned_only, &v2_enabled]
         .into_iter()
         .flatten()
     {
-        check_admitted(&parts, admitted);
+        check_admitted(&parts, admitted_request);
     }
-    let is_v2 = |admitted: &AdmittedRequest| {
+    let is_v2 = |admitted_request: &AdmittedRequest| {
         matches!(
-            admitted.signature,
+            admitted_request.signature,
             SignatureKind::PresignedV2 | SignatureKind::HeaderV2
         )
     };
@@ -163,53 +167,53 @@ fn parse_request_head(bytes: &[u8]) -> Option<Parts> {
     Some(request.into_parts().0)
 }
 
-fn check_admitted(parts: &Parts, admitted: &AdmittedRequest) {
+fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
     let query = Query::parse(parts.uri.query());
-    let has = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
+    let has_parameter = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
     let signature_locations = [
         parts.headers.contains_key(AUTHORIZATION),
-        has("X-Amz-Signature"),
-        has("Signature"),
+        has_parameter("X-Amz-Signature"),
+        has_parameter("Signature"),
     ];
-    let count = signature_locations
+    let signature_count = signature_locations
         .into_iter()
-        .filter(|present| *present)
+        .filter(|is_present| *is_present)
         .count();
     // A form has its signature in the body.
     let is_in_head = !matches!(
-        admitted.signature,
+        admitted_request.signature,
         SignatureKind::Form | SignatureKind::Anonymous
     );
     assert!(
-        count <= usize::from(is_in_head),
+        signature_count <= usize::from(is_in_head),
         "{:?} was admitted together with another signature",
-        admitted.signature
+        admitted_request.signature
     );
-    if admitted.signature == SignatureKind::Anonymous {
-        let is_delete =
-            parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
+    if admitted_request.signature == SignatureKind::Anonymous {
+        let is_delete = parts.method == Method::DELETE
+            || parts.method == Method::POST && has_parameter("delete");
         assert!(
             matches!(parts.method, Method::GET | Method::HEAD)
-                || admitted.payload.is_some()
+                || admitted_request.payload.is_some()
                 || is_delete,
             "unsigned requests may only read, upload and delete"
         );
     }
-    let signed_by_form_or_v2 = !matches!(
-        admitted.signature,
+    let is_not_v4 = !matches!(
+        admitted_request.signature,
         SignatureKind::Header(_) | SignatureKind::PresignedV4
     );
-    if let Some(payload) = &admitted.payload {
+    if let Some(payload) = &admitted_request.payload {
         assert!(
             payload.size <= PUT_BYTES_MAX
                 && parts.method == Method::PUT
-                && admitted.signature != SignatureKind::Form
+                && admitted_request.signature != SignatureKind::Form
         );
     }
-    if signed_by_form_or_v2 {
+    if is_not_v4 {
         return;
     }
-    let signed = match &admitted.signature {
+    let signed_headers = match &admitted_request.signature {
         SignatureKind::Header(header) => header.signed_headers.clone(),
         _ => {
             let names = query
@@ -219,11 +223,11 @@ fn check_admitted(parts: &Parts, admitted: &AdmittedRequest) {
             names.split(';').map(str::to_ascii_lowercase).collect()
         }
     };
-    assert!(signed.iter().any(|name| name == "host"));
+    assert!(signed_headers.iter().any(|name| name == "host"));
     for name in parts.headers.keys().map(HeaderName::as_str) {
         let may_be_unsigned = !name.starts_with("x-amz-") || name == "x-amz-content-sha256";
         assert!(
-            may_be_unsigned || signed.iter().any(|signed| signed == name),
+            may_be_unsigned || signed_headers.iter().any(|signed| signed == name),
             "{name} is not signed"
         );
     }
@@ -231,25 +235,25 @@ fn check_admitted(parts: &Parts, admitted: &AdmittedRequest) {
 
 /// Runs the header parsers that follow admission.
 fn read_headers(parts: &Parts) {
-    if let Ok(stored) = headers::stored_headers(&parts.headers) {
-        assert!(stored.bytes() <= HEADERS_BYTES_MAX);
+    if let Ok(stored_headers) = headers::stored_headers(&parts.headers) {
+        assert!(stored_headers.bytes() <= HEADERS_BYTES_MAX);
     }
-    let _ = headers::refuse_unsupported(&parts.headers);
+    let _ = headers::reject_unsupported(&parts.headers);
     let _ = translate::precondition_from_headers(&parts.headers);
-    let mut marked = Request::new(()).into_parts().0;
-    (marked.method, marked.uri) = (parts.method.clone(), parts.uri.clone());
-    marked.headers = parts.headers.clone();
-    normalize::mark(&mut marked, false);
+    let mut marked_parts = Request::new(()).into_parts().0;
+    (marked_parts.method, marked_parts.uri) = (parts.method.clone(), parts.uri.clone());
+    marked_parts.headers = parts.headers.clone();
+    normalize::mark_for_normalization(&mut marked_parts, false);
     if let Some(uri) = normalize::strip_signature(&parts.uri) {
         let stripped_query = Query::parse(uri.query());
-        let signature = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
+        let signature_parameters = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
         assert!(
-            stripped_query.is_none_or(|query| !query.has_any(&signature)),
+            stripped_query.is_none_or(|query| !query.has_any(&signature_parameters)),
             "a signature remains in {uri}"
         );
     }
     if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
-        assert!(expected.checksum.is_none() || expected.trailer.is_none());
+        assert!(expected.checksum.is_none() || expected.trailer_kind.is_none());
     }
     if let Some(text) = parts
         .headers
@@ -264,7 +268,7 @@ fn read_headers(parts: &Parts) {
         .get("if-range")
         .and_then(|value| value.to_str().ok())
     {
-        let _ = translate::if_range(text);
+        let _ = translate::parse_if_range(text);
     }
 }
 
@@ -273,17 +277,17 @@ pub fn form(bytes: &[u8]) -> bool {
     let Some(form) = Form::parse(bytes) else {
         return false;
     };
-    let (mut unsplit, mut bytewise) = (
+    let (mut unsplit_scanner, mut bytewise_scanner) = (
         FileScanner::new(form.boundary),
         FileScanner::new(form.boundary),
     );
     let file: Vec<u8> = form
         .file
         .chunks(1)
-        .flat_map(|byte| bytewise.push(byte))
+        .flat_map(|byte| bytewise_scanner.push(byte))
         .collect();
-    assert_eq!(unsplit.push(form.file), file);
-    assert_eq!(unsplit.size(), bytewise.size());
+    assert_eq!(unsplit_scanner.push(form.file), file);
+    assert_eq!(unsplit_scanner.size(), bytewise_scanner.size());
     true
 }
 
@@ -309,8 +313,8 @@ pub fn text(bytes: &[u8]) -> bool {
         percent_decode(&percent_encode(text), false).as_deref(),
         Some(text)
     );
-    let query = Query::parse(Some(text)).is_some();
-    let token = parse_token(text).is_some_and(|start_after| {
+    let is_query = Query::parse(Some(text)).is_some();
+    let is_token = parse_token(text).is_some_and(|start_after| {
         assert_eq!(
             encode_token(&start_after),
             text,
@@ -318,7 +322,7 @@ pub fn text(bytes: &[u8]) -> bool {
         );
         true
     });
-    let etag = parse_etag(text).is_some_and(|etag| {
+    let is_etag = parse_etag(text).is_some_and(|etag| {
         assert_eq!(
             etag.to_string(),
             text.to_ascii_lowercase(),
@@ -329,7 +333,7 @@ pub fn text(bytes: &[u8]) -> bool {
     let mut checksums = KINDS
         .into_iter()
         .filter_map(|kind| expected::parse(kind, bytes));
-    let checksum = checksums.any(|checksum| {
+    let is_checksum = checksums.any(|checksum| {
         assert_eq!(
             expected::to_header_value(&checksum),
             text,
@@ -337,7 +341,7 @@ pub fn text(bytes: &[u8]) -> bool {
         );
         true
     });
-    query | token | etag | checksum | translate::parse_copy_range(text).is_ok()
+    is_query | is_token | is_etag | is_checksum | translate::parse_copy_range(text).is_ok()
 }
 
 #[cfg(test)]
@@ -351,24 +355,26 @@ mod tests {
     use tenfour_types::sigv4::sha256_hex;
 
     /// Builds a body with signed chunks, and signed trailers if there are any.
-    fn signed(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
+    fn signed_body(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let signer = ChunkVerifier::new(SECRET, DATE, SCOPE, SEED);
         let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
-        let empty = sha256_hex(b"");
-        let (mut body, mut previous) = (vec![9, 90, 40, 200], SEED.to_owned());
+        let empty_hash = sha256_hex(b"");
+        let (mut body, mut previous_signature) = (vec![9, 90, 40, 200], SEED.to_owned());
         for chunk in chunks {
-            let data = sha256_hex(chunk);
-            previous = sign(format!(
-                "AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous}\n{empty}\n{data}"
+            let data_hash = sha256_hex(chunk);
+            previous_signature = sign(format!(
+                "AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous_signature}\n{empty_hash}\n{data_hash}"
             ));
-            body.extend(format!("{:x};chunk-signature={previous}\r\n", chunk.len()).bytes());
+            body.extend(
+                format!("{:x};chunk-signature={previous_signature}\r\n", chunk.len()).bytes(),
+            );
             body.extend_from_slice(chunk);
             body.extend_from_slice(if chunk.is_empty() { b"" } else { b"\r\n" });
         }
         if !trailers.is_empty() {
-            let canonical = sha256_hex(trailers.as_bytes());
+            let trailers_hash = sha256_hex(trailers.as_bytes());
             let signature = sign(format!(
-                "AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous}\n{canonical}"
+                "AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous_signature}\n{trailers_hash}"
             ));
             body.extend(format!("{trailers}x-amz-trailer-signature:{signature}\r\n").bytes());
         }
@@ -378,21 +384,24 @@ mod tests {
 
     #[test]
     fn chunked_decoding_is_independent_of_framing() {
-        let plain = |body: &str| [&[1, 2, 30, 200], body.as_bytes()].concat();
+        let unsigned_body = |body: &str| [&[1, 2, 30, 200], body.as_bytes()].concat();
         let seeds = [
-            ("empty", plain("0\r\n\r\n")),
-            ("plain", plain("b\r\nhello world\r\n0\r\n\r\n")),
+            ("empty", unsigned_body("0\r\n\r\n")),
+            ("plain", unsigned_body("b\r\nhello world\r\n0\r\n\r\n")),
             (
                 "trailers",
-                plain(
+                unsigned_body(
                     "3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n",
                 ),
             ),
-            ("signed", signed(&[b"abc", b""], "")),
-            ("signed-twice", signed(&[b"abc", b"0123456789", b""], "")),
+            ("signed", signed_body(&[b"abc", b""], "")),
+            (
+                "signed-twice",
+                signed_body(&[b"abc", b"0123456789", b""], ""),
+            ),
             (
                 "signed-trailers",
-                signed(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n"),
+                signed_body(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n"),
             ),
         ];
         replay("gateway_chunked", chunked, &seeds);
@@ -401,58 +410,62 @@ mod tests {
     #[test]
     fn control_headers_must_be_signed() {
         const V4: &str = "Credential=AK/20261123/us-east-1/s3/aws4_request";
-        let put = format!(
+        let put_request = format!(
             "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, \
              SignedHeaders=host;x-amz-date;x-amz-meta-a, Signature=ab\nx-amz-date: \
              d\nx-amz-meta-a: 1\nx-amz-content-sha256: UNSIGNED-PAYLOAD\ncontent-length: \
              5\ncontent-type: text/plain\n"
         );
-        let chunks = format!(
+        let chunked_request = format!(
             "PUT /k?partNumber=1\nhost: b.s3.example\nauthorization: AWS4-HMAC-SHA256 \
              {V4},SignedHeaders=host;x-amz-trailer;x-amz-decoded-content-length,Signature=ab\nx-amz-trailer: \
              x-amz-checksum-crc32\nx-amz-decoded-content-length: 3\nx-amz-content-sha256: \
              STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER\ncontent-length: 200\ncontent-encoding: \
              aws-chunked,gzip\n"
         );
-        let presigned = "GET /b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request\
+        let presigned_request = "GET /b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request\
                          &X-Amz-SignedHeaders=host&X-Amz-Signature=ab&response-content-type=a%2Fb\nhost: a\nrange: bytes=-\n\
                          if-range: \"abababababababababababababababab-3\"\n";
-        let v2 = "GET /b/k?AWSAccessKeyId=AK&Signature=ab&Expires=1\nhost: a\nrange: bytes=0-1\n";
-        let form = "POST /b\nhost: a\ncontent-type: multipart/form-data; boundary=x\ncontent-length: \
+        let presigned_v2_request =
+            "GET /b/k?AWSAccessKeyId=AK&Signature=ab&Expires=1\nhost: a\nrange: bytes=0-1\n";
+        let form_request = "POST /b\nhost: a\ncontent-type: multipart/form-data; boundary=x\ncontent-length: \
              900\n";
-        let copy = format!(
+        let copy_request = format!(
             "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, \
              SignedHeaders=host;x-amz-copy-source;x-amz-copy-source-range, \
              Signature=ab\nx-amz-copy-source: /b/o\nx-amz-copy-source-range: bytes=0-9\n"
         );
         let seeds = [
-            ("put", put.into_bytes()),
-            ("chunks", chunks.into_bytes()),
-            ("presigned", presigned.into()),
-            ("presigned-v2", v2.into()),
-            ("form", form.into()),
-            ("copy", copy.into_bytes()),
+            ("put", put_request.into_bytes()),
+            ("chunks", chunked_request.into_bytes()),
+            ("presigned", presigned_request.into()),
+            ("presigned-v2", presigned_v2_request.into()),
+            ("form", form_request.into()),
+            ("copy", copy_request.into_bytes()),
         ];
         replay("gateway_request", request, &seeds);
         assert!(
             request(b"GET /data/k\nhost: a\n"),
             "anonymous reads are admitted, and authorized later"
         );
-        for unsigned in [
+        for unsigned_request in [
             "DELETE /data\nhost: a\n",
             "PUT /data/k?acl\nhost: a\n",
             "POST /data/k?uploads\nhost: a\n",
         ] {
-            assert!(!request(unsigned.as_bytes()), "{unsigned}");
+            assert!(!request(unsigned_request.as_bytes()), "{unsigned_request}");
         }
     }
 
     #[test]
     fn form_file_is_independent_of_framing() {
-        let part = "--x\r\nContent-Disposition: form-data; name=";
-        let end = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
+        let part_prefix = "--x\r\nContent-Disposition: form-data; name=";
+        let form_suffix = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
         let form_with_file = |file: &str| {
-            format!("{part}\"key\"\r\n\r\na/${{filename}}\r\n{part}{file}{end}").into_bytes()
+            format!(
+                "{part_prefix}\"key\"\r\n\r\na/${{filename}}\r\n{part_prefix}{file}{form_suffix}"
+            )
+            .into_bytes()
         };
         let seeds = [
             (
@@ -473,12 +486,17 @@ mod tests {
 
     #[test]
     fn xml_documents_round_trip() {
-        let delete = "<?xml version=\"1.0\"?>\n<Delete xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Quiet>1</Quiet>\
+        let delete_xml = "<?xml version=\"1.0\"?>\n<Delete xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Quiet>1</Quiet>\
                       <Object><Key>a<![CDATA[&]]>b&#13;&lt;</Key></Object></Delete>";
-        let parts = "<s3:CompletedMultipartUpload xmlns:s3=\"a\"><s3:Part><s3:PartNumber> 1 </s3:PartNumber><s3:ETag>&quot;a&quot;</s3:ETag>\
+        let parts_xml = "<s3:CompletedMultipartUpload xmlns:s3=\"a\"><s3:Part><s3:PartNumber> 1 </s3:PartNumber><s3:ETag>&quot;a&quot;</s3:ETag>\
                      </s3:Part></s3:CompletedMultipartUpload>";
-        let bucket = "<CreateBucketConfiguration><LocationConstraint/></CreateBucketConfiguration>";
-        let seeds = [("delete", delete), ("parts", parts), ("bucket", bucket)];
+        let bucket_xml =
+            "<CreateBucketConfiguration><LocationConstraint/></CreateBucketConfiguration>";
+        let seeds = [
+            ("delete", delete_xml),
+            ("parts", parts_xml),
+            ("bucket", bucket_xml),
+        ];
         replay(
             "gateway_xml",
             xml,

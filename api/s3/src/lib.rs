@@ -19,7 +19,7 @@ pub mod routes;
 mod server;
 mod service;
 
-pub use request::host::{DomainError, domain};
+pub use request::host::{DomainError, validate_domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
 pub use server::listen_socket::{ListenSocket, ServeError};
@@ -62,11 +62,11 @@ pub struct HttpConfig {
     /// Load balancers that are trusted to report client addresses; none by default.
     pub proxies: Proxies,
     /// RDMA transfers requested through HTTP headers; disabled by default.
-    pub tokens: TokenConfig,
+    pub rdma_tokens: TokenConfig,
     /// The audit log; disabled by default.
     pub audit: AuditLog,
     /// Request counters; not shared by default.
-    pub requests: Arc<RequestCounters>,
+    pub request_counters: Arc<RequestCounters>,
     /// Traces a sample of requests; disabled by default.
     pub tracer: Tracer,
     /// Interval at which buffered bucket logs are stored; 5 minutes by default.
@@ -76,8 +76,8 @@ pub struct HttpConfig {
 impl HttpConfig {
     /// Counts requests and RDMA token transfers in a gateway's counters.
     pub fn with_counters(mut self, counters: &Counters) -> Self {
-        self.requests = counters.requests.clone();
-        self.tokens.counters = counters.tokens.clone();
+        self.request_counters = counters.requests.clone();
+        self.rdma_tokens.counters = counters.tokens.clone();
         self
     }
 }
@@ -93,9 +93,9 @@ impl Default for HttpConfig {
             shutdown_timeout: Duration::from_secs(20),
             tls: None,
             proxies: Proxies::default(),
-            tokens: TokenConfig::default(),
+            rdma_tokens: TokenConfig::default(),
             audit: AuditLog::default(),
-            requests: Arc::default(),
+            request_counters: Arc::default(),
             tracer: Tracer::default(),
             bucket_log_interval: DELIVERY_INTERVAL,
         }

@@ -14,11 +14,11 @@ impl Query {
             .split('&')
             .filter(|pair| !pair.is_empty());
         let decode = |text: &str| percent_decode(text, true);
-        let pair = |pair: &str| {
+        let parse_pair = |pair: &str| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             Some((decode(name)?, decode(value)?))
         };
-        pairs.map(pair).collect::<Option<_>>().map(Self)
+        pairs.map(parse_pair).collect::<Option<_>>().map(Self)
     }
 
     /// Returns the first value of a parameter.

@@ -13,9 +13,9 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 pub trait RouteProvider: Sync {
     /// Creates the API routes. They share `key_usage` with S3, so that each use of an access key is
     /// recorded once.
-    fn api(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
+    fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
     /// Returns the console's routes, or `None` if this is not the console listener.
-    fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
+    fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
 
 /// APIs other than S3. They authenticate requests themselves; S3's guards do not apply.

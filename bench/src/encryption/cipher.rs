@@ -5,12 +5,12 @@ use anyhow::{Context, Result};
 use std::hint::black_box;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use tenfour_encryption::{DataKey, PACKAGE_BYTES, PLAIN_BYTES, plain_bytes};
+use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, plaintext_bytes};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
 /// Plaintext bytes in a full stripe.
-const STRIPE_BYTES: usize = plain_bytes(STRIPE_DATA_BYTES_MAX);
+const STRIPE_BYTES: usize = plaintext_bytes(STRIPE_DATA_BYTES_MAX);
 const STRIPE: StripeId = StripeId {
     meta_group: MetaGroupId(1),
     lease: LeaseId(1),
@@ -21,26 +21,26 @@ const RUN_DURATION: Duration = Duration::from_millis(250);
 /// Throughput in bytes per second.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CipherThroughput {
-    pub(super) encrypt: f64,
-    pub(super) decrypt: f64,
+    pub(super) encrypt_rate: f64,
+    pub(super) decrypt_rate: f64,
     /// `None` if `openssl` is not installed.
-    pub(super) openssl: Option<f64>,
+    pub(super) openssl_rate: Option<f64>,
 }
 
 impl CipherThroughput {
     /// Takes about 1.5 s on one core.
     pub(super) fn measure() -> Result<Self> {
         Ok(Self {
-            encrypt: encrypt()?,
-            decrypt: decrypt()?,
-            openssl: openssl(),
+            encrypt_rate: measure_encrypt()?,
+            decrypt_rate: measure_decrypt()?,
+            openssl_rate: measure_openssl(),
         })
     }
 }
 
 /// Calls `process_stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call
 /// must process one full stripe.
-fn rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
+fn measure_rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (started, mut bytes) = (Instant::now(), 0);
     while started.elapsed() < RUN_DURATION {
         process_stripe()?;
@@ -50,10 +50,10 @@ fn rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
 }
 
 /// Encrypts from a receive buffer into a stripe, as a PUT does.
-fn encrypt() -> Result<f64> {
-    let (key, plaintext) = (DataKey::random(), vec![7; PLAIN_BYTES]);
+fn measure_encrypt() -> Result<f64> {
+    let (key, plaintext) = (DataKey::random(), vec![7; PACKAGE_PLAINTEXT_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
-    rate(|| {
+    measure_rate(|| {
         let mut sealer = key.sealer(STRIPE, 0);
         let mut slots = stripe.chunks_mut(PACKAGE_BYTES).peekable();
         while let Some(slot) = slots.next() {
@@ -65,7 +65,7 @@ fn encrypt() -> Result<f64> {
 }
 
 /// Decrypts from a gathered stripe, as a GET does.
-fn decrypt() -> Result<f64> {
+fn measure_decrypt() -> Result<f64> {
     let key = DataKey::random();
     let stripe = key.sealer(STRIPE, 0).seal_all(&vec![7; STRIPE_BYTES]);
     let extent = Extent {
@@ -73,8 +73,8 @@ fn decrypt() -> Result<f64> {
         offset: 0,
         bytes: STRIPE_BYTES as u32,
     };
-    let mut plaintext = vec![0; PLAIN_BYTES];
-    rate(|| {
+    let mut plaintext = vec![0; PACKAGE_PLAINTEXT_BYTES];
+    measure_rate(|| {
         let opener = key.opener(&extent);
         for (number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
             opener
@@ -87,7 +87,7 @@ fn decrypt() -> Result<f64> {
 }
 
 /// Returns OpenSSL's bytes per CPU second, at its largest block size.
-fn openssl() -> Option<f64> {
+fn measure_openssl() -> Option<f64> {
     let arguments = [
         "speed",
         "-mr",

@@ -8,7 +8,7 @@
 mod cipher;
 mod report;
 
-use super::gateway::{GatewayArguments, TargetGateway};
+use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, Measurement, ObjectSet, Operation};
 use super::processes::Processes;
 use super::transport::{Transport, Worker};
@@ -66,52 +66,54 @@ struct Row {
 }
 
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
-    let (min, max) = (ByteSize(1), ByteSize::mib(1024));
-    if !(min..=max).contains(&arguments.size) {
+    let (min_size, max_size) = (ByteSize(1), ByteSize::mib(1024));
+    if !(min_size..=max_size).contains(&arguments.size) {
         bail!(
-            "invalid --size {}: must be between {min} and {max}",
+            "invalid --size {}: must be between {min_size} and {max_size}",
             arguments.size
         );
     }
-    let plain = TargetGateway::find(&arguments.gateway)?;
-    if plain.processes.is_empty() {
+    let plain_gateway = BenchGateway::find(&arguments.gateway)?;
+    if plain_gateway.processes.is_empty() {
         bail!(
             "no processes to measure: pass --data DIR for a cluster on this machine, or the \
              gateway's process id with --pids"
         );
     }
-    ensure_unencrypted(&plain.ensure_bucket_client().await?).await?;
-    let encrypted = plain.with_bucket(format!("{}-sse", plain.bucket_name()));
-    enable_default_encryption(&encrypted.ensure_bucket_client().await?).await?;
+    ensure_unencrypted(&plain_gateway.ensure_bucket_client().await?).await?;
+    let encrypted_gateway =
+        plain_gateway.with_bucket(format!("{}-sse", plain_gateway.bucket_name()));
+    enable_default_encryption(&encrypted_gateway.ensure_bucket_client().await?).await?;
     let (mut rows, mut loads) = (Vec::new(), Vec::new());
-    let plain_transports = transports(&plain, &arguments).await?;
-    for pair in plain_transports
+    let plain_transports = connect_transports(&plain_gateway, &arguments).await?;
+    for transport_pair in plain_transports
         .into_iter()
-        .zip(transports(&encrypted, &arguments).await?)
+        .zip(connect_transports(&encrypted_gateway, &arguments).await?)
     {
-        let row = |operation| Row {
+        let new_row = |operation| Row {
             operation,
-            transport: pair.0.name.clone(),
+            transport: transport_pair.0.name.clone(),
             rounds: Vec::new(),
         };
-        rows.push([Operation::Put, Operation::Get].map(row));
+        rows.push([Operation::Put, Operation::Get].map(new_row));
         loads.push([
-            Load::warm_up(&pair.0, &arguments).await?,
-            Load::warm_up(&pair.1, &arguments).await?,
+            Load::warm_up(&transport_pair.0, &arguments).await?,
+            Load::warm_up(&transport_pair.1, &arguments).await?,
         ]);
     }
-    let (bar, mut rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
+    let (bar, mut cipher_rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
     for round in bar.wrap_iter(0..arguments.rounds) {
         for (rows, loads) in rows.iter_mut().zip(&mut loads) {
             for row in rows {
-                row.rounds
-                    .push(run_alternating(loads, row.operation, round, &plain.processes).await?);
+                row.rounds.push(
+                    run_alternating(loads, row.operation, round, &plain_gateway.processes).await?,
+                );
             }
         }
-        rates.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
+        cipher_rates.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
     }
     bar.finish_and_clear();
-    let report = report::Report::new(rows.as_flattened(), &rates, arguments.size);
+    let report = report::Report::new(rows.as_flattened(), &cipher_rates, arguments.size);
     report.print();
     if let Some(path) = &arguments.json {
         std::fs::write(path, serde_json::to_vec_pretty(&report)?)
@@ -133,8 +135,8 @@ async fn enable_default_encryption(bucket: &S3) -> Result<()> {
     })
 }
 
-async fn ensure_unencrypted(plain: &S3) -> Result<()> {
-    let response = plain
+async fn ensure_unencrypted(plain_bucket: &S3) -> Result<()> {
+    let response = plain_bucket
         .ask(
             "PUT",
             Some("bench/encryption/probe"),
@@ -147,15 +149,15 @@ async fn ensure_unencrypted(plain: &S3) -> Result<()> {
         bail!(
             "bucket {} is encrypted too, by its default or by the gateway's `encrypt` option: an \
              unencrypted bucket is needed as the baseline",
-            plain.bucket()
+            plain_bucket.bucket()
         );
     }
     Ok(())
 }
 
 /// Returns HTTP and the requested RDMA transports.
-async fn transports(
-    gateway: &TargetGateway,
+async fn connect_transports(
+    gateway: &BenchGateway,
     arguments: &EncryptionArguments,
 ) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
@@ -166,7 +168,8 @@ async fn transports(
         .filter(|_| arguments.gateway.requests_rdma())
     {
         let transport =
-            Transport::native(gateway, endpoint, buffer_requirements, WireEncryption::Auto).await;
+            Transport::connect_native(gateway, endpoint, buffer_requirements, WireEncryption::Auto)
+                .await;
         transports.push(transport.with_context(|| format!("failed to connect to {endpoint}"))?);
     }
     Ok(transports)
@@ -174,19 +177,22 @@ async fn transports(
 
 /// Runs the plaintext and the encrypted load, swapping their order in every round.
 async fn run_alternating(
-    [plain, encrypted]: &mut [Load; 2],
+    [plain_load, encrypted_load]: &mut [Load; 2],
     operation: Operation,
     round: u32,
     processes: &Processes,
 ) -> Result<[Measurement; 2]> {
     if round.is_multiple_of(2) {
         return Ok([
-            plain.run(operation, processes).await?,
-            encrypted.run(operation, processes).await?,
+            plain_load.run(operation, processes).await?,
+            encrypted_load.run(operation, processes).await?,
         ]);
     }
-    let encrypted_result = encrypted.run(operation, processes).await?;
-    Ok([plain.run(operation, processes).await?, encrypted_result])
+    let encrypted_result = encrypted_load.run(operation, processes).await?;
+    Ok([
+        plain_load.run(operation, processes).await?,
+        encrypted_result,
+    ])
 }
 
 impl Load {

@@ -38,16 +38,18 @@ struct ReportRow {
 impl Report {
     /// `rates` has one entry for each round.
     pub(super) fn new(rows: &[Row], rates: &[CipherThroughput], size: ByteSize) -> Self {
-        let openssl: Option<Vec<f64>> = rates.iter().map(|rates| rates.openssl).collect();
-        let openssl = openssl.as_deref();
+        let openssl_rates: Option<Vec<f64>> =
+            rates.iter().map(|rates| rates.openssl_rate).collect();
+        let openssl_rates = openssl_rates.as_deref();
         Self {
             object_bytes: size.0,
-            encrypt_gb_per_s: median(rates.iter().map(|rates| rates.encrypt / 1e9)),
-            decrypt_gb_per_s: median(rates.iter().map(|rates| rates.decrypt / 1e9)),
-            openssl_gb_per_s: openssl.map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
+            encrypt_gb_per_s: median(rates.iter().map(|rates| rates.encrypt_rate / 1e9)),
+            decrypt_gb_per_s: median(rates.iter().map(|rates| rates.decrypt_rate / 1e9)),
+            openssl_gb_per_s: openssl_rates
+                .map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
             rows: rows
                 .iter()
-                .map(|row| ReportRow::new(row, openssl, size.0 as f64))
+                .map(|row| ReportRow::new(row, openssl_rates, size.0 as f64))
                 .collect(),
         }
     }
@@ -70,8 +72,8 @@ impl Report {
             &self.rows.iter().map(ReportRow::cells).collect::<Vec<_>>(),
         );
         let Self {
-            encrypt_gb_per_s: encrypt,
-            decrypt_gb_per_s: decrypt,
+            encrypt_gb_per_s: encrypt_rate,
+            decrypt_gb_per_s: decrypt_rate,
             ..
         } = self;
         println!(
@@ -79,14 +81,14 @@ impl Report {
             ByteSize(self.object_bytes)
         );
         println!(
-            "  One core encrypts packages at {encrypt:.2} GB/s, and decrypts them at {decrypt:.2}."
+            "  One core encrypts packages at {encrypt_rate:.2} GB/s, and decrypts them at {decrypt_rate:.2}."
         );
         match self.openssl_gb_per_s {
-            Some(openssl) => println!(
-                "  That is {:.0} % and {:.0} % of `openssl speed -evp aes-256-gcm`: {openssl:.2} \
+            Some(openssl_rate) => println!(
+                "  That is {:.0} % and {:.0} % of `openssl speed -evp aes-256-gcm`: {openssl_rate:.2} \
                  GB/s.",
-                100.0 * encrypt / openssl,
-                100.0 * decrypt / openssl
+                100.0 * encrypt_rate / openssl_rate,
+                100.0 * decrypt_rate / openssl_rate
             ),
             None => println!("  Install `openssl` to compare with it."),
         }
@@ -94,22 +96,25 @@ impl Report {
 }
 
 impl ReportRow {
-    fn new(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
+    fn new(row: &Row, openssl_rates: Option<&[f64]>, bytes: f64) -> Self {
         let median_of = |column: usize, metric: &dyn Fn(&Measurement) -> f64| {
             median(row.rounds.iter().map(|pair| metric(&pair[column])))
         };
-        let rate = |measurement: &Measurement| measurement.operations_per_second() * bytes / 1e6;
+        let mb_per_s =
+            |measurement: &Measurement| measurement.operations_per_second() * bytes / 1e6;
         let added_ms = || {
             row.rounds
                 .iter()
-                .map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain))
+                .map(|[plain_measurement, encrypted_measurement]| {
+                    cpu_ms(encrypted_measurement) - cpu_ms(plain_measurement)
+                })
         };
-        let openssl_ms = || Some(openssl?.iter().map(|rate| bytes / rate * 1e3));
+        let openssl_ms = || Some(openssl_rates?.iter().map(|rate| bytes / rate * 1e3));
         Self {
             operation: row.operation.name(),
             over: row.transport.clone(),
-            plain_mb_per_s: median_of(0, &rate),
-            encrypted_mb_per_s: median_of(1, &rate),
+            plain_mb_per_s: median_of(0, &mb_per_s),
+            encrypted_mb_per_s: median_of(1, &mb_per_s),
             plain_ms: median_of(0, &cpu_ms),
             encrypted_ms: median_of(1, &cpu_ms),
             added_ms: median(added_ms()),
@@ -121,18 +126,18 @@ impl ReportRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        let digits = if self.plain_ms < 10.0 { 3 } else { 1 };
-        let ms = |ms: f64| format!("{ms:.digits$}");
+        let decimals = if self.plain_ms < 10.0 { 3 } else { 1 };
+        let format_ms = |ms: f64| format!("{ms:.decimals$}");
         vec![
             self.operation.to_owned(),
             self.over.clone(),
             format!("{:.0}", self.plain_mb_per_s),
-            ms(self.plain_ms),
+            format_ms(self.plain_ms),
             format!("{:.0}", self.encrypted_mb_per_s),
-            ms(self.encrypted_ms),
-            ms(self.added_ms),
-            self.added_ms_quartiles.map(ms).join(" to "),
-            self.openssl_ms.map_or("-".to_owned(), ms),
+            format_ms(self.encrypted_ms),
+            format_ms(self.added_ms),
+            self.added_ms_quartiles.map(format_ms).join(" to "),
+            self.openssl_ms.map_or("-".to_owned(), format_ms),
             self.added_by_openssl
                 .map_or("-".to_owned(), |ratio| format!("{ratio:.2}")),
         ]
@@ -143,7 +148,7 @@ impl ReportRow {
 /// both buckets, and would only add noise.
 fn cpu_ms(measurement: &Measurement) -> f64 {
     let seconds = measurement
-        .cpu
+        .server_cpu
         .get(GATEWAY_ROLE)
         .copied()
         .unwrap_or_else(|| measurement.cpu_seconds());
@@ -159,9 +164,9 @@ fn quantile(values: impl Iterator<Item = f64>, q: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     let rank = values.len().saturating_sub(1) as f64 * q;
-    let [below, above] =
+    let [lower_value, upper_value] =
         [rank.floor(), rank.ceil()].map(|index| values.get(index as usize).copied().unwrap_or(0.0));
-    below + (above - below) * rank.fract()
+    lower_value + (upper_value - lower_value) * rank.fract()
 }
 
 #[cfg(test)]
@@ -171,11 +176,11 @@ mod tests {
 
     /// Builds a measurement of four operations in one second, each costing `gateway_ms` of gateway
     /// CPU time.
-    fn measured(gateway_ms: f64) -> Measurement {
+    fn measurement_with_cpu(gateway_ms: f64) -> Measurement {
         let mut measurement = Measurement::empty().unwrap();
-        measurement.seconds = 1.0;
+        measurement.elapsed_seconds = 1.0;
         measurement.latency_ns.record_n(1, 4).unwrap();
-        measurement.cpu = [
+        measurement.server_cpu = [
             (GATEWAY_ROLE.to_owned(), gateway_ms / 250.0),
             ("node".to_owned(), 9.0),
         ]
@@ -188,7 +193,12 @@ mod tests {
         // The machine is twice as slow in the second round, and the plaintext load is disturbed in
         // the third.
         let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
-        let rounds = rounds.map(|(plain, encrypted)| [measured(plain), measured(encrypted)]);
+        let rounds = rounds.map(|(plain_ms, encrypted_ms)| {
+            [
+                measurement_with_cpu(plain_ms),
+                measurement_with_cpu(encrypted_ms),
+            ]
+        });
         let row = Row {
             operation: Operation::Put,
             transport: "http".into(),

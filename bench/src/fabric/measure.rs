@@ -5,7 +5,7 @@ use super::peer::{
     GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode_remote, encode_remote, lease_region,
 };
 use super::step::{Driver, OperationKind};
-use super::{PollMode, RunConfig, endpoint, open_domain};
+use super::{PollMode, RunConfig, listen_endpoint, open_domain};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
@@ -36,7 +36,7 @@ pub(super) struct Measurement {
     pub(super) latency_ns: Histogram<u64>,
     cpu_seconds: f64,
     /// Operations per second, with many in flight.
-    pub(super) rate: Option<f64>,
+    pub(super) operations_per_second: Option<f64>,
 }
 
 impl Measurement {
@@ -81,7 +81,7 @@ struct Bench {
     child: Child,
     source: Frozen,
     /// The peer's writable and readable regions.
-    regions: (Remote, Remote),
+    peer_regions: (Remote, Remote),
     /// The region that the peer writes to.
     _local_region: Grant<Open>,
     _dir: tempfile::TempDir,
@@ -99,19 +99,19 @@ impl Bench {
         let key: [u8; 32] = rand::random();
         let domain = open_domain(
             config.provider,
-            config.mode.spin(),
+            config.mode.spin_duration(),
             ClusterKey::from_bytes(key),
             config.encryption,
         )?;
-        let mut listener = domain.listen(&endpoint(&config, dir.path())).await?;
+        let mut listener = domain.listen(&listen_endpoint(&config, dir.path())).await?;
         let child = spawn_peer(
             &listener.local_endpoint(),
             config.mode,
             affinity_guard.as_ref(),
             &hex::encode(key),
         )?;
-        let incoming = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
-        let connection = incoming
+        let accept_result = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
+        let connection = accept_result
             .context("timed out waiting for the peer process to connect")??
             .accept(Vec::new())
             .await?;
@@ -121,10 +121,10 @@ impl Bench {
         connection
             .send(encode_remote(local_region.remote()).into())
             .await?;
-        let Received::Message(setup) = connection.recv().await? else {
+        let Received::Message(setup_message) = connection.recv().await? else {
             bail!("expected a setup message from the peer")
         };
-        let regions = setup.split_at_checked(REMOTE_BYTES);
+        let regions = setup_message.split_at_checked(REMOTE_BYTES);
         let regions = regions.and_then(|(writable, readable)| {
             Some((decode_remote(writable)?, decode_remote(readable)?))
         });
@@ -136,7 +136,7 @@ impl Bench {
             connection,
             child,
             source,
-            regions,
+            peer_regions: regions,
             _local_region: local_region,
             _dir: dir,
             _affinity_guard: affinity_guard,
@@ -158,7 +158,7 @@ impl Bench {
             &self.domain,
             &self.connection,
             &self.source,
-            self.regions,
+            self.peer_regions,
         )
         .await?;
         for _ in 0..WARM_UP_ROUNDS {
@@ -175,7 +175,7 @@ impl Bench {
         }
         let cpu_seconds = self.cpu_seconds()? - cpu_before;
         let rate = if kind.measures_throughput() {
-            Some(rate(duration, &mut driver).await?)
+            Some(measure_throughput(duration, &mut driver).await?)
         } else {
             None
         };
@@ -188,19 +188,19 @@ impl Bench {
             size,
             latency_ns,
             cpu_seconds,
-            rate,
+            operations_per_second: rate,
         })
     }
 
     /// Returns the combined CPU time of both processes.
     fn cpu_seconds(&self) -> Result<f64> {
-        let peer = self.child.id().context("the peer process has exited")?;
-        Ok(cpu_seconds(std::process::id())? + cpu_seconds(peer)?)
+        let peer_pid = self.child.id().context("the peer process has exited")?;
+        Ok(cpu_seconds(std::process::id())? + cpu_seconds(peer_pid)?)
     }
 }
 
 /// Measures operations per second, with many in flight.
-async fn rate(duration: Duration, driver: &mut Driver) -> Result<f64> {
+async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f64> {
     let started = Instant::now();
     let mut operations = 0;
     while started.elapsed() < duration {
@@ -218,8 +218,9 @@ fn spawn_peer(
     affinity_guard: Option<&AffinityGuard>,
     key: &str,
 ) -> Result<Child> {
-    let spin_us = mode.spin().as_micros().to_string();
-    let cpu = affinity_guard.map(|affinity_guard| format!("--cpu={}", affinity_guard.peer_core));
+    let spin_us = mode.spin_duration().as_micros().to_string();
+    let cpu_argument =
+        affinity_guard.map(|affinity_guard| format!("--cpu={}", affinity_guard.peer_core));
     Command::new(std::env::current_exe()?)
         .args([
             "bench",
@@ -229,7 +230,7 @@ fn spawn_peer(
             "--spin-us",
             &spin_us,
         ])
-        .args(cpu)
+        .args(cpu_argument)
         .env(KEY_VARIABLE, key)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

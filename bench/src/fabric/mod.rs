@@ -80,7 +80,7 @@ impl PollMode {
         }
     }
 
-    fn spin(self) -> Duration {
+    fn spin_duration(self) -> Duration {
         match self {
             Self::Event => Duration::ZERO,
             Self::Busy(spin) => spin,
@@ -97,11 +97,11 @@ struct RunConfig {
     sizes: Vec<ByteSize>,
     duration: Duration,
     address: IpAddr,
-    depth: usize,
+    queue_depth: usize,
 }
 
 pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
-    let providers = providers(&arguments)?;
+    let providers = select_providers(&arguments)?;
     if let Some(size) = arguments
         .sizes
         .iter()
@@ -114,7 +114,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     }
     let mut rows = Vec::new();
     for provider in providers {
-        for (encryption, mode) in variants(provider, arguments.spin) {
+        for (encryption, mode) in run_variants(provider, arguments.spin) {
             let config = RunConfig {
                 provider,
                 encryption,
@@ -122,11 +122,11 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
                 sizes: arguments.sizes.clone(),
                 duration: Duration::from_millis(arguments.milliseconds.max(1)),
                 address: arguments.address,
-                depth: usize::from(arguments.depth),
+                queue_depth: usize::from(arguments.depth),
             };
             // Spawn a task, because the runtime polls its root future less promptly than tasks.
             let measurements = tokio::spawn(measure::run(config)).await?;
-            let name = name(provider, encryption);
+            let name = transport_label(provider, encryption);
             rows.extend(measurements.with_context(|| format!("{name}, {}", mode.name()))?);
             eprintln!("{name}, {}: done", mode.name());
         }
@@ -141,30 +141,30 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
 }
 
 /// Returns the providers given by `--fabric`, which must be available, or else all available ones.
-fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
+fn select_providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     if !arguments.fabric.is_empty() {
         for provider in &arguments.fabric {
             provider
-                .available()
+                .check_available()
                 .with_context(|| format!("--fabric {provider}"))?;
         }
         return Ok(arguments.fabric.clone());
     }
-    let mut available = vec![Provider::Shm, Provider::Tcp];
-    match Provider::Verbs.available() {
+    let mut available_providers = vec![Provider::Shm, Provider::Tcp];
+    match Provider::Verbs.check_available() {
         // An RDMA device has its own addresses, so it cannot listen on the default loopback
         // address.
         Ok(()) if arguments.address.is_loopback() => {
             eprintln!("skipping verbs: pass an address of the RDMA device with --address");
         }
-        Ok(()) => available.insert(0, Provider::Verbs),
+        Ok(()) => available_providers.insert(0, Provider::Verbs),
         Err(reason) => eprintln!("skipping verbs: {reason}"),
     }
-    Ok(available)
+    Ok(available_providers)
 }
 
 /// Returns the transport's label in the results table.
-fn name(provider: Provider, encryption: WireEncryption) -> String {
+fn transport_label(provider: Provider, encryption: WireEncryption) -> String {
     match encryption {
         WireEncryption::Always => format!("{provider}, encrypted"),
         _ => provider.to_string(),
@@ -172,12 +172,12 @@ fn name(provider: Provider, encryption: WireEncryption) -> String {
 }
 
 /// Returns the combinations of encryption and mode to measure for `provider`.
-fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, PollMode)> {
+fn run_variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, PollMode)> {
     let encryptions: &[WireEncryption] = match provider {
         Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always],
         Provider::Shm | Provider::Verbs => &[WireEncryption::Never],
     };
-    let modes = modes(provider, spin_us);
+    let modes = poll_modes(provider, spin_us);
     encryptions
         .iter()
         .flat_map(|encryption| modes.iter().map(|mode| (*encryption, *mode)))
@@ -186,13 +186,13 @@ fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, PollMode)>
 
 /// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for
 /// each end.
-fn modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
+fn poll_modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let busy = PollMode::Busy(Duration::from_micros(spin_us));
+    let busy_mode = PollMode::Busy(Duration::from_micros(spin_us));
     match provider {
         Provider::Tcp => vec![PollMode::Event],
         Provider::Shm | Provider::Verbs if spin_us == 0 || cores < 2 => vec![PollMode::Event],
-        Provider::Shm | Provider::Verbs => vec![PollMode::Event, busy],
+        Provider::Shm | Provider::Verbs => vec![PollMode::Event, busy_mode],
     }
 }
 
@@ -203,11 +203,11 @@ fn open_domain(
     encryption: WireEncryption,
 ) -> Result<Domain> {
     let mut config = DomainConfig::new(provider, "bench", key, POOL_BYTES);
-    (config.tunables.spin, config.encryption) = (spin, encryption);
+    (config.tunables.busy_poll, config.encryption) = (spin, encryption);
     Ok(Domain::open(config)?)
 }
 
-fn endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
+fn listen_endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
     let address = SocketAddr::new(config.address, 0);
     match config.provider {
         Provider::Shm => Endpoint::Shm(dir.join("bench.sock")),
@@ -217,9 +217,9 @@ fn endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
 }
 
 fn print(rows: &[Measurement]) {
-    let row = |row: &Measurement| {
+    let format_row = |row: &Measurement| {
         vec![
-            name(row.provider, row.encryption),
+            transport_label(row.provider, row.encryption),
             row.mode.name().to_owned(),
             row.kind.name().to_owned(),
             row.size.to_string(),
@@ -227,10 +227,11 @@ fn print(rows: &[Measurement]) {
             format!("{:.2}", row.quantile_us(0.99)),
             format!("{:.2}", row.quantile_us(0.999)),
             format!("{:.2}", row.cpu_us_per_operation()),
-            row.rate.map_or("-".to_owned(), |rate| {
+            row.operations_per_second.map_or("-".to_owned(), |rate| {
                 format!("{:.0}", rate * row.size.0 as f64 / 1e6)
             }),
-            row.rate.map_or("-".to_owned(), |rate| format!("{rate:.0}")),
+            row.operations_per_second
+                .map_or("-".to_owned(), |rate| format!("{rate:.0}")),
         ]
     };
     let header = [
@@ -245,7 +246,7 @@ fn print(rows: &[Measurement]) {
         "MB/s",
         "ops/s",
     ];
-    table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
+    table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of a ping-pong. \
          grant: request a grant, receive it,\n  fill it with a WRITE with immediate, and wait for \
@@ -266,7 +267,7 @@ fn to_json(row: &Measurement) -> serde_json::Value {
         "p99_us": row.quantile_us(0.99),
         "p999_us": row.quantile_us(0.999),
         "cpu_us_per_operation": row.cpu_us_per_operation(),
-        "operations_per_second": row.rate,
-        "mb_per_s": row.rate.map(|rate| rate * row.size.0 as f64 / 1e6),
+        "operations_per_second": row.operations_per_second,
+        "mb_per_s": row.operations_per_second.map(|rate| rate * row.size.0 as f64 / 1e6),
     })
 }

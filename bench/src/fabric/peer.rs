@@ -77,10 +77,10 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
             .into(),
         )
         .await?;
-    let Received::Message(setup) = connection.recv().await? else {
+    let Received::Message(setup_message) = connection.recv().await? else {
         bail!("received immediate data before the setup message")
     };
-    let remote = decode_remote(&setup).context("malformed setup message")?;
+    let remote = decode_remote(&setup_message).context("malformed setup message")?;
     let mut peer = Peer {
         domain,
         connection,
@@ -131,9 +131,9 @@ impl Peer {
             Received::Message(message) => match message.split_first() {
                 Some((&PING, _)) => drop(self.connection.post_send(message).await?),
                 Some((&NO_REPLY, _)) => {}
-                Some((&GRANT_REQUEST, bytes)) => {
+                Some((&GRANT_REQUEST, payload)) => {
                     let bytes =
-                        u32::from_le_bytes(bytes.try_into().context("malformed grant request")?)
+                        u32::from_le_bytes(payload.try_into().context("malformed grant request")?)
                             as usize;
                     let buffer = self.domain.pool().lease(bytes).await?;
                     let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL)?;

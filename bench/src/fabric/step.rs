@@ -64,13 +64,13 @@ impl OperationKind {
 /// Runs one kind of operation at one size, and owns its buffers and messages.
 pub(super) struct Driver {
     kind: OperationKind,
-    depth: usize,
+    queue_depth: usize,
     connection: Connection,
     source: Frozen,
-    write_remote: Remote,
-    read_remote: Remote,
-    ping: Bytes,
-    no_reply: Bytes,
+    write_region: Remote,
+    read_region: Remote,
+    ping_message: Bytes,
+    no_reply_message: Bytes,
     grant_request: Bytes,
     buffers: Vec<Buffer>,
     pending_writes_and_sends: VecDeque<Completion<()>>,
@@ -88,27 +88,30 @@ impl Driver {
         (write_region, read_region): (Remote, Remote),
     ) -> Result<Self> {
         let mut buffers = Vec::new();
-        while kind == OperationKind::Read && buffers.len() < config.depth {
+        while kind == OperationKind::Read && buffers.len() < config.queue_depth {
             buffers.push(domain.pool().lease(size.as_usize()).await?);
         }
-        let message = |kind: u8| {
+        let build_message = |kind: u8| {
             let mut message = vec![0; size.as_usize().clamp(1, MESSAGE_BYTES_MAX)];
-            message.iter_mut().take(1).for_each(|first| *first = kind);
+            message
+                .iter_mut()
+                .take(1)
+                .for_each(|first_byte| *first_byte = kind);
             Bytes::from(message)
         };
         Ok(Self {
             kind,
-            depth: config.depth,
+            queue_depth: config.queue_depth,
             connection: connection.clone(),
             source: source
                 .slice(0..size.as_usize())
                 .context("size out of range")?,
-            write_remote: write_region,
-            read_remote: read_region
-                .sub(0, size.0 as u32)
+            write_region,
+            read_region: read_region
+                .subrange(0, size.0 as u32)
                 .context("size out of range")?,
-            ping: message(PING),
-            no_reply: message(NO_REPLY),
+            ping_message: build_message(PING),
+            no_reply_message: build_message(NO_REPLY),
             grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
                 .concat()
                 .into(),
@@ -124,12 +127,12 @@ impl Driver {
         match self.kind {
             OperationKind::Write => {
                 connection
-                    .write(self.source.clone(), self.write_remote, None)
+                    .write(self.source.clone(), self.write_region, None)
                     .await?;
             }
             OperationKind::WriteWithImmediate => {
                 let completion = connection
-                    .post_write(self.source.clone(), self.write_remote, Some(7))
+                    .post_write(self.source.clone(), self.write_region, Some(7))
                     .await?;
                 connection.recv().await?;
                 drop(completion);
@@ -137,10 +140,10 @@ impl Driver {
             OperationKind::Read => {
                 let buffer = self.buffers.pop().context("no buffer available")?;
                 self.buffers
-                    .push(connection.read(buffer, self.read_remote).await?);
+                    .push(connection.read(buffer, self.read_region).await?);
             }
             OperationKind::Send => {
-                let completion = connection.post_send(self.ping.clone()).await?;
+                let completion = connection.post_send(self.ping_message.clone()).await?;
                 connection.recv().await?;
                 drop(completion);
             }
@@ -183,19 +186,23 @@ impl Driver {
                 }
             };
             self.pending_reads
-                .push_back(self.connection.post_read(buffer, self.read_remote).await?);
+                .push_back(self.connection.post_read(buffer, self.read_region).await?);
             return Ok(());
         }
-        if self.pending_writes_and_sends.len() >= self.depth
-            && let Some(oldest) = self.pending_writes_and_sends.pop_front()
+        if self.pending_writes_and_sends.len() >= self.queue_depth
+            && let Some(oldest_completion) = self.pending_writes_and_sends.pop_front()
         {
-            oldest.await?;
+            oldest_completion.await?;
         }
         let completion = match self.kind {
-            OperationKind::Send => self.connection.post_send(self.no_reply.clone()).await?,
+            OperationKind::Send => {
+                self.connection
+                    .post_send(self.no_reply_message.clone())
+                    .await?
+            }
             _ => {
                 self.connection
-                    .post_write(self.source.clone(), self.write_remote, None)
+                    .post_write(self.source.clone(), self.write_region, None)
                     .await?
             }
         };
@@ -205,11 +212,11 @@ impl Driver {
 
     /// Waits for all outstanding operations.
     pub(super) async fn drain(&mut self) -> Result<()> {
-        while let Some(oldest) = self.pending_writes_and_sends.pop_front() {
-            oldest.await?;
+        while let Some(oldest_completion) = self.pending_writes_and_sends.pop_front() {
+            oldest_completion.await?;
         }
-        while let Some(oldest) = self.pending_reads.pop_front() {
-            self.buffers.push(oldest.await?);
+        while let Some(oldest_completion) = self.pending_reads.pop_front() {
+            self.buffers.push(oldest_completion.await?);
         }
         Ok(())
     }

@@ -9,7 +9,7 @@
 
 mod report;
 
-use super::gateway::{GatewayArguments, TargetGateway};
+use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, Measurement, ObjectSet, Operation};
 use super::processes::{GATEWAY_ROLE, Processes};
 use super::transport::{HTTP, Transport};
@@ -72,25 +72,25 @@ struct Row {
 }
 
 pub async fn run(arguments: RdmaArguments) -> Result<()> {
-    let largest = ByteSize::mib(64);
-    if let Some(size) = arguments.sizes.iter().find(|size| **size > largest) {
-        bail!("invalid --sizes {size}: must be at most {largest}");
+    let max_size = ByteSize::mib(64);
+    if let Some(size) = arguments.sizes.iter().find(|size| **size > max_size) {
+        bail!("invalid --sizes {size}: must be at most {max_size}");
     }
-    let slice = Duration::from_secs(arguments.seconds) / arguments.rounds;
-    if slice < SLICE_MIN {
+    let slice_duration = Duration::from_secs(arguments.seconds) / arguments.rounds;
+    if slice_duration < SLICE_MIN {
         bail!(
             "--seconds {} with --rounds {} gives slices of {} ms, too short for CPU time measured \
              in 10 ms ticks; use more seconds or fewer rounds, so that each slice is at least {} \
              ms",
             arguments.seconds,
             arguments.rounds,
-            slice.as_millis(),
+            slice_duration.as_millis(),
             SLICE_MIN.as_millis()
         );
     }
-    let gateway = TargetGateway::find(&arguments.gateway)?;
+    let gateway = BenchGateway::find(&arguments.gateway)?;
     gateway.check_rdma()?;
-    let transports = transports(&arguments, &gateway).await?;
+    let transports = connect_transports(&arguments, &gateway).await?;
     let bench = Bench {
         arguments: &arguments,
         gateway: &gateway,
@@ -130,7 +130,10 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
 
 /// Returns HTTP plus the transports given by `--fabric`, which must be reachable, or else all
 /// reachable ones.
-async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Result<Vec<Transport>> {
+async fn connect_transports(
+    arguments: &RdmaArguments,
+    gateway: &BenchGateway,
+) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
     let max_concurrency = arguments
         .concurrency
@@ -148,8 +151,8 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
         };
-        for (remaining, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
-            match Transport::native(
+        for (modes_left, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
+            match Transport::connect_native(
                 gateway,
                 endpoint,
                 (max_concurrency, size.as_usize()),
@@ -160,7 +163,7 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
                 Ok(transport) => transports.push(transport),
                 Err(error)
                     if arguments.gateway.fabric.is_empty()
-                        || remaining > 0
+                        || modes_left > 0
                         || transports.len() > previous_count =>
                 {
                     eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
@@ -177,7 +180,7 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
 
 struct Bench<'a> {
     arguments: &'a RdmaArguments,
-    gateway: &'a TargetGateway,
+    gateway: &'a BenchGateway,
     transports: &'a [Transport],
 }
 
@@ -190,7 +193,7 @@ impl Bench<'_> {
         objects: &ObjectSet,
     ) -> Result<Vec<Row>> {
         let rounds = self.arguments.rounds;
-        let slice = Duration::from_secs(self.arguments.seconds) / rounds;
+        let slice_duration = Duration::from_secs(self.arguments.seconds) / rounds;
         let mut rows = Vec::new();
         let mut workers = Vec::new();
         for transport in self.transports {
@@ -223,19 +226,23 @@ impl Bench<'_> {
                 else {
                     continue;
                 };
-                let before = self.gateway.counters().await?;
+                let counters_before = self.gateway.counters().await?;
                 let slice_workers = std::mem::take(workers);
                 let (measurement, idle_workers) = load::run(
                     operation,
                     objects,
                     slice_workers,
-                    slice,
+                    slice_duration,
                     &self.gateway.processes,
                 )
                 .await?;
                 *workers = idle_workers;
                 row.measurement.merge(measurement)?;
-                counters::add_delta(&mut row.counters, &before, &self.gateway.counters().await?);
+                counters::add_delta(
+                    &mut row.counters,
+                    &counters_before,
+                    &self.gateway.counters().await?,
+                );
             }
         }
         Ok(rows)
@@ -271,7 +278,13 @@ impl Row {
 
     /// CPU microseconds per operation of the servers with this role.
     fn role_cpu_us(&self, role: &str) -> f64 {
-        self.us_per_op(self.measurement.cpu.get(role).copied().unwrap_or(0.0))
+        self.us_per_op(
+            self.measurement
+                .server_cpu
+                .get(role)
+                .copied()
+                .unwrap_or(0.0),
+        )
     }
 
     fn client_cpu_us(&self) -> f64 {
@@ -279,7 +292,7 @@ impl Row {
     }
 
     /// Percentage of GETs served from the gateways' cache.
-    fn cached_percent(&self) -> Option<f64> {
+    fn cache_hit_percent(&self) -> Option<f64> {
         let hits = *self
             .counters
             .get("cache_hits")
@@ -291,7 +304,7 @@ impl Row {
     /// servers.
     fn gateway_cpu_us(&self) -> Option<f64> {
         self.measurement
-            .cpu
+            .server_cpu
             .contains_key(GATEWAY_ROLE)
             .then(|| self.role_cpu_us(GATEWAY_ROLE))
     }
@@ -315,13 +328,13 @@ mod tests {
             let rounds: Vec<_> = (0..2 * count)
                 .map(|round| round_order(round, count))
                 .collect();
-            for one in 0..count {
+            for transport in 0..count {
                 assert_eq!(
-                    rounds.iter().filter(|round| round[0] == one).count(),
+                    rounds.iter().filter(|round| round[0] == transport).count(),
                     2,
                     "{rounds:?}"
                 );
-                for other in (0..count).filter(|other| *other != one) {
+                for other_transport in (0..count).filter(|other| *other != transport) {
                     let count_adjacent = |first: usize, second: usize| {
                         rounds
                             .iter()
@@ -330,9 +343,9 @@ mod tests {
                             .count()
                     };
                     assert_eq!(
-                        count_adjacent(one, other),
-                        count_adjacent(other, one),
-                        "{one} and {other}: {rounds:?}"
+                        count_adjacent(transport, other_transport),
+                        count_adjacent(other_transport, transport),
+                        "{transport} and {other_transport}: {rounds:?}"
                     );
                 }
             }

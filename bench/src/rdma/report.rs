@@ -43,7 +43,7 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
     let roles = processes.roles();
     header.extend(roles.iter().map(String::as_str));
     header.push("all");
-    let row = |row: &Row| {
+    let format_row = |row: &Row| {
         let measurement = &row.measurement;
         let mut cells = label_cells(row);
         cells.extend([
@@ -66,7 +66,7 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
         cells.push(format!("{:.0}", row.total_cpu_us()));
         cells
     };
-    table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
+    table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  client … all: CPU µs per operation, of this process and of all server processes of \
          each role. The client's CPU and ops/s include\n  preparing a PUT's data in memory and \
@@ -94,11 +94,11 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         Some((
             row,
             rows.iter()
-                .find(|http| http.is_http() && http.is_same_case(row))?,
+                .find(|candidate| candidate.is_http() && candidate.is_same_case(row))?,
         ))
     });
-    let line = |(row, http): (&Row, &Row)| {
-        let ratio = |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http));
+    let format_row = |(row, http_row): (&Row, &Row)| {
+        let ratio = |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http_row));
         let mut cells = label_cells(row);
         cells.extend([
             ratio(&|row| row.measurement.operations_per_second()),
@@ -117,7 +117,7 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         cells
     };
     println!("\n  relative to HTTP in the same run (native / http):");
-    table::print(&header, &pairs.map(line).collect::<Vec<_>>());
+    table::print(&header, &pairs.map(format_row).collect::<Vec<_>>());
 }
 
 /// Breakdown of an operation's latency, from the gateway's stage counters. Available only for
@@ -134,16 +134,16 @@ struct Breakdown {
     /// the copy for a GET.
     copy_us: Option<f64>,
     /// The remainder of `mean_us`.
-    rest_us: f64,
+    other_us: f64,
 }
 
 impl Breakdown {
     fn from_row(row: &Row) -> Option<Self> {
-        let stages = counters::stages(&counters::Counters::new(), &row.counters);
+        let stages = counters::stage_usage(&counters::Counters::new(), &row.counters);
         if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
         }
-        let sum = |names: &[&str], metric: fn(&StageUsage) -> f64| {
+        let sum_us = |names: &[&str], metric: fn(&StageUsage) -> f64| {
             // Avoid `sum()`, which returns -0.0 for an empty iterator.
             row.us_per_op(
                 stages
@@ -153,15 +153,15 @@ impl Breakdown {
                     .fold(0.0, f64::add),
             )
         };
-        let wall = |name: &str| sum(&[name], |stage| stage.wall_seconds);
+        let wall_us = |name: &str| sum_us(&[name], |stage| stage.wall_seconds);
         let mean_us = row.measurement.latency_ns.mean() / 1e3;
         let (metadata_us, nodes_us, copy_us) = match row.operation {
             // Use busy time, to exclude waiting for the client's data.
             Operation::Put => {
-                let copy_us = sum(&["receive", "encode"], |stage| stage.busy_seconds);
-                (wall("commit"), wall("fanout"), Some(copy_us))
+                let copy_us = sum_us(&["receive", "encode"], |stage| stage.busy_seconds);
+                (wall_us("commit"), wall_us("fanout"), Some(copy_us))
             }
-            Operation::Get => (wall("lookup"), wall("gather"), None),
+            Operation::Get => (wall_us("lookup"), wall_us("gather"), None),
         };
         let rest_us = mean_us - metadata_us - nodes_us - copy_us.unwrap_or(0.0);
         Some(Self {
@@ -169,7 +169,7 @@ impl Breakdown {
             metadata_us,
             nodes_us,
             copy_us,
-            rest_us,
+            other_us: rest_us,
         })
     }
 }
@@ -181,7 +181,7 @@ fn print_breakdown(rows: &[Row]) {
             metadata_us,
             nodes_us,
             copy_us,
-            rest_us,
+            other_us: rest_us,
         } = Breakdown::from_row(row)?;
         let times = [
             Some(mean_us),
@@ -193,13 +193,13 @@ fn print_breakdown(rows: &[Row]) {
         let extra_columns = [
             Some(row.client_cpu_us()),
             row.gateway_cpu_us(),
-            row.cached_percent(),
+            row.cache_hit_percent(),
         ];
-        let cell = |us: Option<f64>| us.map_or("–".to_owned(), |us| format!("{us:.0}"));
+        let format_cell = |us: Option<f64>| us.map_or("–".to_owned(), |us| format!("{us:.0}"));
         Some(
             label_cells(row)
                 .into_iter()
-                .chain(times.into_iter().chain(extra_columns).map(cell))
+                .chain(times.into_iter().chain(extra_columns).map(format_cell))
                 .collect(),
         )
     });
@@ -247,7 +247,7 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
                 "metadata_us": breakdown.metadata_us,
                 "nodes_us": breakdown.nodes_us,
                 "copy_us": breakdown.copy_us,
-                "rest_us": breakdown.rest_us,
+                "rest_us": breakdown.other_us,
             })
         });
         json!({
@@ -255,7 +255,7 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             "operation": row.operation.name(),
             "object_bytes": row.size.0,
             "concurrency": row.concurrency,
-            "seconds": measurement.seconds,
+            "seconds": measurement.elapsed_seconds,
             "operations": measurement.operations(),
             "failures": measurement.failures,
             "operations_per_second": measurement.operations_per_second(),
@@ -265,9 +265,9 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             "client_cpu_us_per_operation": row.client_cpu_us(),
             "client_and_gateway_cpu_us_per_operation": row.client_and_gateway_cpu_us(),
             "all_cpu_us_per_operation": row.total_cpu_us(),
-            "cpu_seconds_by_role": measurement.cpu,
+            "cpu_seconds_by_role": measurement.server_cpu,
             "breakdown": breakdown,
-            "cached_percent": row.cached_percent(),
+            "cached_percent": row.cache_hit_percent(),
             "counted": row.counters,
         })
     };

@@ -10,11 +10,11 @@ use clap::{Args as _, Command, FromArgMatches as _};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::table;
 use tenfour_placement::{
-    ClusterMap, Node, NodeState, Target, TargetState, diff, plan, recommended_group_count, refill,
+    ClusterMap, Disk, DiskState, Node, NodeState, diff, plan, recommended_group_count, refill,
 };
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{Level, NodeId, TargetId};
+use tenfour_types::{DiskId, Level, NodeId};
 
 /// Stripes simulated per placement group: enough to average out the choice of ten source shards.
 const SAMPLE_STRIPES: usize = 26;
@@ -59,9 +59,9 @@ pub(crate) struct ModelArguments {
 /// Load on the busiest disk and link, as fractions of the lost data.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct PeakLoad {
-    read: f64,
-    stored: f64,
-    transferred: f64,
+    disk_read_fraction: f64,
+    disk_write_fraction: f64,
+    link_fraction: f64,
     /// Number of helper nodes that reconstruct shards.
     helper_nodes: usize,
 }
@@ -69,25 +69,25 @@ struct PeakLoad {
 /// Hours that the rebuild would take if limited by each resource alone.
 #[derive(Clone, Copy, PartialEq, Debug)]
 struct RebuildHours {
-    reading: f64,
-    storing: f64,
-    links: f64,
-    cores: f64,
+    disk_reads: f64,
+    disk_writes: f64,
+    network: f64,
+    cpu: f64,
 }
 
 impl RebuildHours {
     /// The resources work in parallel, so the slowest determines the total.
     fn total(&self) -> f64 {
-        self.reading
-            .max(self.storing)
-            .max(self.links)
-            .max(self.cores)
+        self.disk_reads
+            .max(self.disk_writes)
+            .max(self.network)
+            .max(self.cpu)
     }
 }
 
-fn build_cluster_map(nodes: u32, disks: u32) -> ClusterMap {
+fn build_cluster_map(node_count: u32, disks_per_node: u32) -> ClusterMap {
     let mut map = ClusterMap::default();
-    for node in 0..nodes {
+    for node in 0..node_count {
         let (endpoints, rack) = (Vec::new(), "rack".to_owned());
         map.nodes.insert(
             NodeId(node),
@@ -97,33 +97,38 @@ fn build_cluster_map(nodes: u32, disks: u32) -> ClusterMap {
                 state: NodeState::Up,
             },
         );
-        for disk in 0..disks {
-            let target = Target {
+        for disk in 0..disks_per_node {
+            let disk_info = Disk {
                 node: NodeId(node),
                 weight: 1,
-                state: TargetState::Up,
+                state: DiskState::Up,
             };
-            map.targets.insert(TargetId(node * disks + disk), target);
+            map.disks
+                .insert(DiskId(node * disks_per_node + disk), disk_info);
         }
     }
     map
 }
 
 /// Simulates the loss of the first disk in a cluster of this size.
-fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad {
-    let mut map = build_cluster_map(nodes, disks);
+fn simulate_disk_loss(
+    node_count: u32,
+    disks_per_node: u32,
+    group_count: Option<usize>,
+) -> PeakLoad {
+    let mut map = build_cluster_map(node_count, disks_per_node);
     map.groups = plan(
         &map,
-        groups.unwrap_or_else(|| recommended_group_count(map.targets.len(), Level::NEWEST)),
+        group_count.unwrap_or_else(|| recommended_group_count(map.disks.len(), Level::NEWEST)),
     );
-    let lost_disk = TargetId(0);
-    if let Some(target) = map.targets.get_mut(&lost_disk) {
-        target.state = TargetState::Poisoned;
+    let lost_disk = DiskId(0);
+    if let Some(disk) = map.disks.get_mut(&lost_disk) {
+        disk.state = DiskState::Poisoned;
     }
     let moves = diff(&map.groups, &refill(&map.groups, &map));
-    let (mut read, mut stored) = (
-        BTreeMap::<TargetId, f64>::new(),
-        BTreeMap::<TargetId, f64>::new(),
+    let (mut read_share_by_disk, mut write_share_by_disk) = (
+        BTreeMap::<DiskId, f64>::new(),
+        BTreeMap::<DiskId, f64>::new(),
     );
     let (mut bytes_in, mut bytes_out) = (
         BTreeMap::<NodeId, f64>::new(),
@@ -132,13 +137,17 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
     let mut helpers = BTreeSet::new();
     let slot_share = 1.0 / moves.len().max(1) as f64;
     let surviving_disks = |group| {
-        let row = map.row(group).into_iter().flat_map(|row| &row.slots);
-        row.map(|slot_share| slot_share.target)
-            .filter(|target| *target != lost_disk)
+        let slots = map
+            .placement_group(group)
+            .into_iter()
+            .flat_map(|row| &row.slots);
+        slots
+            .map(|slot| slot.disk)
+            .filter(|disk| *disk != lost_disk)
             .collect::<Vec<_>>()
     };
     for slot_move in &moves {
-        *stored.entry(slot_move.to).or_default() += slot_share;
+        *write_share_by_disk.entry(slot_move.to).or_default() += slot_share;
         if let Some(destination_node) = map.node_of(slot_move.to) {
             *bytes_in.entry(destination_node).or_default() += slot_share;
         }
@@ -155,17 +164,17 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
     for slot_move in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
         let mut sources = surviving_disks(slot_move.group);
         // Repair prefers the fastest sources, modelled here as the least loaded.
-        let read_load = |target: &TargetId| read.get(target).copied().unwrap_or_default();
+        let read_load = |disk: &DiskId| read_share_by_disk.get(disk).copied().unwrap_or_default();
         sources.sort_by(|a, b| read_load(a).total_cmp(&read_load(b)));
         for source in sources.into_iter().take(DATA_SHARDS) {
-            *read.entry(source).or_default() += slot_share / SAMPLE_STRIPES as f64;
+            *read_share_by_disk.entry(source).or_default() += slot_share / SAMPLE_STRIPES as f64;
         }
     }
     let max_of = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);
     PeakLoad {
-        read: max_of(read.into_values().collect()),
-        stored: max_of(stored.into_values().collect()),
-        transferred: max_of(
+        disk_read_fraction: max_of(read_share_by_disk.into_values().collect()),
+        disk_write_fraction: max_of(write_share_by_disk.into_values().collect()),
+        link_fraction: max_of(
             bytes_in
                 .into_values()
                 .chain(bytes_out.into_values())
@@ -184,36 +193,36 @@ impl ModelArguments {
     }
 
     /// Returns the hours to rebuild a lost disk in a cluster of `node_count` nodes.
-    pub(crate) fn rebuild_hours(&self, nodes: u32) -> f64 {
-        self.hours(nodes).total()
+    pub(crate) fn rebuild_hours(&self, node_count: u32) -> f64 {
+        self.hours_by_resource(node_count).total()
     }
 
-    fn hours(&self, nodes: u32) -> RebuildHours {
-        let peak_load = simulate_disk_loss(nodes, self.disks, self.groups);
+    fn hours_by_resource(&self, node_count: u32) -> RebuildHours {
+        let peak_load = simulate_disk_loss(node_count, self.disks, self.groups);
         let lost_bytes = self.disk_size.0 as f64;
         let hours_at =
             |fraction: f64, rate: ByteSize| fraction * lost_bytes / rate.0.max(1) as f64 / 3600.0;
         let cores = peak_load.helper_nodes as f64 * f64::from(self.cores.max(1));
         RebuildHours {
-            reading: hours_at(peak_load.read, self.disk_reads),
-            storing: hours_at(peak_load.stored, self.disk_stores),
-            links: hours_at(peak_load.transferred, self.link),
-            cores: lost_bytes / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
+            disk_reads: hours_at(peak_load.disk_read_fraction, self.disk_reads),
+            disk_writes: hours_at(peak_load.disk_write_fraction, self.disk_stores),
+            network: hours_at(peak_load.link_fraction, self.link),
+            cpu: lost_bytes / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
         }
     }
 
     /// Prints the estimated hours, by resource.
     pub(super) fn print(&self) {
-        let row = |&nodes: &u32| {
-            let hours = self.hours(nodes);
+        let format_row = |&node_count: &u32| {
+            let hours = self.hours_by_resource(node_count);
             let columns = [
-                hours.reading,
-                hours.storing,
-                hours.links,
-                hours.cores,
+                hours.disk_reads,
+                hours.disk_writes,
+                hours.network,
+                hours.cpu,
                 hours.total(),
             ];
-            let counts = [nodes, self.disks].map(|count| count.to_string());
+            let counts = [node_count, self.disks].map(|count| count.to_string());
             counts
                 .into_iter()
                 .chain(columns.map(|hours| format!("{hours:.2}")))
@@ -222,8 +231,8 @@ impl ModelArguments {
         let rows: Vec<_> = self
             .nodes
             .iter()
-            .filter(|nodes| **nodes >= TOTAL_SHARDS as u32)
-            .map(row)
+            .filter(|node_count| **node_count >= TOTAL_SHARDS as u32)
+            .map(format_row)
             .collect();
         println!(
             "estimated hours to rebuild a lost disk of {}:",
@@ -250,13 +259,13 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Program {
+    struct TestCli {
         #[command(flatten)]
         size: ModelArguments,
     }
 
-    fn model(arguments: &[&str]) -> ModelArguments {
-        Program::parse_from(std::iter::once(&"model").chain(arguments)).size
+    fn parse_model(arguments: &[&str]) -> ModelArguments {
+        TestCli::parse_from(std::iter::once(&"model").chain(arguments)).size
     }
 
     #[test]
@@ -265,39 +274,49 @@ mod tests {
         // All data moves to the node's eleven other disks, and is reconstructed by the thirteen
         // other nodes.
         assert!(
-            (1.0 / 11.0..1.2 / 11.0).contains(&peak_load.stored),
+            (1.0 / 11.0..1.2 / 11.0).contains(&peak_load.disk_write_fraction),
             "{peak_load:?}"
         );
         assert!(
-            (10.0 / 156.0..11.0 / 156.0).contains(&peak_load.read),
+            (10.0 / 156.0..11.0 / 156.0).contains(&peak_load.disk_read_fraction),
             "{peak_load:?}"
         );
         assert!(
-            (0.99..1.01).contains(&peak_load.transferred) && peak_load.helper_nodes == 13,
+            (0.99..1.01).contains(&peak_load.link_fraction) && peak_load.helper_nodes == 13,
             "{peak_load:?}"
         );
-        let hours = model(&[]).hours(14);
+        let hours = parse_model(&[]).hours_by_resource(14);
         assert!(
-            hours.total() < 12.0 && hours.total() == hours.storing,
+            hours.total() < 12.0 && hours.total() == hours.disk_writes,
             "{hours:?}"
         );
         assert!(
-            model(&["--link", "1.1GiB"]).hours(14).total() < 12.0,
+            parse_model(&["--link", "1.1GiB"])
+                .hours_by_resource(14)
+                .total()
+                < 12.0,
             "also with 10 Gbit/s links"
         );
     }
 
     #[test]
     fn rebuild_is_faster_with_more_nodes() {
-        let [few, many] = [14, 56].map(|nodes| model(&["--disks", "4"]).hours(nodes).total());
-        assert!(many < few / 3.0, "{few} and {many}");
+        let [small_cluster_hours, large_cluster_hours] = [14, 56].map(|node_count| {
+            parse_model(&["--disks", "4"])
+                .hours_by_resource(node_count)
+                .total()
+        });
+        assert!(
+            large_cluster_hours < small_cluster_hours / 3.0,
+            "{small_cluster_hours} and {large_cluster_hours}"
+        );
     }
 
     #[test]
     fn large_clusters_rebuild_a_disk_within_an_hour() {
-        for nodes in [2400, 6000] {
-            let hours = model(&["--disks", "1"]).hours(nodes);
-            assert!(hours.total() < 1.0, "{nodes} nodes: {hours:?}");
+        for node_count in [2400, 6000] {
+            let hours = parse_model(&["--disks", "1"]).hours_by_resource(node_count);
+            assert!(hours.total() < 1.0, "{node_count} nodes: {hours:?}");
         }
     }
 }

@@ -18,8 +18,8 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_placement::{ClusterMap, NodeState, next_moves};
 use tenfour_types::limits::{DATA_SHARDS, NODE_HEARTBEAT_MS, TOTAL_SHARDS};
 use tenfour_types::metrics::{DiskMetrics, HistogramSnapshot};
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{ClusterId, Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{ClusterId, DiskId, Epoch, Level, NodeId, PlacementGroupId, ShardIndex};
 
 const INDEX_GROUPS: u16 = 2;
 /// Times below this are treated as noise.
@@ -38,7 +38,7 @@ const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
 const MARKED_OUT_AT: Duration = Duration::from_secs(1200);
 
 /// Measures a cluster with `disk_count` disks.
-pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<Measurement>> {
+pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result<Vec<Measurement>> {
     let mut group = ClusterGroup::open(dir)?;
     let cluster = ClusterId([7; 16]);
     group.apply(&[
@@ -51,10 +51,17 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
             root: None,
         },
     ])?;
-    group.apply(&(0..disks).map(register_node_command).collect::<Vec<_>>())?;
+    group.apply(
+        &(0..disk_count)
+            .map(register_node_command)
+            .collect::<Vec<_>>(),
+    )?;
     run.check_interrupted()?;
     let build_time = group.apply(&[ClusterCommand::BuildGroups { count: None }])?;
-    let mut metrics = vec![time_measurement("creating the placement groups", build_time)];
+    let mut metrics = vec![time_measurement(
+        "creating the placement groups",
+        build_time,
+    )];
 
     let (map, bytes) = map_since(&group, Epoch(0))?;
     metrics.push(Measurement::new(
@@ -65,13 +72,13 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
     let restart_time = median_time(REPEATS, || Ok(group.apply(&[register_node_command(0)])?))?;
     metrics.push(time_measurement("node restart", restart_time));
 
-    metrics.extend(measure_heartbeats(&group, disks)?);
+    metrics.extend(measure_heartbeats(&group, disk_count)?);
     run.check_interrupted()?;
-    metrics.extend(measure_disk_loss(&mut group, &map, disks)?);
+    metrics.extend(measure_disk_loss(&mut group, &map, disk_count)?);
     run.check_interrupted()?;
-    metrics.push(measure_node_addition(&mut group, disks)?);
+    metrics.push(measure_node_addition(&mut group, disk_count)?);
     run.check_interrupted()?;
-    metrics.push(measure_silent_nodes(&mut group, disks)?);
+    metrics.push(measure_silent_nodes(&mut group, disk_count)?);
     Ok(metrics)
 }
 
@@ -86,8 +93,8 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
 
 /// Runs `work` `repeats` times and returns the median duration.
 fn median_time(repeats: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
-    let mut elapsed = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
-    Ok(Duration::from_secs_f64(median(&mut elapsed)))
+    let mut times = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
+    Ok(Duration::from_secs_f64(median(&mut times)))
 }
 
 fn register_node_command(node: u32) -> ClusterCommand {
@@ -96,14 +103,14 @@ fn register_node_command(node: u32) -> ClusterCommand {
         node: NodeId(node),
         endpoints: vec![format!("tcp:127.{high}.{middle}.{low}:9201")],
         rack: format!("rack-{}", node / 12),
-        targets: vec![(TargetId(node), 18_627)],
+        disks: vec![(DiskId(node), 18_627)],
     }
 }
 
 /// Returns the map sent to a node or gateway that has the given epoch, and the size of the response
 /// in bytes.
 fn map_since(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
-    let reply = group.query(ClusterQuery::Map { known: known_epoch })?;
+    let reply = group.query(ClusterQuery::Map { known_epoch })?;
     let ClusterResponse::Map(map) = reply.response else {
         bail!("unexpected response to a map query")
     };
@@ -111,10 +118,10 @@ fn map_since(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap
 }
 
 fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> Result<u64> {
-    let target = TargetId(node);
+    let disk_id = DiskId(node);
     let (used_bytes, capacity_bytes) = (12 << 40, 18 << 40);
-    let status = TargetStatus {
-        target,
+    let status = DiskStatus {
+        disk: disk_id,
         healthy: true,
         shards: 12 << 20,
         used_bytes,
@@ -127,7 +134,7 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> R
         nanos: 1 << 50,
     };
     let metrics = DiskMetrics {
-        target,
+        disk: disk_id,
         writes: histogram(),
         flushes: histogram(),
         reads: histogram(),
@@ -136,7 +143,7 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> R
     let heartbeat = Heartbeat {
         node: NodeId(node),
         epoch: Epoch(1 << 20),
-        targets: vec![status],
+        disks: vec![status],
         clock_ms: 1_800_000_000_000,
         metrics: vec![metrics],
         ..Heartbeat::default()
@@ -145,25 +152,25 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> R
 }
 
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
-fn measure_heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
-    let bytes = (0..disks)
+fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measurement>> {
+    let total_heartbeat_bytes = (0..disk_count)
         .map(|node| send_heartbeat(group, node, ALL_REPORTED_AT))
         .sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_RUNS, || {
-        let (commands, elapsed) = group.detect(ALL_REPORTED_AT)?;
+        let (commands, elapsed) = group.run_failure_detector(ALL_REPORTED_AT)?;
         ensure!(
             commands.is_empty(),
             "the failure detector flagged nodes that sent heartbeats: {commands:?}"
         );
         Ok(elapsed)
     })?;
-    let status = group.query(ClusterQuery::Status)?;
-    let bytes_per_second = bytes * 1000.0 / NODE_HEARTBEAT_MS as f64;
+    let status_reply = group.query(ClusterQuery::Status)?;
+    let bytes_per_second = total_heartbeat_bytes * 1000.0 / NODE_HEARTBEAT_MS as f64;
     Ok(vec![
         Measurement::new(
             "heartbeat size: bytes",
             GrowthLimit::Fixed,
-            bytes / f64::from(disks),
+            total_heartbeat_bytes / f64::from(disk_count),
         ),
         Measurement::new(
             "all heartbeats: kB/s",
@@ -174,7 +181,7 @@ fn measure_heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measuremen
         Measurement::new(
             "`status` response: kB",
             GrowthLimit::Counted,
-            status.bytes as f64 / 1e3,
+            status_reply.bytes as f64 / 1e3,
         ),
     ])
 }
@@ -184,27 +191,25 @@ fn measure_heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measuremen
 fn measure_disk_loss(
     group: &mut ClusterGroup,
     previous_map: &ClusterMap,
-    disks: u32,
+    disk_count: u32,
 ) -> Result<Vec<Measurement>> {
-    let move_time = group.apply(&[ClusterCommand::PoisonTarget {
-        target: TargetId(0),
-    }])?;
+    let move_time = group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
     let refresh_time = group.refresh_view()?;
-    let changes = group.query(ClusterQuery::MapSince {
-        known: previous_map.epoch,
+    let changes_reply = group.query(ClusterQuery::MapSince {
+        known_epoch: previous_map.epoch,
     })?;
     ensure!(
-        matches!(changes.response, ClusterResponse::MapChanges(_)),
+        matches!(changes_reply.response, ClusterResponse::MapChanges(_)),
         "expected incremental map changes"
     );
     let (map, _) = map_since(group, previous_map.epoch)?;
-    let mut slots_by_disk: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
+    let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> = BTreeMap::new();
     for (number, row) in (0..).zip(&map.groups) {
         for index in ShardIndex::all().filter(|index| !row.slot(*index).sources.is_empty()) {
             slots_by_disk
-                .entry(row.slot(index).target)
+                .entry(row.slot(index).disk)
                 .or_default()
-                .push((GroupId(number), index));
+                .push((PlacementGroupId(number), index));
         }
     }
     ensure!(
@@ -212,15 +217,10 @@ fn measure_disk_loss(
         "no slots moved off the lost disk"
     );
     let epoch = map.epoch;
-    let repair_commands =
-        slots_by_disk
-            .into_iter()
-            .map(|(target, slots)| ClusterCommand::SlotsRepaired {
-                target,
-                epoch,
-                slots,
-            });
-    let mut elapsed = repair_commands
+    let repair_commands = slots_by_disk
+        .into_iter()
+        .map(|(disk, slots)| ClusterCommand::SlotsRepaired { disk, epoch, slots });
+    let mut repair_times = repair_commands
         .map(|command| Ok(group.apply(&[command])?))
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
@@ -229,21 +229,21 @@ fn measure_disk_loss(
         Measurement::new(
             "a disk is lost: all nodes hear of it, MB",
             GrowthLimit::Counted,
-            changes.bytes as f64 * f64::from(disks) / 1e6,
+            changes_reply.bytes as f64 * f64::from(disk_count) / 1e6,
         ),
         time_measurement(
             "recording one disk's completed repair",
-            Duration::from_secs_f64(median(&mut elapsed)),
+            Duration::from_secs_f64(median(&mut repair_times)),
         ),
     ])
 }
 
 /// Measures the balancer's computation for one step after a node is added.
-fn measure_node_addition(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
+fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
     group.apply(&[
-        register_node_command(disks),
+        register_node_command(disk_count),
         ClusterCommand::AdmitNodes {
-            nodes: vec![NodeId(disks)],
+            nodes: vec![NodeId(disk_count)],
         },
     ])?;
     let (map, _) = map_since(group, Epoch(0))?;
@@ -259,11 +259,11 @@ fn measure_node_addition(group: &mut ClusterGroup, disks: u32) -> Result<Measure
 
 /// Measures the failure detector when silent nodes are due to be marked out, so that each pass
 /// checks whether enough shards would remain.
-fn measure_silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
-    for node in SILENT_NODES..=disks {
+fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
+    for node in SILENT_NODES..=disk_count {
         send_heartbeat(group, node, MARKED_DOWN_AT)?;
     }
-    let (commands, _) = group.detect(MARKED_DOWN_AT)?;
+    let (commands, _) = group.run_failure_detector(MARKED_DOWN_AT)?;
     let is_mark_down = |command: &&ClusterCommand| {
         matches!(
             command,
@@ -273,17 +273,17 @@ fn measure_silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurem
             }
         )
     };
-    let marked_down = commands.iter().filter(is_mark_down).count();
+    let down_count = commands.iter().filter(is_mark_down).count();
     ensure!(
-        marked_down == SILENT_NODES as usize,
-        "only {marked_down} of {SILENT_NODES} silent nodes were marked down"
+        down_count == SILENT_NODES as usize,
+        "only {down_count} of {SILENT_NODES} silent nodes were marked down"
     );
     group.apply(&commands)?;
-    for node in SILENT_NODES..=disks {
+    for node in SILENT_NODES..=disk_count {
         send_heartbeat(group, node, MARKED_OUT_AT)?;
     }
     let elapsed = median_time(REPEATS, || {
-        let (commands, elapsed) = group.detect(MARKED_OUT_AT)?;
+        let (commands, elapsed) = group.run_failure_detector(MARKED_OUT_AT)?;
         ensure!(
             commands.len() == SILENT_NODES as usize,
             "not all silent nodes were marked out: {commands:?}"

@@ -104,7 +104,9 @@ impl Row {
                 .all(|value| *value <= self.values[0] * self.growth.limit());
         }
         self.values.windows(2).all(|pair| match pair {
-            [before, after] => *after <= before.max(self.floor) * self.growth.limit(),
+            [smaller_size_value, larger_size_value] => {
+                *larger_size_value <= smaller_size_value.max(self.floor) * self.growth.limit()
+            }
             _ => true,
         })
     }
@@ -125,9 +127,9 @@ impl ScalingTable {
         sizes: [u64; SIZE_COUNT],
         metrics: [Vec<Measurement>; SIZE_COUNT],
     ) -> Self {
-        let [first, others @ ..] = metrics;
-        let row = |(index, measurement): (usize, Measurement)| {
-            let [second, third] = others
+        let [first_size_metrics, larger_size_metrics @ ..] = metrics;
+        let to_row = |(index, measurement): (usize, Measurement)| {
+            let [second, third] = larger_size_metrics
                 .each_ref()
                 .map(|metrics| metrics.get(index).map_or(f64::NAN, |other| other.value));
             let values = [measurement.value, second, third];
@@ -141,7 +143,11 @@ impl ScalingTable {
         Self {
             dimension,
             sizes,
-            rows: first.into_iter().enumerate().map(row).collect(),
+            rows: first_size_metrics
+                .into_iter()
+                .enumerate()
+                .map(to_row)
+                .collect(),
         }
     }
 
@@ -167,8 +173,8 @@ impl ScalingTable {
             "exponent",
             "allowed",
         ];
-        let row = |row: &Row| {
-            let mark = if row.is_within_limit() {
+        let format_row = |row: &Row| {
+            let suffix = if row.is_within_limit() {
                 ""
             } else {
                 ", EXCEEDED"
@@ -178,22 +184,25 @@ impl ScalingTable {
                 .chain(values)
                 .chain([
                     format!("{:.2}", row.exponent()),
-                    format!("{}{mark}", row.growth.name()),
+                    format!("{}{suffix}", row.growth.name()),
                 ])
                 .collect::<Vec<_>>()
         };
-        table::print(&header, &self.rows.iter().map(row).collect::<Vec<_>>());
+        table::print(
+            &header,
+            &self.rows.iter().map(format_row).collect::<Vec<_>>(),
+        );
         println!();
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let row = |row: &Row| {
+        let row_json = |row: &Row| {
             json!({
                 "what": row.label, "values": row.values, "exponent": row.exponent(),
                 "may_be": row.growth.name(), "grows_more": !row.is_within_limit(),
             })
         };
-        json!({ "of": self.dimension, "sizes": self.sizes, "rows": self.rows.iter().map(row).collect::<Vec<_>>() })
+        json!({ "of": self.dimension, "sizes": self.sizes, "rows": self.rows.iter().map(row_json).collect::<Vec<_>>() })
     }
 }
 
@@ -212,13 +221,13 @@ fn format_value(value: f64) -> String {
 pub(super) fn with_separators(number: u64) -> String {
     let digits = number.to_string();
     let starts_group = |index: usize| index > 0 && (digits.len() - index).is_multiple_of(3);
-    let grouped = digits.chars().enumerate().flat_map(|(index, digit)| {
+    let characters = digits.chars().enumerate().flat_map(|(index, digit)| {
         starts_group(index)
             .then_some(',')
             .into_iter()
             .chain([digit])
     });
-    grouped.collect()
+    characters.collect()
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ pub struct ScaleArguments {
 
 /// Cancellation flag and progress bar shared by all measurements.
 struct ScaleRun<'a> {
-    stop: &'a AtomicBool,
+    stop_flag: &'a AtomicBool,
     bar: ProgressBar,
 }
 
@@ -65,7 +65,7 @@ impl ScaleRun<'_> {
     /// Fails if the run was interrupted, so that it unwinds and removes its temporary data.
     fn check_interrupted(&self) -> Result<()> {
         ensure!(
-            !self.stop.load(Ordering::Relaxed),
+            !self.stop_flag.load(Ordering::Relaxed),
             "interrupted; temporary data has been removed"
         );
         Ok(())
@@ -74,20 +74,20 @@ impl ScaleRun<'_> {
 
 /// Runs the benchmark, and fails if a measurement grows faster than allowed.
 pub async fn run(arguments: ScaleArguments) -> Result<()> {
-    let stop = Arc::new(AtomicBool::new(false));
+    let stop_requested = Arc::new(AtomicBool::new(false));
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,
         signal(SignalKind::terminate())?,
     );
-    let (json, stop_flag) = (arguments.json.clone(), Arc::clone(&stop));
+    let (json_path, stop_flag) = (arguments.json.clone(), Arc::clone(&stop_requested));
     let mut task = tokio::task::spawn_blocking(move || measure(&arguments, &stop_flag));
     let tables = tokio::select! {
         result = &mut task => result??,
-        _ = interrupt.recv() => stop_and_wait(&stop, task).await?,
-        _ = terminate.recv() => stop_and_wait(&stop, task).await?,
+        _ = interrupt.recv() => stop_and_wait(&stop_requested, task).await?,
+        _ = terminate.recv() => stop_and_wait(&stop_requested, task).await?,
     };
     tables.iter().for_each(ScalingTable::print);
-    if let Some(path) = json {
+    if let Some(path) = json_path {
         let document =
             json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
         std::fs::write(&path, serde_json::to_vec_pretty(&document)?)
@@ -95,9 +95,9 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     }
     let violations: Vec<&str> = tables.iter().flat_map(ScalingTable::violations).collect();
     if !violations.is_empty() {
-        let rows: usize = tables.iter().map(ScalingTable::len).sum();
+        let row_count: usize = tables.iter().map(ScalingTable::len).sum();
         bail!(
-            "{} of {rows} measurements grow faster than allowed: {}",
+            "{} of {row_count} measurements grow faster than allowed: {}",
             violations.len(),
             violations.join("; ")
         );
@@ -107,14 +107,14 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
 
 /// Cancels the run, and waits until it has removed its temporary data.
 async fn stop_and_wait(
-    stop: &AtomicBool,
+    stop_flag: &AtomicBool,
     task: tokio::task::JoinHandle<Result<Vec<ScalingTable>>>,
 ) -> Result<Vec<ScalingTable>> {
-    stop.store(true, Ordering::Relaxed);
+    stop_flag.store(true, Ordering::Relaxed);
     task.await?
 }
 
-fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingTable>> {
+fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<ScalingTable>> {
     let parent = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     if !arguments.only_users {
         objects::check_free_space(&parent, arguments.objects)?;
@@ -132,7 +132,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
         "{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left",
     )?;
     let run = ScaleRun {
-        stop,
+        stop_flag,
         bar: ProgressBar::new(arguments.objects).with_style(style),
     };
     run.bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
@@ -145,15 +145,15 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
 
     run.bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
-    let users = three_sizes(arguments.users);
-    let user_metrics = measure_each_size(users, |size| {
+    let user_counts = three_sizes(arguments.users);
+    let user_metrics = measure_each_size(user_counts, |size| {
         run.bar
             .set_message(format!("{} users", with_separators(size)));
         settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
     })?;
     tables.push(ScalingTable::new(
         "users with two buckets each, CPU time",
-        users,
+        user_counts,
         user_metrics,
     ));
     run.bar.finish_and_clear();
@@ -169,19 +169,19 @@ fn measure_storage(
     dir: &Path,
 ) -> Result<Vec<ScalingTable>> {
     run.bar.set_message("objects");
-    let (index_dir, mut stored) = (dir.join("index"), 0);
-    let objects = three_sizes(arguments.objects);
-    let index_metrics = measure_each_size(objects, |size| {
-        let metrics = objects::measure(run, &index_dir, stored, size)?;
-        stored = size;
+    let (group_dir, mut stored_objects) = (dir.join("index"), 0);
+    let object_counts = three_sizes(arguments.objects);
+    let object_metrics = measure_each_size(object_counts, |size| {
+        let metrics = objects::measure(run, &group_dir, stored_objects, size)?;
+        stored_objects = size;
         Ok(metrics)
     })?;
-    std::fs::remove_dir_all(&index_dir)?;
+    std::fs::remove_dir_all(&group_dir)?;
 
     run.bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
-    let disks = three_sizes(arguments.disks.into());
-    let cluster_metrics = measure_each_size(disks, |size| {
+    let disk_counts = three_sizes(arguments.disks.into());
+    let cluster_metrics = measure_each_size(disk_counts, |size| {
         run.bar
             .set_message(format!("a cluster of {} disks", with_separators(size)));
         cluster::measure(run, &dir.join(format!("cluster-{size}")), size as u32)
@@ -202,18 +202,14 @@ fn measure_storage(
         )])
     })?;
     Ok(vec![
-        ScalingTable::new("objects in a metadata group", objects, index_metrics),
-        ScalingTable::new("disks, each in its own node", disks, cluster_metrics),
-        ScalingTable::new(
-            "nodes with 12 disks, modelled",
-            MODEL_NODES,
-            model_metrics,
-        ),
+        ScalingTable::new("objects in a metadata group", object_counts, object_metrics),
+        ScalingTable::new("disks, each in its own node", disk_counts, cluster_metrics),
+        ScalingTable::new("nodes with 12 disks, modelled", MODEL_NODES, model_metrics),
     ])
 }
 
-fn three_sizes(largest: u64) -> [u64; SIZE_COUNT] {
-    [largest / 100, largest / 10, largest]
+fn three_sizes(max_size: u64) -> [u64; SIZE_COUNT] {
+    [max_size / 100, max_size / 10, max_size]
 }
 
 fn measure_each_size(
@@ -237,14 +233,14 @@ mod tests {
 
     #[test]
     fn small_cluster_benchmark_runs() {
-        let (dir, stop) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
+        let (dir, stop_flag) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
         let run = ScaleRun {
-            stop: &stop,
+            stop_flag: &stop_flag,
             bar: ProgressBar::hidden(),
         };
         let metrics = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
         assert!(metrics.len() > 10, "{metrics:?}");
-        stop.store(true, Ordering::Relaxed);
+        stop_flag.store(true, Ordering::Relaxed);
         let error = cluster::measure(&run, &dir.path().join("stopped"), 24).unwrap_err();
         assert!(error.to_string().contains("interrupted"));
     }

@@ -16,8 +16,8 @@ use tenfour_metadata_client::api::{Envelope, Fence, IndexCommand, Precondition, 
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{KEY_SLOTS, TOTAL_SHARDS};
 use tenfour_types::{
-    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers,
-    LeaseId, Manifest, ObjectKey, StripeId, StripeRow,
+    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, Headers, LeaseId,
+    Manifest, ObjectKey, PlacementGroupId, StripeId, StripeRow,
 };
 
 pub(super) const BUCKET: BucketId = BucketId(1);
@@ -55,19 +55,19 @@ pub(super) fn key(number: u64) -> Result<ObjectKey> {
 }
 
 /// Fails before anything is written if the objects would not fit on the disk.
-pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
-    let (free, needed) = (
+pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
+    let (available_bytes, needed_bytes) = (
         free_bytes(dir)?,
-        objects * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN,
+        object_count * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN,
     );
-    if free < needed {
+    if available_bytes < needed_bytes {
         bail!(
             "{} has {} free, but {} objects need about {}; lower --objects, or use --data for a \
              directory on another disk",
             dir.display(),
-            ByteSize(free),
-            with_separators(objects),
-            ByteSize(needed)
+            ByteSize(available_bytes),
+            with_separators(object_count),
+            ByteSize(needed_bytes)
         );
     }
     Ok(())
@@ -84,47 +84,47 @@ fn free_bytes(dir: &Path) -> Result<u64> {
 pub(super) fn measure(
     run: &ScaleRun<'_>,
     dir: &Path,
-    from: u64,
-    to: u64,
+    start: u64,
+    end: u64,
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
     let (cpu_at_start, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
     let mut group = IndexGroup::open(dir)?;
-    if from == 0 {
+    if start == 0 {
         group.apply(&initial_commands())?;
     }
-    for batch_start in (from..to).step_by(BATCH_SIZE as usize) {
+    for batch_start in (start..end).step_by(BATCH_SIZE as usize) {
         run.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
             "the disk of {} is nearly full",
             dir.display()
         );
-        let batch_end = to.min(batch_start + BATCH_SIZE);
+        let batch_end = end.min(batch_start + BATCH_SIZE);
         elapsed += store(&mut group, batch_start, batch_end)?;
         run.bar.inc(batch_end - batch_start);
     }
     wait_for_compaction(run)?;
     drop(group);
-    let (stored, cpu) = ((to - from) as f64, cpu_seconds(pid)? - cpu_at_start);
+    let (stored_objects, cpu_time) = ((end - start) as f64, cpu_seconds(pid)? - cpu_at_start);
     let mut metrics = vec![
         Measurement::new(
             "PUT: µs",
             GrowthLimit::Constant,
-            elapsed.as_secs_f64() * 1e6 / stored,
+            elapsed.as_secs_f64() * 1e6 / stored_objects,
         ),
         Measurement::new(
             "PUT: CPU µs, including compaction",
             GrowthLimit::Constant,
-            cpu * 1e6 / stored,
+            cpu_time * 1e6 / stored_objects,
         ),
         Measurement::new(
             "disk: bytes an object",
             GrowthLimit::Constant,
-            disk_bytes(dir)? as f64 / to as f64,
+            disk_bytes(dir)? as f64 / end as f64,
         ),
     ];
-    metrics.extend(measure_reads_in_child(run, dir, to)?);
+    metrics.extend(measure_reads_in_child(run, dir, end)?);
     Ok(metrics)
 }
 
@@ -162,11 +162,11 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
 
 /// Stores objects `start..end`, then advances the watermark as a gateway does, so that the group
 /// drops its cached replies.
-pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Duration> {
-    let commands = (from..to).map(put_command).collect::<Result<Vec<_>>>()?;
+pub(super) fn store(group: &mut IndexGroup, start: u64, end: u64) -> Result<Duration> {
+    let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
-        commands_below: to + 1,
-        stripes_below: to / OBJECTS_PER_STRIPE,
+        commands_below: end + 1,
+        stripes_below: end / OBJECTS_PER_STRIPE,
         reads_below: u64::MAX,
     };
     let elapsed = group.apply(&commands)?;
@@ -192,7 +192,7 @@ fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
     let offset = (number % OBJECTS_PER_STRIPE) as u32 * OBJECT_BYTES;
     let row = StripeRow {
         id: stripe,
-        group: GroupId((counter % PLACEMENT_GROUPS) as u32),
+        group: PlacementGroupId((counter % PLACEMENT_GROUPS) as u32),
         epoch: Epoch(0),
         data_bytes: OBJECTS_PER_STRIPE as u32 * OBJECT_BYTES,
         live_bytes: 0,
@@ -279,14 +279,14 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
 fn measure_reads_in_child(
     run: &ScaleRun<'_>,
     dir: &Path,
-    objects: u64,
+    object_count: u64,
 ) -> Result<Vec<Measurement>> {
     let output = Command::new(std::env::current_exe()?)
         .args([
             "bench",
             "scale-reader",
             "--objects",
-            &objects.to_string(),
+            &object_count.to_string(),
             "--folder",
         ])
         .arg(dir)
@@ -315,8 +315,11 @@ mod tests {
             .map(|number| key_at(key_position(number)))
             .collect();
         assert_eq!(keys.len(), 20_000);
-        let first_half = keys.range(..key_at(1 << 31)).count();
-        assert!((9_990..10_010).contains(&first_half), "{first_half}");
+        let first_half_count = keys.range(..key_at(1 << 31)).count();
+        assert!(
+            (9_990..10_010).contains(&first_half_count),
+            "{first_half_count}"
+        );
     }
 
     #[test]

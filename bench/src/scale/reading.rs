@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata::server::bench::{IndexGroup, Measured};
 use tenfour_metadata_client::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
-use tenfour_types::GroupId;
+use tenfour_types::PlacementGroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// Number of timed repetitions of opening the tables.
@@ -76,22 +76,22 @@ impl QueryTotals {
         &self,
         label: &str,
         divisor: f64,
-        [time, counts]: [GrowthLimit; 2],
+        [time_limit, count_limit]: [GrowthLimit; 2],
     ) -> [Measurement; 3] {
         [
             Measurement::new(
                 format!("{label}: µs"),
-                time,
+                time_limit,
                 self.elapsed.as_secs_f64() * 1e6 / divisor,
             ),
             Measurement::new(
                 format!("{label}: rows read"),
-                counts,
+                count_limit,
                 self.rows as f64 / divisor,
             ),
             Measurement::new(
                 format!("{label}: bytes sent"),
-                counts,
+                count_limit,
                 self.bytes as f64 / divisor,
             ),
         ]
@@ -108,7 +108,7 @@ impl QueryTotals {
 }
 
 /// Measures all kinds of reads in a group that holds `object_count` objects.
-pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
+pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>> {
     let (mut open_times, mut open_group) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {
         drop(open_group.take());
@@ -126,28 +126,29 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
         open_time * 1e3,
     )];
 
-    metrics.extend(measure_lookups(&group, objects)?.per_query_metrics("GET"));
-    let last_page_span = (u128::from(LAST_PAGE_KEYS) << 32) / u128::from(objects);
+    metrics.extend(measure_lookups(&group, object_count)?.per_query_metrics("GET"));
+    let last_page_span = (u128::from(LAST_PAGE_KEYS) << 32) / u128::from(object_count);
     let pages = [
         ("first", None),
         ("middle", Some(1 << 31)),
         ("last", Some(u32::MAX - last_page_span as u32)),
     ];
-    for (position, after) in pages {
+    for (position, start_position) in pages {
         metrics.extend(
-            measure_list_pages(&group, after, None)?
+            measure_list_pages(&group, start_position, None)?
                 .per_query_metrics(&format!("LIST, {position} page")),
         );
     }
     metrics.extend(
-        measure_list_pages(&group, None, Some("/"))?.per_query_metrics("LIST, a page of common prefixes"),
+        measure_list_pages(&group, None, Some("/"))?
+            .per_query_metrics("LIST, a page of common prefixes"),
     );
     metrics.extend(measure_lifecycle_scan(&group)?);
-    metrics.extend(stripes(&group, objects)?);
+    metrics.extend(measure_stripe_scan(&group, object_count)?);
 
-    let backup = group.back_up()?;
+    let backup = group.measure_backup()?;
     ensure!(
-        backup.rows > objects,
+        backup.rows > object_count,
         "the snapshot has only {} rows",
         with_separators(backup.rows)
     );
@@ -163,20 +164,20 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
             backup.bytes as f64 / 1e6,
         ),
     ]);
-    let peak = peak_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
+    let peak_mib = peak_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
     metrics.push(Measurement::new(
         "memory of the process: MiB",
         GrowthLimit::Constant,
-        peak,
+        peak_mib,
     ));
     Ok(metrics)
 }
 
 /// Runs the lookup of a GET for objects across the whole key range.
-fn measure_lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
+fn measure_lookups(group: &IndexGroup, object_count: u64) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
     for index in 0..LOOKUPS {
-        let (key, range) = (key(index * objects / LOOKUPS)?, Some((0, u64::MAX)));
+        let (key, range) = (key(index * object_count / LOOKUPS)?, Some((0, u64::MAX)));
         let reply = group.query(&IndexQuery::Object {
             bucket: BUCKET,
             key,
@@ -191,7 +192,7 @@ fn measure_lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
 
 fn measure_list_pages(
     group: &IndexGroup,
-    after: Option<u32>,
+    start_position: Option<u32>,
     delimiter: Option<&str>,
 ) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
@@ -200,7 +201,7 @@ fn measure_list_pages(
             bucket: BUCKET,
             prefix: "data/".to_owned(),
             delimiter: delimiter.map(str::to_owned),
-            after: after.map(key_at),
+            after: start_position.map(key_at),
             limit: LIST_KEYS_MAX as u32,
         };
         let reply = group.query(&IndexQuery::List(request))?;
@@ -220,7 +221,7 @@ fn measure_list_pages(
 /// Reads pages as a lifecycle scan does, starting across the whole key range. A scan visits each
 /// version once, so the cost per version is reported.
 fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
-    let (mut totals, mut versions) = (QueryTotals::default(), 0);
+    let (mut totals, mut version_count) = (QueryTotals::default(), 0);
     for index in 0..PAGES {
         let request = VersionsRequest {
             bucket: BUCKET,
@@ -234,58 +235,62 @@ fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
         let IndexResponse::Versions(page) = &reply.response else {
             bail!("unexpected response to a versions query")
         };
-        versions += page.entries.len();
+        version_count += page.entries.len();
         totals.add(&reply);
     }
-    ensure!(versions > 0, "no versions were listed");
+    ensure!(version_count > 0, "no versions were listed");
     Ok(totals.metrics(
         "lifecycle scan, per version",
-        versions as f64,
+        version_count as f64,
         [GrowthLimit::Constant, GrowthLimit::Fixed],
     ))
 }
 
 /// Reads the stripes of one placement group, as repair does. The stripe count grows tenfold with
 /// each size, so the cost per stripe is reported.
-fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
-    let (mut totals, mut after, mut stripes) = (QueryTotals::default(), None, 0);
+fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measurement; 3]> {
+    let (mut totals, mut cursor, mut stripe_count) = (QueryTotals::default(), None, 0);
     loop {
-        let selectors = vec![StripeSelector::Group(GroupId(0))];
+        let selectors = vec![StripeSelector::Group(PlacementGroupId(0))];
         let reply = group.query(&IndexQuery::StripesAt {
             selectors,
-            after,
+            after: cursor,
             limit: STRIPES_MAX as u32,
         })?;
         let IndexResponse::StripesAt(Some(page)) = &reply.response else {
             bail!("the stripe index is not complete")
         };
-        stripes += page.items.len() as u64;
-        after = page.up_to;
+        stripe_count += page.items.len() as u64;
+        cursor = page.up_to;
         totals.add(&reply);
-        if after.is_none() {
+        if cursor.is_none() {
             break;
         }
     }
-    let expected = objects
+    let expected = object_count
         .div_ceil(OBJECTS_PER_STRIPE)
         .div_ceil(PLACEMENT_GROUPS);
     ensure!(
-        stripes == expected,
-        "found {stripes} stripes in a placement group; expected {expected}"
+        stripe_count == expected,
+        "found {stripe_count} stripes in a placement group; expected {expected}"
     );
     // A full scan also reads a constant number of rows per stripe found, so the growth check alone
     // would miss it.
-    let max_rows = stripes * ROWS_PER_STRIPE + u64::from(totals.queries) * ROWS_PER_PAGE;
+    let max_rows = stripe_count * ROWS_PER_STRIPE + u64::from(totals.queries) * ROWS_PER_PAGE;
     ensure!(
         totals.rows <= max_rows,
-        "{} rows were read to find {stripes} stripes: the stripe index was not used",
+        "{} rows were read to find {stripe_count} stripes: the stripe index was not used",
         totals.rows
     );
     let growth_limits = [GrowthLimit::Constant, GrowthLimit::Fixed];
-    let [time, rows, bytes] = totals.metrics(
+    let [time_metric, rows_metric, bytes_metric] = totals.metrics(
         "repair scan of a placement group, per stripe",
-        stripes as f64,
+        stripe_count as f64,
         growth_limits,
     );
-    Ok([time.with_floor(ROW_READ_FLOOR_US), rows, bytes])
+    Ok([
+        time_metric.with_floor(ROW_READ_FLOOR_US),
+        rows_metric,
+        bytes_metric,
+    ])
 }

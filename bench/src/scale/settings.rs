@@ -14,14 +14,14 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_access::directory::{self, Entity, PolicyHolder};
-use tenfour_metadata::restore::{ReplicaLocation, RestoreFrom, RestoreInput, restore};
+use tenfour_metadata::restore::{ReplicaLocation, RestoreInput, RestoreSource, restore};
 use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, GroupSnapshot, UsedIds};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
-use tenfour_ops::requester::{POLICY, Requester, directory};
+use tenfour_ops::requester::{POLICY_DOCUMENT, Requester, directory};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, Scaled};
@@ -41,90 +41,99 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the measurements on a cluster with `user_count` users. Blocks, so it must run on a blocking
 /// thread of a Tokio runtime.
-pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<Measurement>> {
+pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-    let (key, peers) = (ClusterKey::generate(), BTreeMap::from([(1, listen)]));
-    let client = MetadataConfig::new(CLUSTER, key.clone(), vec![listen]);
-    let mut replica =
-        MetadataServerConfig::new(1, CLUSTER, key, peers, listen, dir.join("replica"));
-    replica.index_groups = 1;
+    let (cluster_key, peers) = (ClusterKey::generate(), BTreeMap::from([(1, listen)]));
+    let client_config = MetadataConfig::new(CLUSTER, cluster_key.clone(), vec![listen]);
+    let mut replica_config =
+        MetadataServerConfig::new(1, CLUSTER, cluster_key, peers, listen, dir.join("replica"));
+    replica_config.index_group_count = 1;
     let root_user = Some(User {
         root: true,
-        ..credential(users)
+        ..credentials_for_user(user_count)
     });
     let bootstrap_config = MetadataServerConfig {
         bootstrap: true,
         root_user,
-        ..replica.clone()
+        ..replica_config.clone()
     };
     std::fs::create_dir_all(dir)?;
-    runtime.block_on(with_replica(bootstrap_config, &client, async |_| Ok(())))?;
-    populate_replica(run, &replica.dir, users)?;
+    runtime.block_on(with_replica(bootstrap_config, &client_config, async |_| {
+        Ok(())
+    }))?;
+    populate_replica(run, &replica_config.dir, user_count)?;
 
-    let (mut metrics, backup) =
-        runtime.block_on(with_replica(replica.clone(), &client, async |_| {
+    let (mut measurements, backup) = runtime.block_on(with_replica(
+        replica_config.clone(),
+        &client_config,
+        async |_| {
             let started = cpu_time();
-            let metadata = Metadata::connect(client.clone()).await?;
+            let metadata = Metadata::connect(client_config.clone()).await?;
             ensure!(
                 may_read(&metadata.config(), 0)?,
                 "a user cannot read its own bucket"
             );
             let gateway_start = cpu_time_measurement("a gateway starts", started);
-            let mut metrics = vec![
+            let mut measurements = vec![
                 measure_policy_change(
                     "a user's policy changes",
                     &metadata,
-                    users,
+                    user_count,
                     user_policy_command,
                 )
                 .await?,
                 measure_policy_change(
                     "a bucket's policy changes",
                     &metadata,
-                    users,
+                    user_count,
                     bucket_policy_command,
                 )
                 .await?,
-                measure_authorization(&metadata.config(), users)?,
+                measure_authorization(&metadata.config(), user_count)?,
                 gateway_start,
             ];
             run.check_interrupted()?;
             let started = cpu_time();
             let backup = back_up(&metadata).await?;
-            metrics.push(cpu_time_measurement("a backup is read", started));
-            let bytes: u64 = backup.0.parts.iter().map(|part| part.bytes).sum();
-            metrics.push(Measurement::new(
+            measurements.push(cpu_time_measurement("a backup is read", started));
+            let bytes: u64 = backup.0.snapshots.iter().map(|part| part.bytes).sum();
+            measurements.push(Measurement::new(
                 "the backup: MB",
                 GrowthLimit::Counted,
                 bytes as f64 / 1e6,
             ));
-            Ok((metrics, backup))
-        }))?;
+            Ok((measurements, backup))
+        },
+    ))?;
 
-    let (started, restored) = (
+    let (started, restored_config) = (
         cpu_time(),
         MetadataServerConfig {
             dir: dir.join("restored"),
-            ..replica
+            ..replica_config
         },
     );
-    restore_to(&restored, backup)?;
-    runtime.block_on(with_replica(restored, &client, async |metadata| {
-        let config = metadata.config();
-        let counts = (config.users.len() as u64, config.settings.len() as u64);
-        ensure!(
-            counts == (users + 1, users * BUCKETS_PER_USER),
-            "the restored replica has {counts:?} users and buckets"
-        );
-        Ok(())
-    }))?;
-    metrics.push(cpu_time_measurement(
+    restore_to(&restored_config, backup)?;
+    runtime.block_on(with_replica(
+        restored_config,
+        &client_config,
+        async |metadata| {
+            let config = metadata.config();
+            let counts = (config.users.len() as u64, config.settings.len() as u64);
+            ensure!(
+                counts == (user_count + 1, user_count * BUCKETS_PER_USER),
+                "the restored replica has {counts:?} users and buckets"
+            );
+            Ok(())
+        },
+    ))?;
+    measurements.push(cpu_time_measurement(
         "it is restored, started and read",
         started,
     ));
     std::fs::remove_dir_all(dir)?;
-    Ok(metrics)
+    Ok(measurements)
 }
 
 fn cpu_time() -> Duration {
@@ -145,14 +154,14 @@ fn cpu_time_measurement(label: &str, started: Duration) -> Measurement {
 
 /// Runs a replica while `work` runs.
 async fn with_replica<T>(
-    replica: MetadataServerConfig,
-    client: &MetadataConfig,
+    replica_config: MetadataServerConfig,
+    client_config: &MetadataConfig,
     work: impl AsyncFnOnce(Metadata) -> Result<T>,
 ) -> Result<T> {
-    let server = MetadataServer::start(replica).await?;
+    let server = MetadataServer::start(replica_config).await?;
     let deadline = Instant::now() + START_TIMEOUT.scaled();
     let result = loop {
-        match Metadata::connect(client.clone()).await {
+        match Metadata::connect(client_config.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => break work(metadata).await,
             _ if Instant::now() > deadline => {
                 break Err(anyhow::anyhow!("the metadata replica did not start"));
@@ -164,8 +173,11 @@ async fn with_replica<T>(
     result
 }
 
-fn credential(user: u64) -> User {
-    let (access_key, display_name) = (format!("AKIA{user:016}"), format!("user-{user}"));
+fn credentials_for_user(user_number: u64) -> User {
+    let (access_key, display_name) = (
+        format!("AKIA{user_number:016}"),
+        format!("user-{user_number}"),
+    );
     User {
         access_key,
         secret_key: SECRET.to_owned(),
@@ -175,16 +187,18 @@ fn credential(user: u64) -> User {
     }
 }
 
-fn bucket_name(user: u64, number: u64) -> Result<BucketName> {
-    Ok(BucketName::new(&format!("bucket-{number}-of-user-{user}"))?)
+fn bucket_name(user_number: u64, bucket_number: u64) -> Result<BucketName> {
+    Ok(BucketName::new(&format!(
+        "bucket-{bucket_number}-of-user-{user_number}"
+    ))?)
 }
 
 /// Returns a policy for a user's first bucket that denies GetObject if `denies_get`, and
 /// DeleteObject otherwise. `principal` is either empty, or the `Principal` element followed by a
 /// comma.
-fn policy(user: u64, is_denied: bool, principal: &str) -> Result<String> {
+fn build_policy(user: u64, denies_get: bool, principal: &str) -> Result<String> {
     let (action, bucket) = (
-        if is_denied {
+        if denies_get {
             "s3:GetObject"
         } else {
             "s3:DeleteObject"
@@ -199,33 +213,36 @@ fn policy(user: u64, is_denied: bool, principal: &str) -> Result<String> {
     ))
 }
 
-fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
-    policy(user, is_denied, r#""Principal":"*","#)
+fn bucket_policy(user: u64, denies_get: bool) -> Result<String> {
+    build_policy(user, denies_get, r#""Principal":"*","#)
 }
 
 /// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
 /// Through Raft, every bucket would wait for a flush.
-fn populate_replica(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
-    let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
-    for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
+fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
+    let (mut cluster_group, mut index_group) = (
+        ClusterGroup::open(replica_dir)?,
+        IndexGroup::open(replica_dir)?,
+    );
+    for (revision, first_user) in (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize)) {
         run.check_interrupted()?;
-        let (mut change, mut buckets) = (
+        let (mut change, mut bucket_commands) = (
             IdentityChange {
                 revision,
                 ..IdentityChange::default()
             },
             Vec::new(),
         );
-        for number in first..users.min(first + USERS_PER_BATCH) {
-            let key = credential(number);
+        for user_number in first_user..user_count.min(first_user + USERS_PER_BATCH) {
+            let credentials = credentials_for_user(user_number);
             let entity = Entity {
-                name: key.display_name.clone(),
-                id: key.access_key.clone(),
+                name: credentials.display_name.clone(),
+                id: credentials.access_key.clone(),
                 ..Entity::default()
             };
             let (keys, owner) = (
-                [(key.access_key.clone(), 1)].into(),
-                Some(key.access_key.clone()),
+                [(credentials.access_key.clone(), 1)].into(),
+                Some(credentials.access_key.clone()),
             );
             let mut user = directory::User {
                 entity,
@@ -233,18 +250,24 @@ fn populate_replica(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()
                 owner,
                 ..directory::User::default()
             };
-            user.rights
-                .inline
-                .insert(POLICY.to_owned(), policy(number, false, "")?);
-            let name = directory::key::<directory::User>(&key.display_name);
+            user.rights.inline.insert(
+                POLICY_DOCUMENT.to_owned(),
+                build_policy(user_number, false, "")?,
+            );
+            let document_name =
+                directory::document_key::<directory::User>(&credentials.display_name);
             change
                 .documents
-                .push((name, Some(serde_json::to_string(&user)?)));
-            for bucket in 0..BUCKETS_PER_USER {
-                let documents = [(POLICY.to_owned(), bucket_policy(number, false)?)].into();
-                buckets.push(ClusterCommand::CreateBucketWithSettings {
-                    name: bucket_name(number, bucket)?,
-                    owner: key.access_key.clone(),
+                .push((document_name, Some(serde_json::to_string(&user)?)));
+            for bucket_number in 0..BUCKETS_PER_USER {
+                let documents = [(
+                    POLICY_DOCUMENT.to_owned(),
+                    bucket_policy(user_number, false)?,
+                )]
+                .into();
+                bucket_commands.push(ClusterCommand::CreateBucketWithSettings {
+                    name: bucket_name(user_number, bucket_number)?,
+                    owner: credentials.access_key.clone(),
                     created_ms: 1_800_000_000_000,
                     settings: BucketSettings {
                         documents,
@@ -252,19 +275,19 @@ fn populate_replica(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()
                     },
                 });
             }
-            change.put_users.push(key);
+            change.put_users.push(credentials);
         }
-        cluster.apply(&[ClusterCommand::ChangeIdentities { change }])?;
-        cluster.apply(&buckets)?;
-        cluster.apply_fences(&mut index)?;
+        cluster_group.apply(&[ClusterCommand::ChangeIdentities { change }])?;
+        cluster_group.apply(&bucket_commands)?;
+        cluster_group.apply_fences(&mut index_group)?;
     }
-    cluster.checkpoint()?;
-    Ok(index.checkpoint()?)
+    cluster_group.checkpoint()?;
+    Ok(index_group.checkpoint()?)
 }
 
 /// Authorizes a GET as a gateway does.
 fn may_read(config: &Config, user: u64) -> Result<bool> {
-    let access = Requester::new(&credential(user).access_key, SECRET)
+    let access = Requester::new(&credentials_for_user(user).access_key, SECRET)
         .access_request(bucket_name(user, 0)?, None);
     Ok(access
         .for_actions(&["s3:GetObject"], Some("key"))
@@ -272,10 +295,13 @@ fn may_read(config: &Config, user: u64) -> Result<bool> {
         .is_ok())
 }
 
-fn user_policy_command(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
-    let (name, text) = (credential(user).display_name, policy(user, is_denied, "")?);
+fn user_policy_command(config: &Config, user: u64, denies_get: bool) -> Result<ClusterCommand> {
+    let (name, policy_text) = (
+        credentials_for_user(user).display_name,
+        build_policy(user, denies_get, "")?,
+    );
     let documents = directory(config)
-        .put_inline_policy(PolicyHolder::User(&name), POLICY, &text)?
+        .put_inline_policy(PolicyHolder::User(&name), POLICY_DOCUMENT, &policy_text)?
         .documents;
     let change = IdentityChange {
         revision: config.identities.revision,
@@ -285,17 +311,20 @@ fn user_policy_command(config: &Config, user: u64, is_denied: bool) -> Result<Cl
     Ok(ClusterCommand::ChangeIdentities { change })
 }
 
-fn bucket_policy_command(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
-    let bucket = config
+fn bucket_policy_command(config: &Config, user: u64, denies_get: bool) -> Result<ClusterCommand> {
+    let bucket_id = config
         .buckets
         .get(&bucket_name(user, 0)?)
         .context("a bucket is missing")?
         .id;
     let change = BucketChange::Document {
-        name: POLICY.to_owned(),
-        text: Some(bucket_policy(user, is_denied)?),
+        name: POLICY_DOCUMENT.to_owned(),
+        text: Some(bucket_policy(user, denies_get)?),
     };
-    Ok(ClusterCommand::ChangeBucket { bucket, change })
+    Ok(ClusterCommand::ChangeBucket {
+        bucket: bucket_id,
+        change,
+    })
 }
 
 /// Alternately denies and allows users' GETs. Each change is timed from building the command to the
@@ -303,19 +332,19 @@ fn bucket_policy_command(config: &Config, user: u64, is_denied: bool) -> Result<
 async fn measure_policy_change(
     label: &str,
     metadata: &Metadata,
-    users: u64,
-    command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
+    user_count: u64,
+    build_command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
 ) -> Result<Measurement> {
-    let (warm_up, mut started) = (CHANGES / 10, Duration::ZERO);
-    for number in 0..warm_up + CHANGES {
-        if number == warm_up {
+    let (warm_up_count, mut started) = (CHANGES / 10, Duration::ZERO);
+    for iteration in 0..warm_up_count + CHANGES {
+        if iteration == warm_up_count {
             started = cpu_time();
         }
-        let (user, is_denied) = (number / 2 * users / CHANGES, number % 2 == 0);
-        let change = command(&metadata.config(), user, is_denied)?;
-        metadata.cluster(change).await??;
+        let (user, denies_get) = (iteration / 2 * user_count / CHANGES, iteration % 2 == 0);
+        let command = build_command(&metadata.config(), user, denies_get)?;
+        metadata.cluster_command(command).await??;
         ensure!(
-            may_read(&*metadata.refresh_config().await?, user)? != is_denied,
+            may_read(&*metadata.refresh_config().await?, user)? != denies_get,
             "a change had no effect"
         );
     }
@@ -328,11 +357,11 @@ async fn measure_policy_change(
 }
 
 /// Measures authorization, the only part of a GET that reads users and buckets.
-fn measure_authorization(config: &Config, users: u64) -> Result<Measurement> {
+fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement> {
     let started = read_clock(ClockId::ThreadCPUTime);
     for number in 0..REQUESTS {
         ensure!(
-            may_read(config, number % ACTIVE_USERS * users / ACTIVE_USERS)?,
+            may_read(config, number % ACTIVE_USERS * user_count / ACTIVE_USERS)?,
             "a GET was denied"
         );
     }
@@ -350,7 +379,7 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in metadata.export_all().await? {
         let mut snapshot = Vec::new();
-        while let Some(chunk) = export.next().await? {
+        while let Some(chunk) = export.next_chunk().await? {
             snapshot.extend_from_slice(&chunk);
         }
         let bytes = snapshot.len() as u64;
@@ -358,7 +387,7 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
             group: export.group,
             applied: export.applied,
             first_chunk: 1,
-            chunks: 1,
+            chunk_count: 1,
             bytes,
         });
         snapshots.push(snapshot);
@@ -367,38 +396,38 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
         Catalogue {
             cluster: CLUSTER,
             number: 1,
-            taken_ms: 1,
-            parts,
+            created_ms: 1,
+            snapshots: parts,
         },
         snapshots,
     ))
 }
 
 fn restore_to(
-    replica: &MetadataServerConfig,
+    replica_config: &MetadataServerConfig,
     (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
 ) -> Result<()> {
     let location = ReplicaLocation {
-        address: replica.listen.into(),
-        dir: replica.dir.clone(),
+        address: replica_config.listen.into(),
+        dir: replica_config.dir.clone(),
     };
-    let mut open = |_: u64, part: &GroupSnapshot| {
+    let mut open_snapshot = |_: u64, part: &GroupSnapshot| {
         let snapshot = snapshots
             .get(usize::from(part.group.0))
             .cloned()
             .unwrap_or_default();
         Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
     };
-    let source = RestoreInput {
-        state: RestoreFrom::Backup {
+    let restore_input = RestoreInput {
+        source: RestoreSource::Backup {
             chain: &Chain::from(Backup::from(catalogue)),
-            open: &mut open,
+            open_snapshot: &mut open_snapshot,
         },
-        others: &BTreeMap::new(),
-        in_use: &UsedIds::default(),
+        other_replicas: &BTreeMap::new(),
+        used_ids: &UsedIds::default(),
         shards: None,
         on_mismatch: &mut |_| {},
     };
-    let (restored, _) = restore(&BTreeMap::from([(1, location)]), source)?;
-    Ok(restored.publish()?)
+    let (restored, _) = restore(&BTreeMap::from([(1, location)]), restore_input)?;
+    Ok(restored.install()?)
 }

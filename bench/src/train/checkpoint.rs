@@ -15,7 +15,7 @@ pub(super) struct Checkpoint {
     /// Prefix of all keys.
     pub(super) prefix: String,
     /// Size of each rank's state.
-    pub(super) bytes: u64,
+    pub(super) bytes_per_rank: u64,
     pub(super) part_bytes: u64,
 }
 
@@ -32,7 +32,7 @@ impl Checkpoint {
 
     /// Returns the offset and content of each part of a rank's state.
     fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
-        let (bytes, part_bytes) = (self.bytes, self.part_bytes.max(1));
+        let (bytes, part_bytes) = (self.bytes_per_rank, self.part_bytes.max(1));
         (0..bytes.div_ceil(part_bytes)).map(move |number| {
             let offset = number * part_bytes;
             (
@@ -53,7 +53,7 @@ impl Checkpoint {
         worker: &mut Worker,
         stats: &mut RequestStats,
     ) -> Result<usize> {
-        let mut upload = worker.begin_upload(&self.key(rank)).await?;
+        let mut upload = worker.create_upload(&self.key(rank)).await?;
         let mut parts_saved = 0;
         for (_, content) in self.parts(rank) {
             worker.prepare(content).await?;
@@ -73,13 +73,13 @@ impl Checkpoint {
     pub(super) async fn resume(
         &self,
         rank: u16,
-        parts: usize,
+        part_count: usize,
         deadline: Option<Instant>,
         worker: &mut Worker,
         stats: &mut RequestStats,
     ) -> Result<()> {
         let key = self.key(rank);
-        for (offset, content) in self.parts(rank).take(parts) {
+        for (offset, content) in self.parts(rank).take(part_count) {
             if is_past(deadline) {
                 break;
             }
@@ -101,10 +101,10 @@ impl Checkpoint {
         direction: Direction,
         workers: Vec<Worker>,
     ) -> Result<RequestStats> {
-        let mut ranks = JoinSet::new();
+        let mut rank_tasks = JoinSet::new();
         for (rank, mut worker) in (0..).zip(workers) {
             let checkpoint = self.clone();
-            ranks.spawn(async move {
+            rank_tasks.spawn(async move {
                 let mut stats = RequestStats::new()?;
                 match direction {
                     Direction::Save => {
@@ -120,7 +120,7 @@ impl Checkpoint {
             });
         }
         let mut stats = RequestStats::new()?;
-        while let Some(result) = ranks.join_next().await {
+        while let Some(result) = rank_tasks.join_next().await {
             stats.merge(&result??)?;
         }
         Ok(stats)

@@ -37,18 +37,20 @@ impl TrainingPlan {
     pub(super) fn assign_shuffled_images(
         &self,
         data_set: &DataSet,
-        workers: usize,
+        worker_count: usize,
     ) -> Vec<Vec<Object>> {
         let mut rng = StdRng::seed_from_u64(0);
-        let epoch = |_| {
+        let shuffled_epoch = |_| {
             let mut images: Vec<Object> = data_set.images().collect();
             images.shuffle(&mut rng);
             images
         };
         distribute(
-            &(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(),
+            &(0..self.epochs)
+                .flat_map(shuffled_epoch)
+                .collect::<Vec<_>>(),
             self.batch_size,
-            workers,
+            worker_count,
         )
     }
 
@@ -56,21 +58,21 @@ impl TrainingPlan {
     pub(super) fn assign_shards_in_order(
         &self,
         data_set: &DataSet,
-        workers: usize,
+        worker_count: usize,
     ) -> Vec<Vec<Object>> {
         distribute(
             &(0..self.epochs)
                 .flat_map(|_| data_set.shards())
                 .collect::<Vec<_>>(),
             1,
-            workers,
+            worker_count,
         )
     }
 }
 
 /// Distributes `objects` round-robin, `chunk_size` at a time.
-fn distribute(objects: &[Object], chunk_size: usize, workers: usize) -> Vec<Vec<Object>> {
-    let mut assignments = vec![Vec::new(); workers.max(1)];
+fn distribute(objects: &[Object], chunk_size: usize, worker_count: usize) -> Vec<Vec<Object>> {
+    let mut assignments = vec![Vec::new(); worker_count.max(1)];
     for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
         let worker = index % assignments.len();
         assignments[worker].extend_from_slice(chunk);
@@ -94,33 +96,34 @@ pub(super) async fn train(
     let mut tasks = JoinSet::new();
     let mut queues = VecDeque::new();
     for (worker, objects) in workers {
-        let (batches, queue) = mpsc::channel(PREFETCH_BATCHES);
+        let (sender, queue) = mpsc::channel(PREFETCH_BATCHES);
         queues.push_back(queue);
         tasks.spawn(run_worker(
             data_set.clone(),
             worker,
             objects,
             BatchBuilder {
-                sender: batches,
-                size: plan.batch_size as u64,
+                sender,
+                batch_size: plan.batch_size as u64,
                 pending_images: 0,
             },
         ));
     }
     let mut gpu = Gpu {
-        step: plan.step_time,
+        step_time: plan.step_time,
         free_at: Instant::now(),
         idle: Duration::ZERO,
     };
     let mut images = 0;
     while let Some(mut queue) = queues.pop_front() {
-        let Some(batch) = queue.recv().await else {
+        let Some(batch_result) = queue.recv().await else {
             continue;
         };
-        let batch = batch?;
-        images += batch;
+        let batch_images = batch_result?;
+        images += batch_images;
         queues.push_back(queue);
-        sleep_until(gpu.accept_batch(Instant::now(), batch as f64 / plan.batch_size as f64)).await;
+        sleep_until(gpu.accept_batch(Instant::now(), batch_images as f64 / plan.batch_size as f64))
+            .await;
     }
     sleep_until(gpu.free_at).await;
     let mut stats = RequestStats::new()?;
@@ -139,39 +142,39 @@ async fn run_worker(
     data_set: Arc<DataSet>,
     mut worker: Worker,
     objects: Vec<Object>,
-    mut batches: BatchBuilder,
+    mut batch_builder: BatchBuilder,
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
     for object in objects {
         let mut cursor = ObjectCursor::new(&data_set, object);
         loop {
             match cursor.next(&mut worker, &mut stats).await {
-                Ok(Some(images)) => batches.add(images).await,
+                Ok(Some(images)) => batch_builder.add(images).await,
                 Ok(None) => break,
                 Err(error) => {
-                    batches.send(Err(error)).await;
+                    batch_builder.send(Err(error)).await;
                     return Ok(stats);
                 }
             }
         }
     }
-    batches.finish().await;
+    batch_builder.finish().await;
     Ok(stats)
 }
 
 /// Groups images into batches as they arrive.
 struct BatchBuilder {
     sender: mpsc::Sender<Result<u64>>,
-    size: u64,
+    batch_size: u64,
     pending_images: u64,
 }
 
 impl BatchBuilder {
     async fn add(&mut self, images: u64) {
         self.pending_images += images;
-        while self.pending_images >= self.size {
-            self.pending_images -= self.size;
-            self.send(Ok(self.size)).await;
+        while self.pending_images >= self.batch_size {
+            self.pending_images -= self.batch_size;
+            self.send(Ok(self.batch_size)).await;
         }
     }
 
@@ -191,7 +194,7 @@ impl BatchBuilder {
 
 struct Gpu {
     /// Compute time for a full batch.
-    step: Duration,
+    step_time: Duration,
     /// When the GPU finishes all batches that it has accepted.
     free_at: Instant,
     idle: Duration,
@@ -203,7 +206,7 @@ impl Gpu {
     fn accept_batch(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
         let starts_at = now.max(self.free_at);
-        self.free_at = starts_at + self.step.mul_f64(fraction);
+        self.free_at = starts_at + self.step_time.mul_f64(fraction);
         starts_at
     }
 }
@@ -218,7 +221,7 @@ mod tests {
         let started = Instant::now();
         let at_ms = |ms| started + Duration::from_millis(ms);
         let mut gpu = Gpu {
-            step: Duration::from_millis(10),
+            step_time: Duration::from_millis(10),
             free_at: started,
             idle: Duration::ZERO,
         };

@@ -16,7 +16,7 @@ mod tally;
 mod tenants;
 
 use super::cost::Cost;
-use super::gateway::{GatewayArguments, TargetGateway};
+use super::gateway::{BenchGateway, GatewayArguments};
 use super::transport::Transport;
 use anyhow::{Context, Result, bail, ensure};
 use checkpoint::{Checkpoint, Direction};
@@ -158,21 +158,23 @@ impl TrainArguments {
 
 pub async fn run(arguments: TrainArguments) -> Result<()> {
     arguments.validate()?;
-    let gateway = TargetGateway::find(&arguments.gateway)?;
-    let images = arguments.images as usize;
-    let set = DataSet::new(
+    let gateway = BenchGateway::find(&arguments.gateway)?;
+    let image_count = arguments.images as usize;
+    let data_set = DataSet::new(
         arguments.seed,
-        images,
+        image_count,
         arguments.image_size,
         arguments.shard_size,
     );
     let bench = Bench {
         arguments: &arguments,
         gateway: &gateway,
-        set: Arc::new(set),
+        data_set: Arc::new(data_set),
     };
     let routes = bench.connect_routes().await?;
-    let uploaded_objects = store::store(&bench.set, &gateway.ensure_bucket_client().await?).await;
+    let uploaded_objects =
+        store::upload_missing_objects(&bench.data_set, &gateway.ensure_bucket_client().await?)
+            .await;
     let uploaded_objects = uploaded_objects
         .with_context(|| format!("failed to store the data set at {}", gateway.http_endpoint))?;
     let mut rows = Vec::new();
@@ -208,25 +210,25 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
 
 struct Bench<'a> {
     arguments: &'a TrainArguments,
-    gateway: &'a TargetGateway,
-    set: Arc<DataSet>,
+    gateway: &'a BenchGateway,
+    data_set: Arc<DataSet>,
 }
 
 impl Bench<'_> {
     /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, uses
     /// HTTP and the first reachable RDMA endpoint, as a client would.
     async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
-        let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
-        let mut routes = vec![(None, self.connect(&None, workers).await?)];
-        let are_explicit = !self.arguments.gateway.fabric.is_empty();
+        let worker_count = usize::from(self.arguments.workers.max(self.arguments.ranks));
+        let mut routes = vec![(None, self.connect(&None, worker_count).await?)];
+        let has_explicit_fabrics = !self.arguments.gateway.fabric.is_empty();
         for endpoint in &self.gateway.rdma_endpoints {
             let route = Some(endpoint.clone());
-            match self.connect(&route, workers).await {
+            match self.connect(&route, worker_count).await {
                 Ok(transport) => routes.push((route, transport)),
-                Err(error) if are_explicit => return Err(error),
+                Err(error) if has_explicit_fabrics => return Err(error),
                 Err(error) => eprintln!("skipping {endpoint}: {error:#}"),
             }
-            if !are_explicit && routes.len() > 1 {
+            if !has_explicit_fabrics && routes.len() > 1 {
                 break;
             }
         }
@@ -236,14 +238,19 @@ impl Bench<'_> {
         }
     }
 
-    async fn connect(&self, route: &Route, workers: usize) -> Result<Transport> {
+    async fn connect(&self, route: &Route, worker_count: usize) -> Result<Transport> {
         let Some(endpoint) = route else {
             return Ok(Transport::http(self.gateway.ensure_bucket_client().await?));
         };
-        let memory = (workers, self.arguments.max_buffer_size().as_usize());
-        Transport::native(self.gateway, endpoint, memory, WireEncryption::Auto)
-            .await
-            .with_context(|| format!("failed to connect to {endpoint}"))
+        let workers_and_buffer_size = (worker_count, self.arguments.max_buffer_size().as_usize());
+        Transport::connect_native(
+            self.gateway,
+            endpoint,
+            workers_and_buffer_size,
+            WireEncryption::Auto,
+        )
+        .await
+        .with_context(|| format!("failed to connect to {endpoint}"))
     }
 
     async fn measure(
@@ -268,28 +275,28 @@ impl Bench<'_> {
 
     async fn measure_epochs(&self, workload: Workload, transport: &Transport) -> Result<Row> {
         let arguments = self.arguments;
-        let (epochs, batch, step) = (
+        let (epochs, batch_size, step_time) = (
             usize::from(arguments.epochs),
             arguments.batch as usize,
             arguments.step.0,
         );
         let plan = TrainingPlan {
             epochs,
-            batch_size: batch,
-            step_time: step,
+            batch_size,
+            step_time,
         };
-        let workers = usize::from(arguments.workers);
-        let objects = match workload {
-            Workload::Images => plan.assign_shuffled_images(&self.set, workers),
-            _ => plan.assign_shards_in_order(&self.set, workers),
+        let worker_count = usize::from(arguments.workers);
+        let assignments = match workload {
+            Workload::Images => plan.assign_shuffled_images(&self.data_set, worker_count),
+            _ => plan.assign_shards_in_order(&self.data_set, worker_count),
         };
         let workers = transport
-            .workers(workers)
+            .workers(worker_count)
             .into_iter()
-            .zip(objects)
+            .zip(assignments)
             .collect();
         let hits_before = self.cache_hits().await?;
-        let training = loader::train(&self.set, plan, workers);
+        let training = loader::train(&self.data_set, plan, workers);
         let (training_result, cost) = Cost::measure(&self.gateway.processes, training).await?;
         let hits_after = self.cache_hits().await?;
         let hits = hits_before
@@ -302,7 +309,7 @@ impl Bench<'_> {
             bytes: training_result.stats.bytes,
             latency: training_result.stats,
             cost,
-            gpu_idle: (step > Duration::ZERO).then_some(training_result.gpu_idle),
+            gpu_idle: (step_time > Duration::ZERO).then_some(training_result.gpu_idle),
             cache_hits: hits.filter(|_| workload == Workload::Images),
             tenants: Vec::new(),
         })
@@ -316,8 +323,8 @@ impl Bench<'_> {
     ) -> Result<Row> {
         let workers = transport.workers(usize::from(self.arguments.ranks));
         let checkpoint = self.checkpoint_named("checkpoint");
-        let run = checkpoint.run_all_ranks(direction, workers);
-        let (stats, cost) = Cost::measure(&self.gateway.processes, run).await?;
+        let run_future = checkpoint.run_all_ranks(direction, workers);
+        let (stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
         Ok(Row {
             workload,
             transport: transport.name.clone(),
@@ -338,15 +345,15 @@ impl Bench<'_> {
         }
         let checkpoint = self.checkpoint_named("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
-        let run = tenants::run(&self.set, &checkpoint, &transports, duration);
-        let (tenants, cost) = Cost::measure(&self.gateway.processes, run).await?;
+        let run_future = tenants::run(&self.data_set, &checkpoint, &transports, duration);
+        let (tenants, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
         let mut total = RequestStats::new()?;
         for tenant in &tenants {
             total.merge(&tenant.images)?;
             total.merge(&tenant.other_requests)?;
         }
-        let slowest = tenants.iter().map(|tenant| &tenant.images);
-        let slowest = slowest
+        let image_stats = tenants.iter().map(|tenant| &tenant.images);
+        let slowest = image_stats
             .max_by(|left, right| left.quantile_ms(0.99).total_cmp(&right.quantile_ms(0.99)));
         Ok(Row {
             workload: Workload::Tenants,
@@ -365,7 +372,7 @@ impl Bench<'_> {
         let (bytes, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
         Checkpoint {
             prefix: format!("train/{name}/"),
-            bytes,
+            bytes_per_rank: bytes,
             part_bytes,
         }
     }

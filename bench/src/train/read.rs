@@ -13,7 +13,7 @@ pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
 /// An object that is being read.
 pub(super) struct ObjectCursor<'a> {
-    set: &'a DataSet,
+    data_set: &'a DataSet,
     object: Object,
     key: String,
     /// Bytes received so far.
@@ -23,15 +23,15 @@ pub(super) struct ObjectCursor<'a> {
 }
 
 impl<'a> ObjectCursor<'a> {
-    pub(super) fn new(set: &'a DataSet, object: Object) -> Self {
+    pub(super) fn new(data_set: &'a DataSet, object: Object) -> Self {
         let members = match object {
             Object::Image(_) => Vec::new(),
-            Object::Shard(number) => set.members(number),
+            Object::Shard(number) => data_set.members(number),
         };
         Self {
-            set,
+            data_set,
             object,
-            key: set.key(object),
+            key: data_set.key(object),
             position: 0,
             verifier: ShardVerifier::new(members),
         }
@@ -44,7 +44,7 @@ impl<'a> ObjectCursor<'a> {
         worker: &mut Worker,
         stats: &mut RequestStats,
     ) -> Result<Option<u64>> {
-        let remaining = self.set.object_size(self.object) - self.position;
+        let remaining = self.data_set.object_size(self.object) - self.position;
         if remaining == 0 {
             return Ok(None);
         }
@@ -54,7 +54,7 @@ impl<'a> ObjectCursor<'a> {
             Object::Image(number) => {
                 let data = worker.read(key, None, remaining).await?;
                 ensure!(
-                    self.set.image(number).matches(0, data),
+                    self.data_set.image(number).matches(0, data),
                     "{key} does not match the stored data"
                 );
                 (remaining, 1)

@@ -104,7 +104,7 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
 }
 
 pub(super) fn to_json(row: &Row) -> Value {
-    let tenant = |tenant: &TenantStats| {
+    let tenant_to_json = |tenant: &TenantStats| {
         json!({
             "images": tenant.images.requests(),
             "other_requests": tenant.other_requests.requests(),
@@ -129,6 +129,6 @@ pub(super) fn to_json(row: &Row) -> Value {
         "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_cpu_seconds),
         "server_cpu_ms_per_operation": row.ms_per_op(row.cost.total_server_cpu_seconds()),
         "cpu_seconds_by_role": row.cost.cpu_seconds_by_role,
-        "tenants": row.tenants.iter().map(tenant).collect::<Vec<_>>(),
+        "tenants": row.tenants.iter().map(tenant_to_json).collect::<Vec<_>>(),
     })
 }

@@ -30,16 +30,16 @@ impl DataSet {
     /// have about the given size.
     pub(super) fn new(
         seed: u64,
-        images: usize,
+        image_count: usize,
         image_size: ByteSize,
         shard_size: ByteSize,
     ) -> Self {
-        let mut random = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let (min_bytes, max_bytes) = ((image_size.0 / 2).max(1), image_size.0 + image_size.0 / 2);
-        let image_bytes: Vec<u64> = (0..images)
-            .map(|_| random.random_range(min_bytes..=max_bytes))
+        let image_bytes: Vec<u64> = (0..image_count)
+            .map(|_| rng.random_range(min_bytes..=max_bytes))
             .collect();
-        let shards = split(&image_bytes, shard_size.0);
+        let shards = split_into_shards(&image_bytes, shard_size.0);
         Self {
             seed,
             prefix: format!("train/{seed}-{}/", image_size.0),
@@ -105,18 +105,19 @@ impl DataSet {
 }
 
 /// Splits the images into shards of about the given size, as equal in size as whole images allow.
-fn split(image_bytes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
+fn split_into_shards(image_bytes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
     let total: u64 = image_bytes.iter().copied().map(member_bytes).sum();
-    let count = (total.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
+    let shard_count = (total.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
     let mut shards = Vec::new();
-    let (mut first, mut bytes) = (0, 0);
-    for (number, image) in image_bytes.iter().enumerate() {
-        bytes += member_bytes(*image);
+    let (mut first_image, mut cumulative_bytes) = (0, 0);
+    for (number, image_size) in image_bytes.iter().enumerate() {
+        cumulative_bytes += member_bytes(*image_size);
         // The offset at which this shard would end in an exactly even split.
-        let even_split_offset = u128::from(total) * (shards.len() as u128 + 1) / u128::from(count);
-        if u128::from(bytes) >= even_split_offset {
-            shards.push(first..number + 1);
-            first = number + 1;
+        let even_split_offset =
+            u128::from(total) * (shards.len() as u128 + 1) / u128::from(shard_count);
+        if u128::from(cumulative_bytes) >= even_split_offset {
+            shards.push(first_image..number + 1);
+            first_image = number + 1;
         }
     }
     shards
@@ -127,12 +128,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_deterministic_and_prefix_stable() {
-        let set = |seed, images| DataSet::new(seed, images, ByteSize(1000), ByteSize(10_000));
-        assert_eq!(set(1, 50).image_bytes, set(1, 100).image_bytes[..50]);
-        assert_ne!(set(1, 50).image_bytes, set(2, 50).image_bytes);
+    fn image_sizes_depend_on_seed_but_not_on_image_count() {
+        let new_data_set =
+            |seed, images| DataSet::new(seed, images, ByteSize(1000), ByteSize(10_000));
+        assert_eq!(
+            new_data_set(1, 50).image_bytes,
+            new_data_set(1, 100).image_bytes[..50]
+        );
+        assert_ne!(
+            new_data_set(1, 50).image_bytes,
+            new_data_set(2, 50).image_bytes
+        );
         assert!(
-            set(1, 100)
+            new_data_set(1, 100)
                 .image_bytes
                 .iter()
                 .all(|bytes| (500..=1500).contains(bytes))
@@ -141,14 +149,19 @@ mod tests {
 
     #[test]
     fn shards_partition_images_evenly() {
-        let set = DataSet::new(1, 1000, ByteSize(100 << 10), ByteSize(10 << 20));
-        let images: Vec<usize> = set.shards.iter().cloned().flatten().collect();
+        let data_set = DataSet::new(1, 1000, ByteSize(100 << 10), ByteSize(10 << 20));
+        let images: Vec<usize> = data_set.shards.iter().cloned().flatten().collect();
         assert_eq!(images, (0..1000).collect::<Vec<_>>());
-        for shard in set.shards() {
-            let mib = set.object_size(shard) >> 20;
-            assert!((9..=11).contains(&mib), "{} has {mib} MiB", set.key(shard));
+        for shard in data_set.shards() {
+            let mib = data_set.object_size(shard) >> 20;
+            assert!(
+                (9..=11).contains(&mib),
+                "{} has {mib} MiB",
+                data_set.key(shard)
+            );
         }
-        let shard_count = |shard: u64| split(&[100, 90_000, 100], shard).len();
+        let shard_count =
+            |shard_size: u64| split_into_shards(&[100, 90_000, 100], shard_size).len();
         assert_eq!(
             (shard_count(1), shard_count(u64::MAX), shard_count(0)),
             (3, 1, 3)

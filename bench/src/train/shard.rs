@@ -27,7 +27,7 @@ pub(super) fn shard_bytes(members_bytes: u64) -> u64 {
 }
 
 /// Builds a shard in memory.
-pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
+pub(super) fn build_shard(members: &[Member]) -> Result<Vec<u8>> {
     let members_bytes = members
         .iter()
         .map(|member| member_bytes(member.content.len()))
@@ -72,27 +72,27 @@ impl ShardVerifier {
                 return Ok(completed_images);
             };
             let member_size = member_bytes(content.len());
-            let end = match self.position {
+            let section_end = match self.position {
                 ..BLOCK => BLOCK,
                 position if position < BLOCK + content.len() => BLOCK + content.len(),
                 _ => member_size,
             };
-            let (current, remainder) =
-                chunk.split_at(usize::try_from(end - self.position)?.min(chunk.len()));
+            let (section, remainder) =
+                chunk.split_at(usize::try_from(section_end - self.position)?.min(chunk.len()));
             let matches = match self.position {
                 ..BLOCK => {
                     let header = header(name, usize::try_from(content.len())?, 0)?;
                     header
                         .get(usize::try_from(self.position)?..)
-                        .is_some_and(|rest| rest.starts_with(current))
+                        .is_some_and(|rest| rest.starts_with(section))
                 }
                 position if position < BLOCK + content.len() => {
-                    content.matches(position - BLOCK, current)
+                    content.matches(position - BLOCK, section)
                 }
-                _ => is_zero(current),
+                _ => is_zero(section),
             };
             ensure!(matches, "{name} does not match the stored data");
-            self.position += current.len() as u64;
+            self.position += section.len() as u64;
             if self.position == member_size {
                 (self.position, completed_images) = (0, completed_images + 1);
                 self.members.pop_front();
@@ -113,18 +113,18 @@ mod tests {
 
     fn members() -> Vec<Member> {
         let sizes = [1, 512, 513, 70_000];
-        let member = |(number, bytes)| Member {
+        let build_member = |(number, bytes)| Member {
             name: format!("{number}"),
             content: Pattern::new(number, bytes),
         };
-        (7..).zip(sizes).map(member).collect()
+        (7..).zip(sizes).map(build_member).collect()
     }
 
     #[test]
-    fn tar_reads_a_shard() {
+    fn tar_command_extracts_a_shard() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shard.tar");
-        std::fs::write(&path, shard(&members()).unwrap()).unwrap();
+        std::fs::write(&path, build_shard(&members()).unwrap()).unwrap();
         let status = std::process::Command::new("tar")
             .arg("-xf")
             .arg(&path)
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn shard_verifies_in_chunks_of_any_length() {
-        let shard = shard(&members()).unwrap();
+        let shard = build_shard(&members()).unwrap();
         for length in [1, 511, 512, 4096, shard.len()] {
             let mut verifier = ShardVerifier::new(members());
             let completed_images = shard
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn any_corrupted_byte_is_detected() {
-        let shard = shard(&members()).unwrap();
+        let shard = build_shard(&members()).unwrap();
         // Offsets in a header, an image, its padding, and the end marker.
         for offset in [0, 512, 600, shard.len() - 1] {
             let mut damaged = shard.clone();

@@ -1,7 +1,7 @@
 //! Uploads the data set over HTTP, reusing objects from earlier runs.
 
 use super::set::{DataSet, Object};
-use super::shard::shard;
+use super::shard::build_shard;
 use anyhow::Result;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -14,14 +14,15 @@ const IMAGE_CONCURRENCY: usize = 16;
 const SHARD_CONCURRENCY: usize = 2;
 
 /// Uploads the missing objects, and returns their number.
-pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
-    let existing = sizes_by_key(bucket, set.prefix()).await?;
-    let is_missing =
-        |object: &Object| existing.get(&set.key(*object)) != Some(&set.object_size(*object));
-    let images: Vec<Object> = set.images().filter(is_missing).collect();
-    let shards: Vec<Object> = set.shards().filter(is_missing).collect();
-    let missing = images.len() + shards.len();
-    if missing == 0 {
+pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> Result<usize> {
+    let existing_sizes = sizes_by_key(bucket, data_set.prefix()).await?;
+    let is_missing = |object: &Object| {
+        existing_sizes.get(&data_set.key(*object)) != Some(&data_set.object_size(*object))
+    };
+    let images: Vec<Object> = data_set.images().filter(is_missing).collect();
+    let shards: Vec<Object> = data_set.shards().filter(is_missing).collect();
+    let missing_count = images.len() + shards.len();
+    if missing_count == 0 {
         return Ok(0);
     }
     eprintln!(
@@ -29,35 +30,39 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
         images.len(),
         shards.len()
     );
-    let bar = ProgressBar::new(missing as u64);
+    let bar = ProgressBar::new(missing_count as u64);
     for (objects, concurrency) in [(images, IMAGE_CONCURRENCY), (shards, SHARD_CONCURRENCY)] {
-        let put = |object: Object| async move {
+        let upload_object = |object: Object| async move {
             let body = match object {
-                Object::Image(number) => Body::from(set.image(number)),
-                Object::Shard(number) => Body::from(Bytes::from(shard(&set.members(number))?)),
+                Object::Image(number) => Body::from(data_set.image(number)),
+                Object::Shard(number) => {
+                    Body::from(Bytes::from(build_shard(&data_set.members(number))?))
+                }
             };
-            bucket.put(&set.key(object), body).await?;
+            bucket.put(&data_set.key(object), body).await?;
             anyhow::Ok(())
         };
-        let mut uploads = stream::iter(objects).map(put).buffer_unordered(concurrency);
+        let mut uploads = stream::iter(objects)
+            .map(upload_object)
+            .buffer_unordered(concurrency);
         while uploads.try_next().await?.is_some() {
             bar.inc(1);
         }
     }
     bar.finish_and_clear();
-    Ok(missing)
+    Ok(missing_count)
 }
 
 async fn sizes_by_key(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
-    let (mut existing, mut continuation_token) = (HashMap::new(), None);
+    let (mut sizes, mut continuation_token) = (HashMap::new(), None);
     loop {
         let page = bucket
             .list(prefix, None, continuation_token.as_deref())
             .await?;
-        existing.extend(page.objects);
+        sizes.extend(page.objects);
         match page.next {
             Some(next) => continuation_token = Some(next),
-            None => return Ok(existing),
+            None => return Ok(sizes),
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct TenantStats {
 
 /// Runs one tenant per transport for `duration`.
 pub(super) async fn run(
-    set: &Arc<DataSet>,
+    data_set: &Arc<DataSet>,
     checkpoint: &Checkpoint,
     transports: &[Transport],
     duration: Duration,
@@ -43,28 +43,32 @@ pub(super) async fn run(
     let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
     let mut tenants = Vec::new();
-    for (number, transport) in (0..).zip(transports) {
+    for (tenant_index, transport) in (0..).zip(transports) {
         tenants.push(TenantStats {
             images: RequestStats::new()?,
             other_requests: RequestStats::new()?,
         });
         for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS)) {
-            let (set, checkpoint) = (set.clone(), checkpoint.clone());
+            let (data_set, checkpoint) = (data_set.clone(), checkpoint.clone());
             tasks.spawn(async move {
                 let stats = match job {
-                    Job::Images => read_random_objects(&set, set.images(), worker, deadline).await,
-                    Job::Shards => read_random_objects(&set, set.shards(), worker, deadline).await,
+                    Job::Images => {
+                        read_random_objects(&data_set, data_set.images(), worker, deadline).await
+                    }
+                    Job::Shards => {
+                        read_random_objects(&data_set, data_set.shards(), worker, deadline).await
+                    }
                     Job::Checkpoints => {
-                        save_and_resume(&checkpoint, number, worker, deadline).await
+                        save_and_resume(&checkpoint, tenant_index, worker, deadline).await
                     }
                 };
-                anyhow::Ok((number, job, stats?))
+                anyhow::Ok((tenant_index, job, stats?))
             });
         }
     }
     while let Some(result) = tasks.join_next().await {
-        let (number, job, stats) = result??;
-        let Some(tenant) = tenants.get_mut(usize::from(number)) else {
+        let (tenant_index, job, stats) = result??;
+        let Some(tenant) = tenants.get_mut(usize::from(tenant_index)) else {
             continue;
         };
         let totals = if job == Job::Images {
@@ -79,7 +83,7 @@ pub(super) async fn run(
 
 /// Reads randomly chosen `objects` until the deadline.
 async fn read_random_objects(
-    set: &DataSet,
+    data_set: &DataSet,
     objects: impl Iterator<Item = Object>,
     mut worker: Worker,
     deadline: Instant,
@@ -89,7 +93,7 @@ async fn read_random_objects(
     while Instant::now() < deadline
         && let Some(object) = objects.get(rand::random_range(0..objects.len()))
     {
-        let mut cursor = ObjectCursor::new(set, *object);
+        let mut cursor = ObjectCursor::new(data_set, *object);
         while cursor.next(&mut worker, &mut stats).await?.is_some() && Instant::now() < deadline {}
     }
     Ok(stats)
@@ -103,11 +107,11 @@ async fn save_and_resume(
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
     while Instant::now() < deadline {
-        let saved = checkpoint
+        let parts_saved = checkpoint
             .save(tenant, Some(deadline), &mut worker, &mut stats)
             .await?;
         checkpoint
-            .resume(tenant, saved, Some(deadline), &mut worker, &mut stats)
+            .resume(tenant, parts_saved, Some(deadline), &mut worker, &mut stats)
             .await?;
     }
     Ok(stats)

@@ -85,7 +85,7 @@ const SCENARIOS: [BugScenario; 16] = [
     ),
     // Small objects share stripes, and some are replaced.
     (
-        Bug::CreditTwice,
+        Bug::SubtractTwice,
         "--plain --load-s 1 --bytes-max 10KiB --clients 8 --faults none",
         &["I7"],
     ),
@@ -143,9 +143,12 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
         bail!("this build has no planted bugs: rebuild with --features planted-bugs");
     }
     disable_aslr();
-    let processors = CpuList::for_process();
-    let is_selected =
-        |scenario: &&BugScenario| arguments.only.is_none_or(|only| only == scenario.0);
+    let cpus = CpuList::for_process();
+    let is_selected = |scenario: &&BugScenario| {
+        arguments
+            .only
+            .is_none_or(|selected_bug| selected_bug == scenario.0)
+    };
     let scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
     let next_scenario = || {
         scenarios
@@ -153,14 +156,14 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
             .unwrap_or_else(PoisonError::into_inner)
             .next()
     };
-    let work = |slot| {
-        processors.pin(slot);
+    let run_worker = |slot| {
+        cpus.pin(slot);
         let mut all_found = true;
         while let Some(scenario) = next_scenario() {
             let started = Instant::now();
-            let found = find_failing_seed(scenario, arguments.seeds)?;
-            all_found &= found.is_some();
-            let text = found.unwrap_or_else(|| {
+            let report_line = find_failing_seed(scenario, arguments.seeds)?;
+            all_found &= report_line.is_some();
+            let text = report_line.unwrap_or_else(|| {
                 format!("NOT FOUND with {} seeds: {}", arguments.seeds, scenario.1)
             });
             println!(
@@ -172,29 +175,29 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
         Ok(all_found)
     };
     std::thread::scope(|scope| {
-        let work = &work;
-        let workers: Vec<_> = (0..processors.count())
-            .map(|slot| scope.spawn(move || work(slot)))
+        let run_worker = &run_worker;
+        let workers: Vec<_> = (0..cpus.count())
+            .map(|slot| scope.spawn(move || run_worker(slot)))
             .collect();
         let results = workers.into_iter().map(|worker| {
             worker
                 .join()
                 .unwrap_or_else(|_| bail!("a worker thread panicked"))
         });
-        let detected: Vec<bool> = results.collect::<Result<_>>()?;
-        Ok(detected.into_iter().all(|found| found))
+        let worker_results: Vec<bool> = results.collect::<Result<_>>()?;
+        Ok(worker_results.into_iter().all(|all_found| all_found))
     })
 }
 
 /// Returns a report line with the first seed that exposes the bug, and the violation.
 fn find_failing_seed(
     (bug, options, invariants): &BugScenario,
-    seeds: u64,
+    seed_count: u64,
 ) -> Result<Option<String>> {
     let arguments =
         Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
-    for seed in 1..=seeds {
-        let run = |bug| {
+    for seed in 1..=seed_count {
+        let run_with_bug = |bug| {
             run_seed(
                 &Arguments {
                     bug,
@@ -204,15 +207,15 @@ fn find_failing_seed(
                 invariants.contains(&CORRUPTION_LOG),
             )
         };
-        let with_bug = run(Some(*bug))?;
-        if with_bug.passed {
+        let outcome_with_bug = run_with_bug(Some(*bug))?;
+        if outcome_with_bug.passed {
             continue;
         }
-        let baseline = run(None)?;
-        if !baseline.passed {
+        let outcome_without_bug = run_with_bug(None)?;
+        if !outcome_without_bug.passed {
             bail!(
                 "{options}: seed {seed} violates an invariant without any planted bug:\n{}",
-                baseline.text
+                outcome_without_bug.text
             );
         }
         let is_expected = |line: &&str| {
@@ -220,7 +223,12 @@ fn find_failing_seed(
                 .iter()
                 .any(|invariant| line.starts_with(invariant))
         };
-        if let Some(violation) = with_bug.text.lines().map(str::trim_start).find(is_expected) {
+        if let Some(violation) = outcome_with_bug
+            .text
+            .lines()
+            .map(str::trim_start)
+            .find(is_expected)
+        {
             return Ok(Some(format!("seed {seed}: {violation}")));
         }
     }

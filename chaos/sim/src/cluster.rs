@@ -39,7 +39,7 @@ pub enum Role {
 /// Number of machines in each role.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
-    pub metas: usize,
+    pub meta_replicas: usize,
     /// Adds a spare metadata replica to which groups can move. It is the last machine, so that the
     /// others keep their numbers.
     pub has_spare_meta: bool,
@@ -61,20 +61,20 @@ impl Cluster {
     pub async fn start(size: ClusterSize, time_scale: TimeScale) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
-        let keys = Credentials {
+        let credentials = Credentials {
             access_key: KEYS.0.to_owned(),
             secret_key: KEYS.1.to_owned(),
         };
-        write_private(Path::new("/common/credentials"), &keys)?;
+        write_private(Path::new("/common/credentials"), &credentials)?;
         write_private_text(Path::new("/common/master.key"), &"a5".repeat(32))?;
-        let metadata: Vec<String> = (1..=size.metas)
+        let replica_addresses: Vec<String> = (1..=size.meta_replicas)
             .map(|machine| format!("\"{}\"", address(machine, PORT)))
             .collect();
         let section = format!(
             "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = \
              [{}]\ntimeout_scale = {:?}\n",
             "51".repeat(16),
-            metadata.join(", "),
+            replica_addresses.join(", "),
             f64::from(time_scale)
         );
         write_private_text(Path::new(SECTION_FILE), &section)?;
@@ -85,10 +85,10 @@ impl Cluster {
         };
         for machine in cluster.machines() {
             std::fs::create_dir(cluster.dir(machine))?;
-            cluster.configure(machine)?;
+            cluster.write_config(machine)?;
         }
-        (1..=size.metas).for_each(|machine| cluster.boot(machine));
-        let metadata = connect_within(&Self::section()?, START_TIMEOUT).await?;
+        (1..=size.meta_replicas).for_each(|machine| cluster.boot(machine));
+        let metadata = connect_within(&Self::read_section()?, START_TIMEOUT).await?;
         cluster
             .machines_of(Role::Node)
             .for_each(|machine| cluster.boot(machine));
@@ -103,10 +103,10 @@ impl Cluster {
             sleep(POLL_INTERVAL).await;
         }
         match metadata
-            .cluster(ClusterCommand::BuildGroups { count: Some(64) })
+            .cluster_command(ClusterCommand::BuildGroups { count: Some(64) })
             .await?
         {
-            Ok(_) | Err(ClusterRejection::GroupsExist) => {}
+            Ok(_) | Err(ClusterRejection::PlacementGroupsExist) => {}
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         if size.has_spare_meta {
@@ -124,7 +124,7 @@ impl Cluster {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
         if let Err(rejection) = metadata
-            .cluster(ClusterCommand::SpreadGroups { is_enabled: false })
+            .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
             .await?
         {
             bail!("failed to turn off the spreading of groups: {rejection}");
@@ -142,12 +142,12 @@ impl Cluster {
     }
 
     /// Returns the number of voters in each metadata group.
-    pub fn voters(&self) -> usize {
-        self.size.metas
+    pub fn voter_count(&self) -> usize {
+        self.size.meta_replicas
     }
 
     pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
-        1..=self.size.metas
+        1..=self.size.meta_replicas
             + self.size.nodes
             + self.size.gateways
             + usize::from(self.size.has_spare_meta)
@@ -155,8 +155,8 @@ impl Cluster {
 
     pub fn role(&self, machine: Machine) -> Role {
         match machine {
-            machine if machine <= self.size.metas => Role::Meta,
-            machine if machine <= self.size.metas + self.size.nodes => Role::Node,
+            machine if machine <= self.size.meta_replicas => Role::Meta,
+            machine if machine <= self.size.meta_replicas + self.size.nodes => Role::Node,
             machine if self.size.has_spare_meta && machine == *self.machines().end() => Role::Meta,
             _ => Role::Gateway,
         }
@@ -197,7 +197,7 @@ impl Cluster {
     }
 
     /// Reads the shared `[cluster]` section.
-    pub fn section() -> Result<ClusterSection> {
+    pub fn read_section() -> Result<ClusterSection> {
         Ok(config::read::<CommonConfig>(Path::new(SECTION_FILE))?.cluster)
     }
 
@@ -243,7 +243,7 @@ impl Cluster {
     pub fn boot(&self, machine: Machine) {
         self.stopped_machines.borrow_mut().remove(&machine);
         let (role, config) = (self.role(machine), self.config_file(machine));
-        kernel::start(machine, move || {
+        kernel::start_process(machine, move || {
             let arguments = ProcessArguments {
                 config: Some(config),
                 host: None,
@@ -266,36 +266,36 @@ impl Cluster {
 
     /// Writes a machine's configuration file as an operator would, leaving other options at their
     /// defaults.
-    fn configure(&self, machine: Machine) -> Result<()> {
-        let number = self.id_in_role(machine);
+    fn write_config(&self, machine: Machine) -> Result<()> {
+        let id = self.id_in_role(machine);
         let (listen, dir) = (address(machine, PORT), self.dir(machine));
         let peers = self
             .machines_of(Role::Meta)
-            .filter(|peer| *peer <= self.size.metas || *peer == machine);
+            .filter(|peer| *peer <= self.size.meta_replicas || *peer == machine);
         let peers =
             peers.map(|peer| format!("{} = \"{}\"\n", self.id_in_role(peer), address(peer, PORT)));
         let role_section = match self.role(machine) {
             Role::Meta => format!(
-                "id = {number}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = \
+                "id = {id}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = \
                  {}\nnode_out_after_ms = 0\ncredentials_file = \
                  \"/common/credentials\"\n[peers]\n{}",
-                number == 1,
+                id == 1,
                 peers.collect::<String>()
             ),
             Role::Node => format!(
-                "id = {number}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \
-                 \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {number}\nfolder = \
+                "id = {id}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \
+                 \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id}\nfolder = \
                  \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
             // Only odd-numbered gateways encrypt, so that encrypting and non-encrypting gateways
             // read each other's objects.
             Role::Gateway => format!(
-                "name = \"gateway-{number}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \
+                "name = \"gateway-{id}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \
                  \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
                  \"/common/master.key\"\nencrypt = {}\n",
                 expiry::DAY.as_secs(),
-                number % 2 == 1
+                id % 2 == 1
             ),
         };
         write_private_text(

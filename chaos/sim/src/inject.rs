@@ -24,13 +24,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub async fn inject(
     cluster: &Rc<Cluster>,
     metadata: &Metadata,
-    faults_to_inject: &[Fault],
+    planned_faults: &[Fault],
     start: Instant,
 ) -> Vec<anyhow::Error> {
     let mut tasks = JoinSet::new();
-    for fault in faults_to_inject {
+    for fault in planned_faults {
         sleep_until(start + fault.start_offset).await;
-        kernel::trace_note(&fault.to_string());
+        kernel::trace_message(&fault.to_string());
         let (task, fault) = (
             apply_fault(Rc::clone(cluster), metadata.clone(), *fault),
             *fault,
@@ -56,14 +56,14 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         Kind::PowerCut | Kind::Blackout => {
             let is_affected = |other: &Machine| *other == machine || fault.kind == Kind::Blackout;
-            let powered_off: Vec<Machine> = cluster.machines().filter(is_affected).collect();
-            for machine in &powered_off {
+            let affected_machines: Vec<Machine> = cluster.machines().filter(is_affected).collect();
+            for machine in &affected_machines {
                 cluster.mark_stopped(*machine);
                 set_reachable(&cluster, *machine, 0, false);
                 faults::cut_power(*machine, &cluster.dir(*machine));
             }
             sleep(fault.duration).await;
-            for machine in powered_off {
+            for machine in affected_machines {
                 set_reachable(&cluster, machine, 0, true);
                 cluster.boot(machine);
             }
@@ -74,12 +74,12 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::freeze(machine, false);
         }
         Kind::Partition => {
-            set_reachable(&cluster, machine, fault.detail, false);
+            set_reachable(&cluster, machine, fault.parameter, false);
             sleep(fault.duration).await;
-            set_reachable(&cluster, machine, fault.detail, true);
+            set_reachable(&cluster, machine, fault.parameter, true);
         }
         Kind::NoMetadata => {
-            let cut = |is_cut| {
+            let set_links_cut = |is_cut| {
                 for replica in cluster
                     .machines_of(Role::Meta)
                     .filter(|replica| *replica != machine)
@@ -88,9 +88,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
                     faults::cut_link(replica, machine, is_cut);
                 }
             };
-            cut(true);
+            set_links_cut(true);
             sleep(fault.duration).await;
-            cut(false);
+            set_links_cut(false);
         }
         Kind::Drain => {
             let node = NodeId(cluster.id_in_role(machine) as u32);
@@ -98,17 +98,17 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             sleep(fault.duration).await;
             run_admin_command(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
         }
-        Kind::Split => split_group(&metadata, fault.detail).await,
-        Kind::Move => replicas::move_group(&cluster, &metadata, fault.detail).await?,
+        Kind::Split => split_group(&metadata, fault.parameter).await,
+        Kind::Move => replicas::move_group(&cluster, &metadata, fault.parameter).await?,
         Kind::Rollback => replicas::roll_back(&cluster, machine, fault.duration).await?,
         Kind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
         Kind::Throttle => {
-            faults::throttle(machine, 16_000 << (fault.detail % 6));
+            faults::throttle(machine, 16_000 << (fault.parameter % 6));
             sleep(fault.duration).await;
             faults::throttle(machine, 0);
         }
         Kind::Slow => {
-            faults::slow_down(machine, 1_000_000 + fault.detail % 100_000_000);
+            faults::slow_down(machine, 1_000_000 + fault.parameter % 100_000_000);
             sleep(fault.duration).await;
             faults::slow_down(machine, 0);
         }
@@ -118,13 +118,13 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::delay_segments(machine, false);
         }
         Kind::Reset => {
-            let (deadline, pause) = (
+            let (deadline, reset_interval) = (
                 Instant::now() + fault.duration,
-                Duration::from_millis(3 + fault.detail % 60),
+                Duration::from_millis(3 + fault.parameter % 60),
             );
             while Instant::now() < deadline {
                 faults::reset_connections(machine);
-                sleep(pause).await;
+                sleep(reset_interval).await;
             }
         }
         Kind::FullDisk | Kind::FailingDisk => {
@@ -141,25 +141,25 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             let description = corrupt_disk(&cluster, &fault)
                 .await
                 .unwrap_or_else(|error| format!("{error:#}"));
-            kernel::trace_note(&format!("machine {machine}: {description}"));
+            kernel::trace_message(&format!("machine {machine}: {description}"));
         }
         Kind::Clock => {
-            let hour = Duration::from_secs(3600).as_nanos() as i64;
-            let skew_ns = (fault.detail as i64) % hour;
+            let hour_ns = Duration::from_secs(3600).as_nanos() as i64;
+            let skew_ns = (fault.parameter as i64) % hour_ns;
             // The rate ranges from half to twice the normal speed.
-            faults::set_clock(machine, skew_ns, 512 + (fault.detail >> 32) % 1536);
+            faults::set_clock(machine, skew_ns, 512 + (fault.parameter >> 32) % 1536);
             sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
         }
     }
-    kernel::trace_note(&format!("machine {machine}: fault ended"));
+    kernel::trace_message(&format!("machine {machine}: fault ended"));
     Ok(())
 }
 
 /// Corrupts a node's stored data, and returns a description of the damage.
 async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
     let disk_dir = Path::new(&cluster.dir(fault.machine)).join("target");
-    let mut random = StdRng::seed_from_u64(fault.detail);
+    let mut random = StdRng::seed_from_u64(fault.parameter);
     if fault.kind == Kind::FlipBits {
         return flip_bits(&disk_dir, &mut random);
     }
@@ -170,17 +170,20 @@ async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
 
 /// Sends an operator command, and retries until it gets a response.
 async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
-    while let Err(error) = metadata.cluster(command.clone()).await {
-        kernel::trace_note(&format!("{command:?}: {error}"));
+    while let Err(error) = metadata.cluster_command(command.clone()).await {
+        kernel::trace_message(&format!("{command:?}: {error}"));
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Splits a metadata group and waits for completion, which may require all other faults to be
 /// healed.
-async fn split_group(metadata: &Metadata, detail: u64) {
+async fn split_group(metadata: &Metadata, random_value: u64) {
     let groups = metadata.index_groups();
-    let Some(group) = groups.get(detail as usize % groups.len().max(1)).copied() else {
+    let Some(group) = groups
+        .get(random_value as usize % groups.len().max(1))
+        .copied()
+    else {
         return;
     };
     run_admin_command(metadata, ClusterCommand::SplitGroup { group }).await;

@@ -68,7 +68,7 @@ struct Arguments {
     /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`,
     /// `throttle` and `raft-panic`]. `kill@18:500+200` injects one fixed fault with every seed:
     /// machine, start and duration in milliseconds.
-    #[arg(long, value_name = "LIST", value_parser = faults)]
+    #[arg(long, value_name = "LIST", value_parser = parse_faults)]
     faults: Option<(String, FaultSpec)>,
     /// Factor for the servers' timeouts and delays. Simulated machines compute instantly, so they
     /// can use shorter timeouts.
@@ -101,7 +101,7 @@ impl Arguments {
     fn fault_spec(&self) -> FaultSpec {
         let default_spec = || FaultSpec {
             kinds: Kind::defaults(),
-            faults: Vec::new(),
+            fixed_faults: Vec::new(),
         };
         self.faults
             .clone()
@@ -110,7 +110,7 @@ impl Arguments {
 }
 
 /// Parses `--faults`, and keeps the original text to pass to child processes.
-fn faults(list: &str) -> Result<(String, FaultSpec), String> {
+fn parse_faults(list: &str) -> Result<(String, FaultSpec), String> {
     Ok((list.to_owned(), list.parse()?))
 }
 
@@ -140,7 +140,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
             arguments.load_s
         );
     }
-    if arguments.fault_spec().has(Kind::RaftPanic) && !COMPILED_IN {
+    if arguments.fault_spec().includes(Kind::RaftPanic) && !COMPILED_IN {
         bail!("the fault raft-panic needs a build with --features planted-bugs");
     }
     let first_seed = arguments
@@ -174,18 +174,18 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         );
     }
     println!("both runs match: {}", first_run.digest);
-    let (mut failed, mut incomplete) = (0, 0);
-    let mut report = |outcome: Result<Outcome>| match outcome {
+    let (mut failed_count, mut incomplete_count) = (0, 0);
+    let mut report_outcome = |outcome: Result<Outcome>| match outcome {
         Ok(outcome) => {
             println!("{}", outcome.text);
-            failed += usize::from(!outcome.passed);
+            failed_count += usize::from(!outcome.passed);
         }
         Err(error) => {
             println!("{error:#}");
-            incomplete += 1;
+            incomplete_count += 1;
         }
     };
-    report(Ok(first_run));
+    report_outcome(Ok(first_run));
     let (next_seed, end_seed) = (AtomicU64::new(first_seed + 1), first_seed + arguments.seeds);
     std::thread::scope(|scope| {
         let (sender, outcomes) = mpsc::channel();
@@ -200,11 +200,11 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
             });
         }
         drop(sender);
-        outcomes.into_iter().for_each(&mut report);
+        outcomes.into_iter().for_each(&mut report_outcome);
     });
-    let (seeds, seconds) = (arguments.seeds, started.elapsed().as_secs());
+    let (seed_count, seconds) = (arguments.seeds, started.elapsed().as_secs());
     println!(
-        "{seeds} seeds in {seconds} s: {failed} violated an invariant, {incomplete} did not finish"
+        "{seed_count} seeds in {seconds} s: {failed_count} violated an invariant, {incomplete_count} did not finish"
     );
-    Ok(failed + incomplete == 0)
+    Ok(failed_count + incomplete_count == 0)
 }

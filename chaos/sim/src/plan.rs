@@ -7,7 +7,7 @@
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
-use crate::replicas::PANIC_RESTART;
+use crate::replicas::PANIC_RESTART_TIME;
 use clap::ValueEnum;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,7 +24,7 @@ const WARM_UP: Duration = Duration::from_millis(300);
 
 /// The `parameter` of faults given on the command line. Yields a 50 ms delay for `slow`, and both
 /// directions for `partition`.
-const EXPLICIT_FAULT_DETAIL: u64 = 48_999_999;
+const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -83,12 +83,12 @@ impl Kind {
         Self::value_variants()
             .iter()
             .copied()
-            .filter(|kind| *kind != Self::Split && !kind.targets_replicas())
+            .filter(|kind| *kind != Self::Split && !kind.applies_only_to_replicas())
             .collect()
     }
 
     /// Returns whether this kind applies only to metadata replicas.
-    fn targets_replicas(self) -> bool {
+    fn applies_only_to_replicas(self) -> bool {
         matches!(
             self,
             Self::Move | Self::Rollback | Self::Throttle | Self::RaftPanic
@@ -100,13 +100,13 @@ impl Kind {
         match self {
             // If the replica was the leader, it recovers the lost entries only after an election.
             Self::Rollback => 5 * RECOVERY_TIME,
-            Self::RaftPanic => PANIC_RESTART + RECOVERY_TIME,
+            Self::RaftPanic => PANIC_RESTART_TIME + RECOVERY_TIME,
             _ => RECOVERY_TIME,
         }
     }
 
     /// Returns whether this kind applies only to storage nodes.
-    fn targets_nodes(self) -> bool {
+    fn applies_only_to_nodes(self) -> bool {
         matches!(self, Self::FullDisk | Self::Drain) || self.loses_data()
     }
 
@@ -128,7 +128,7 @@ pub struct Fault {
     pub machine: Machine,
     pub kind: Kind,
     /// A parameter whose meaning depends on the kind, such as a direction or an amount.
-    pub detail: u64,
+    pub parameter: u64,
 }
 
 impl fmt::Display for Fault {
@@ -151,13 +151,13 @@ pub struct FaultSpec {
     /// Kinds from which random faults are drawn.
     pub kinds: Vec<Kind>,
     /// Fixed faults, injected with every seed regardless of the budget.
-    pub faults: Vec<Fault>,
+    pub fixed_faults: Vec<Fault>,
 }
 
 impl FaultSpec {
     /// Returns whether a fault of this kind can occur.
-    pub fn has(&self, kind: Kind) -> bool {
-        self.kinds.contains(&kind) || self.faults.iter().any(|fault| fault.kind == kind)
+    pub fn includes(&self, kind: Kind) -> bool {
+        self.kinds.contains(&kind) || self.fixed_faults.iter().any(|fault| fault.kind == kind)
     }
 }
 
@@ -171,7 +171,7 @@ impl FromStr for FaultSpec {
                 None => spec.kinds.push(parse_kind(item)?),
                 Some((kind, schedule)) => {
                     let fault = parse_fault(parse_kind(kind)?, schedule);
-                    spec.faults.push(fault.ok_or_else(|| {
+                    spec.fixed_faults.push(fault.ok_or_else(|| {
                         format!(
                             "invalid fault {item:?}: expected KIND@MACHINE:AT+FOR in \
                              milliseconds, such as kill@18:500+200"
@@ -200,22 +200,27 @@ fn parse_kind(name: &str) -> Result<Kind, String> {
 fn parse_fault(kind: Kind, schedule: &str) -> Option<Fault> {
     let (machine, times) = schedule.split_once(':')?;
     let (start_offset, duration) = times.split_once('+')?;
-    let milliseconds = |text: &str| text.parse().ok().map(Duration::from_millis);
-    let (start_offset, duration) = (milliseconds(start_offset)?, milliseconds(duration)?);
+    let parse_millis = |text: &str| text.parse().ok().map(Duration::from_millis);
+    let (start_offset, duration) = (parse_millis(start_offset)?, parse_millis(duration)?);
     Some(Fault {
         start_offset,
         duration,
         machine: machine.parse().ok()?,
         kind,
-        detail: EXPLICIT_FAULT_DETAIL,
+        parameter: EXPLICIT_FAULT_PARAMETER,
     })
 }
 
 /// Returns a seed's faults, sorted by start time.
-pub fn plan(seed: u64, load_duration: Duration, spec: &FaultSpec, cluster: &Cluster) -> Vec<Fault> {
+pub fn plan_faults(
+    seed: u64,
+    load_duration: Duration,
+    spec: &FaultSpec,
+    cluster: &Cluster,
+) -> Vec<Fault> {
     let mut faults = random_faults(seed, load_duration, &spec.kinds, cluster);
     faults.extend(
-        spec.faults
+        spec.fixed_faults
             .iter()
             .filter(|fault| cluster.machines().contains(&fault.machine)),
     );
@@ -243,12 +248,12 @@ fn random_faults(
         // Pick the role first, so that each role is chosen equally often even though storage nodes
         // outnumber the other machines.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
-        let role = if kind.targets_nodes() {
+        let role = if kind.applies_only_to_nodes() {
             Role::Node
         } else {
             role
         };
-        let role = if kind.targets_replicas() {
+        let role = if kind.applies_only_to_replicas() {
             Role::Meta
         } else {
             role
@@ -268,7 +273,7 @@ fn random_faults(
             duration,
             machine,
             kind,
-            detail: random.next_u64(),
+            parameter: random.next_u64(),
         };
         if is_within_budget(&faults, &fault, role, candidates.len(), cluster) {
             faults.push(fault);
@@ -296,8 +301,8 @@ fn is_within_budget(
             && fault.start_offset + fault.duration + fault.kind.recovery_time()
                 > candidate.start_offset
     };
-    let mut overlapping = faults.iter().filter(overlaps);
-    let affected: Vec<Machine> = overlapping
+    let mut overlapping_faults = faults.iter().filter(overlaps);
+    let affected_machines: Vec<Machine> = overlapping_faults
         .clone()
         .filter(|fault| cluster.role(fault.machine) == role)
         .map(|fault| fault.machine)
@@ -309,18 +314,20 @@ fn is_within_budget(
         .map(|fault| fault.machine)
         .collect();
     // A blackout never overlaps another fault.
-    if overlapping.any(|fault| fault.kind == Kind::Blackout || candidate.kind == Kind::Blackout) {
+    if overlapping_faults
+        .any(|fault| fault.kind == Kind::Blackout || candidate.kind == Kind::Blackout)
+    {
         return false;
     }
-    let limit = match role {
+    let max_faulty = match role {
         Role::Node => FAULTY_NODES_MAX,
         // A sole replica or gateway may fail too; the cluster is then unavailable until that
         // machine recovers.
-        Role::Meta => (cluster.voters() - 1) / 2,
+        Role::Meta => (cluster.voter_count() - 1) / 2,
         Role::Gateway => role_size - 1,
     };
-    !affected.contains(&candidate.machine)
-        && affected.len() < limit.max(1)
+    !affected_machines.contains(&candidate.machine)
+        && affected_machines.len() < max_faulty.max(1)
         && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
 }
 

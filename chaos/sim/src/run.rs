@@ -4,7 +4,7 @@
 use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject;
 use crate::kernel;
-use crate::plan::{Fault, FaultSpec, Kind, plan};
+use crate::plan::{Fault, FaultSpec, Kind, plan_faults};
 use anyhow::{Context, Result};
 use std::cell::RefCell;
 use std::path::Path;
@@ -25,7 +25,7 @@ use tenfour_chaos::load::sharing;
 use tenfour_chaos::load::versioned::VersionedBucket;
 use tenfour_chaos::load::workload::{Journal, Worker};
 use tenfour_client::S3;
-use tenfour_daemon::internal_gateway::internal_gateway;
+use tenfour_daemon::internal_gateway::start_internal_gateway;
 use tenfour_types::TimeScale;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::task::{JoinSet, LocalSet};
@@ -40,7 +40,7 @@ pub struct RunOptions {
     pub load_duration: Duration,
     pub size: ClusterSize,
     /// Number of clients per gateway.
-    pub clients: usize,
+    pub clients_per_gateway: usize,
     /// Maximum object size.
     pub bytes_max: u64,
     /// Whether clients also use a versioned bucket.
@@ -62,7 +62,7 @@ pub struct RunResult {
 pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.to_string();
-        kernel::trace_note(&text);
+        kernel::trace_message(&text);
         PANICS
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -71,10 +71,10 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let local = LocalSet::new();
-    let result = runtime.block_on(local.run_until(run_workload(seed, options)));
+    let local_set = LocalSet::new();
+    let result = runtime.block_on(local_set.run_until(run_workload(seed, options)));
     // Skip orderly shutdown: the process is about to exit.
-    std::mem::forget((runtime, local));
+    std::mem::forget((runtime, local_set));
     result
 }
 
@@ -84,13 +84,13 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let exits = Rc::new(RefCell::new(Vec::new()));
     let (supervised_cluster, exit_log) = (Rc::clone(&cluster), Rc::clone(&exits));
     tokio::task::spawn_local(async move { supervised_cluster.supervise(&exit_log).await });
-    let endpoints = endpoints(&cluster, options.use_versioned_bucket).await?;
-    kernel::trace_note("the cluster is up; starting the load");
+    let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
+    kernel::trace_message("the cluster is up; starting the load");
     let (journal, load_start) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
-        .flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
+        .flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients_per_gateway));
     for (client, endpoint) in (0..).zip(client_endpoints) {
         let worker = Worker::new(client, endpoint.clone(), journal.clone(), seed)
             .with_bytes_max(options.bytes_max);
@@ -129,18 +129,18 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     }
     let election_watch = Elections::watch(
         metadata.clone(),
-        options.size.metas,
+        options.size.meta_replicas,
         journal.clone(),
         load_end,
     );
-    let elections = tokio::task::spawn_local(election_watch);
-    let faults = plan(seed, options.load_duration, &options.faults, &cluster);
+    let election_task = tokio::task::spawn_local(election_watch);
+    let faults = plan_faults(seed, options.load_duration, &options.faults, &cluster);
     let injection_errors = inject(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
     // Wait for permission changes in flight: gateways may already apply them, but they are not in
     // the history yet.
     permission_tasks.join_all().await;
-    kernel::trace_note("all faults have ended; reading everything back");
+    kernel::trace_message("all faults have ended; reading everything back");
     // An object's age depends on the clock of the gateway that stored it.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
     let check_history = || {
@@ -152,7 +152,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let mut violations = write_all(&endpoints, &journal, seed).await;
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(check_history());
-    violations.extend(elections.await?.violations);
+    violations.extend(election_task.await?.violations);
     violations.extend(
         injection_errors
             .iter()
@@ -161,18 +161,23 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Skip the convergence checks after a violation: lost data cannot be repaired, so the wait
     // would only time out.
     if violations.is_empty() {
-        kernel::trace_note("everything was read back; waiting for all stripes to be intact");
+        kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         day_ticker.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
         // An object whose stripes were collected by mistake has no stripe rows to check, so only a
         // read detects the loss.
-        let read = async || {
+        let read_back = async || {
             read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed)
                 .await
                 .1
         };
-        let final_checks =
-            verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
+        let final_checks = verify_quiescent(
+            &cluster,
+            options.size.meta_replicas,
+            may_have_lost_data,
+            read_back,
+        )
+        .await;
         violations.extend(final_checks.unwrap_or_else(|error| vec![convergence_violation(&error)]));
         violations.extend(check_history());
     }
@@ -186,7 +191,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             exits.remove(index);
         }
     }
-    let exits = exits.into_iter().map(|(machine, status)| {
+    let exit_messages = exits.into_iter().map(|(machine, status)| {
         format!(
             "{:?} {machine} ended with status {status}",
             cluster.role(machine)
@@ -195,7 +200,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(
         panics
             .into_iter()
-            .chain(exits)
+            .chain(exit_messages)
             .map(|text| Violation::new("I9", text)),
     );
     Ok(RunResult {
@@ -215,26 +220,26 @@ async fn verify_quiescent(
     cluster: &Cluster,
     meta_replica_count: usize,
     may_have_lost_data: bool,
-    read: impl AsyncFn() -> Vec<Violation>,
+    read_back: impl AsyncFn() -> Vec<Violation>,
 ) -> Result<Vec<Violation>> {
-    let gateway = internal_gateway(&Cluster::section()?, "tcp".parse()?).await?;
-    let mut may_reappear = may_have_lost_data;
+    let gateway = start_internal_gateway(&Cluster::read_section()?, "tcp".parse()?).await?;
+    let mut shards_may_reappear = may_have_lost_data;
     loop {
         let convergence = converge(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
         let mut violations = convergence.violations();
-        violations.extend(read().await);
-        kernel::trace_note("the cluster is quiescent; checking its disks");
+        violations.extend(read_back().await);
+        kernel::trace_message("the cluster is quiescent; checking its disks");
         cluster.shutdown();
         let Ok(table) = convergence.table else {
             return Ok(violations);
         };
         let (report, disk_violations) = disks::check(Path::new("/"), &table, true);
         violations.extend(disk_violations);
-        if !may_reappear || !is_only_garbage(&violations) {
+        if !shards_may_reappear || !is_only_garbage(&violations) {
             return Ok(violations);
         }
-        kernel::trace_note(&format!("{report}: rebuilding the nodes' indexes"));
-        may_reappear = false;
+        kernel::trace_message(&format!("{report}: rebuilding the nodes' indexes"));
+        shards_may_reappear = false;
         cluster.delete_indexes()?;
         cluster.machines().for_each(|machine| cluster.boot(machine));
     }
@@ -250,7 +255,7 @@ fn is_only_garbage(violations: &[Violation]) -> bool {
 }
 
 /// Waits until every gateway serves, creates the buckets, and returns an endpoint for each gateway.
-async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoint>> {
+async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
     let (versions, mut endpoints) = (VersionRegistry::default(), Vec::new());
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -266,14 +271,14 @@ async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoin
         }
         let endpoint =
             Endpoint::open(format!("gateway-{number}"), &address, versions.clone()).await?;
-        if !with_versions {
+        if !use_versioned_bucket {
             endpoints.push(endpoint);
             continue;
         }
         if number == 1 {
             VersionedBucket::create(&address).await?;
         }
-        endpoints.push(endpoint.with_versions(&address));
+        endpoints.push(endpoint.with_versioned_bucket(&address));
     }
     Ok(endpoints)
 }
@@ -285,8 +290,8 @@ mod tests {
     #[test]
     fn only_garbage_violations_are_retried() {
         let is_retried = |invariants: &[&'static str]| {
-            let violation = |invariant: &&'static str| Violation::new(invariant, String::new());
-            is_only_garbage(&invariants.iter().map(violation).collect::<Vec<_>>())
+            let to_violation = |invariant: &&'static str| Violation::new(invariant, String::new());
+            is_only_garbage(&invariants.iter().map(to_violation).collect::<Vec<_>>())
         };
         assert!(is_retried(&["I6"]) && is_retried(&["I6", "I6"]));
         assert!(

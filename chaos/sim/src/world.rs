@@ -43,7 +43,7 @@ pub struct Outcome {
 impl SeedProcess {
     /// Spawns the process for a seed. If `trace_path` is given, the simulation's steps are logged
     /// to that file.
-    pub fn start(arguments: &Arguments, seed: u64, trace: Option<&Path>) -> Result<Self> {
+    pub fn start(arguments: &Arguments, seed: u64, trace_path: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         // Use fixed-length arguments and an empty environment, because stack and heap addresses
         // depend on their size.
@@ -78,16 +78,16 @@ impl SeedProcess {
         if let Some(bug) = arguments.bug {
             command.env(ENV_VAR, bug.name());
         }
-        let trace = match trace {
+        let trace_file = match trace_path {
             Some(path) => File::create(path)
                 .with_context(|| format!("failed to create {}", path.display()))?,
             None => File::options().write(true).open("/dev/null")?,
         };
-        let child = command
-            .stdin(trace)
+        let piped_command = command
+            .stdin(trace_file)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let child = child
+        let child = piped_command
             .spawn()
             .context("failed to spawn the process for a seed")?;
         Ok(Self { seed, child })
@@ -128,12 +128,12 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let options = RunOptions {
         load_duration: Duration::from_secs_f64(arguments.load_s),
         size: ClusterSize {
-            metas: arguments.metas.into(),
-            has_spare_meta: arguments.fault_spec().has(Kind::Move),
+            meta_replicas: arguments.metas.into(),
+            has_spare_meta: arguments.fault_spec().includes(Kind::Move),
             nodes: arguments.nodes.into(),
             gateways: arguments.gateways.into(),
         },
-        clients: arguments.clients.into(),
+        clients_per_gateway: arguments.clients.into(),
         bytes_max: arguments.bytes_max.0,
         use_versioned_bucket: !arguments.plain,
         faults: arguments.fault_spec(),
@@ -147,16 +147,21 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
-    let (now, steps, digest) = kernel::finish();
+    let (elapsed, steps, digest) = kernel::finish();
     let result = result?;
     println!("{DIGEST_PREFIX}{steps} steps, {digest:016x}");
-    print!("{}", summary(seed, &result, now, arguments));
+    print!("{}", format_summary(seed, &result, elapsed, arguments));
     Ok(result.violations.is_empty())
 }
 
 /// Formats a one-line summary. After a violation, adds the affected keys' histories and the command
 /// that reproduces the run.
-fn summary(seed: u64, result: &RunResult, elapsed: Duration, arguments: &Arguments) -> String {
+fn format_summary(
+    seed: u64,
+    result: &RunResult,
+    elapsed: Duration,
+    arguments: &Arguments,
+) -> String {
     let unknown_count = result
         .history
         .iter()
@@ -186,11 +191,11 @@ fn summary(seed: u64, result: &RunResult, elapsed: Duration, arguments: &Argumen
     for fault in &result.faults {
         let _ = writeln!(text, "  fault: {fault}");
     }
-    let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+    let mut records_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in &result.history {
-        keys.entry(&record.key).or_default().push(record);
+        records_by_key.entry(&record.key).or_default().push(record);
     }
-    for (key, records) in keys {
+    for (key, records) in records_by_key {
         let mentions_key = |text: &str| {
             text.strip_prefix(key)
                 .is_some_and(|rest| rest.starts_with(':'))

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-fn run(arguments: &[&str]) -> (bool, String) {
+fn run_sim(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_tenfour-sim"))
         .args(arguments)
         .output()
@@ -17,9 +17,9 @@ fn run(arguments: &[&str]) -> (bool, String) {
 #[test]
 fn same_seed_gives_identical_trace() {
     let dir = tempfile::tempdir().expect("a directory");
-    let traces = ["one", "other"].map(|name| dir.path().join(name));
-    for path in &traces {
-        let (passed, text) = run(&[
+    let trace_paths = ["one", "other"].map(|name| dir.path().join(name));
+    for path in &trace_paths {
+        let (passed, text) = run_sim(&[
             "--seed",
             "7",
             "--load-s",
@@ -29,7 +29,8 @@ fn same_seed_gives_identical_trace() {
         ]);
         assert!(passed, "{text}");
     }
-    let [first_trace, second_trace] = traces.map(|path| std::fs::read(path).expect("the steps"));
+    let [first_trace, second_trace] =
+        trace_paths.map(|path| std::fs::read(path).expect("the steps"));
     assert!(
         first_trace.len() > 100_000,
         "the trace is too short: {} bytes",
@@ -42,7 +43,7 @@ fn same_seed_gives_identical_trace() {
 /// on 14 nodes and a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
-    let (passed, text) = run(&[
+    let (passed, text) = run_sim(&[
         "--seed", "1", "--seeds", "4", "--load-s", "1", "--faults", "blackout",
     ]);
     assert!(passed, "{text}");
@@ -50,7 +51,7 @@ fn blackout_loses_no_data() {
 
 #[test]
 fn invalid_options_are_reported() {
-    let (passed, text) = run(&["--faults", "rain"]);
+    let (passed, text) = run_sim(&["--faults", "rain"]);
     assert!(
         !passed && text.contains("rain") && text.contains("power-cut"),
         "{text}"

@@ -44,24 +44,24 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
             && !matches!(record.action, Action::Expire(_))
             && matches!(record.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
     };
-    let failed: Vec<&Record> = history
+    let failures: Vec<&Record> = history
         .iter()
         .filter(is_failure)
         .filter(|record| !is_excused(record, faults))
         .collect();
-    let first = failed.iter().min_by_key(|record| record.began)?;
+    let first_failure = failures.iter().min_by_key(|record| record.began)?;
     let text = format!(
         "{} requests failed through healthy gateways; the first: {} {} through {}, {:?}",
-        failed.len(),
-        first.action.kind(),
-        first.key,
-        first.endpoint,
-        first.outcome
+        failures.len(),
+        first_failure.action.kind(),
+        first_failure.key,
+        first_failure.endpoint,
+        first_failure.outcome
     );
     Some(Violation {
         invariant: "I7",
         text,
-        at: first.began,
+        at: first_failure.began,
     })
 }
 
@@ -101,7 +101,7 @@ pub async fn read_all(
     journal: &Journal,
     seed: u64,
 ) -> (usize, Vec<Violation>) {
-    let (mut verified, mut violations) = (0, Vec::new());
+    let (mut verified_count, mut violations) = (0, Vec::new());
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (number, endpoint) in (0..).zip(endpoints) {
         let mut reader = Worker::new(
@@ -113,7 +113,7 @@ pub async fn read_all(
         let gets = keys().into_iter().map(|key| (key, Action::Get));
         let mut pending: VecDeque<(String, Action)> =
             gets.chain([(String::new(), Action::List)]).collect();
-        if endpoint.versioned.is_some() {
+        if endpoint.versioned_bucket.is_some() {
             pending.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
             pending.extend(
                 [Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)),
@@ -123,22 +123,22 @@ pub async fn read_all(
             let deadline = pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
             match retry_until(&mut reader, &key, |_| action.clone(), deadline).await {
                 Ok(outcome) => {
-                    verified += 1;
+                    verified_count += 1;
                     pending.extend(version_reads(outcome));
                 }
                 Err(violation) => violations.push(violation),
             }
         }
     }
-    (verified, violations)
+    (verified_count, violations)
 }
 
 /// Returns a read action for each listed version.
 fn version_reads(outcome: Outcome) -> Vec<(String, Action)> {
-    let Outcome::ListedVersions(listed) = outcome else {
+    let Outcome::ListedVersions(listed_versions) = outcome else {
         return Vec::new();
     };
-    let known_versions = listed
+    let known_versions = listed_versions
         .into_iter()
         .filter(|entry| entry.version != Value::default());
     known_versions
@@ -158,12 +158,12 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
             journal.clone(),
             seed,
         );
-        let put = |writer: &mut Worker| writer.put_small(Condition::None);
+        let make_put = |writer: &mut Worker| writer.small_put_action(Condition::None);
         violations.extend(
             retry_until(
                 &mut writer,
                 key,
-                put,
+                make_put,
                 pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT),
             )
             .await
@@ -215,7 +215,7 @@ mod tests {
             ended: started + 10,
             outcome: Outcome::Failed("no".to_owned()),
         };
-        let injected = |kind: FaultKind, victim: &str| InjectedFault {
+        let injected_fault = |kind: FaultKind, victim: &str| InjectedFault {
             kind,
             victim: victim.to_owned(),
             at: 1_000_000,
@@ -228,27 +228,27 @@ mod tests {
         assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
-            injected(FaultKind::KillGateway, "gateway-1")
+            injected_fault(FaultKind::KillGateway, "gateway-1")
         ));
         assert!(is_violation(
             "gateway-2 http",
             2_000_000,
-            injected(FaultKind::KillGateway, "gateway-1")
+            injected_fault(FaultKind::KillGateway, "gateway-1")
         ));
         assert!(is_violation(
             "gateway-1 http",
             40_000_000,
-            injected(FaultKind::KillGateway, "gateway-1")
+            injected_fault(FaultKind::KillGateway, "gateway-1")
         ));
         assert!(is_violation(
             "gateway-1 http",
             2_000_000,
-            injected(FaultKind::KillNode, "node-01")
+            injected_fault(FaultKind::KillNode, "node-01")
         ));
         assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
-            injected(FaultKind::KillMany, "node-01")
+            injected_fault(FaultKind::KillMany, "node-01")
         ));
         let intruder = Record {
             client: 2000,
@@ -269,8 +269,8 @@ mod tests {
             .await
             .unwrap();
         let mut writer = Worker::new(FIRST_WRITER, endpoint, Journal::default(), 1);
-        let put = |writer: &mut Worker| writer.put_small(Condition::None);
-        let violation = retry_until(&mut writer, "hot/0", put, Instant::now())
+        let make_put = |writer: &mut Worker| writer.small_put_action(Condition::None);
+        let violation = retry_until(&mut writer, "hot/0", make_put, Instant::now())
             .await
             .unwrap_err();
         assert!(

@@ -11,8 +11,8 @@ use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_daemon::connect::cluster_section_of;
-use tenfour_daemon::internal_gateway::internal_gateway;
-use tenfour_daemon::verify::widths;
+use tenfour_daemon::internal_gateway::start_internal_gateway;
+use tenfour_daemon::verify::verify_widths;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::PendingRelease;
@@ -64,24 +64,24 @@ pub struct Convergence {
 
 impl Convergence {
     pub fn violations(&self) -> Vec<Violation> {
-        let degraded = self.repair_result.as_ref().err();
-        let degraded = degraded.map(|reason| {
+        let repair_error = self.repair_result.as_ref().err();
+        let repair_violation = repair_error.map(|reason| {
             Violation::new("I5", format!("some stripes are still degraded {reason:#}"))
         });
-        let garbage = self.gc_result.as_ref().err();
-        let garbage = garbage.map(|reason| {
+        let gc_error = self.gc_result.as_ref().err();
+        let gc_violation = gc_error.map(|reason| {
             Violation::new("I6", format!("garbage is still not collected {reason:#}"))
         });
-        let unreadable = self.table.as_ref().err();
-        let unreadable = unreadable.map(|reason| {
+        let table_error = self.table.as_ref().err();
+        let table_violation = table_error.map(|reason| {
             Violation::new("I7", format!("failed to read the stripe table: {reason:#}"))
         });
         self.replica_mismatches
             .iter()
             .cloned()
-            .chain(degraded)
-            .chain(garbage)
-            .chain(unreadable)
+            .chain(repair_violation)
+            .chain(gc_violation)
+            .chain(table_violation)
             .collect()
     }
 }
@@ -95,11 +95,11 @@ pub fn convergence_violation(error: &anyhow::Error) -> Violation {
 /// with the last reason that `check_pending` returned.
 async fn wait_while(
     timeout: Duration,
-    mut pending: impl AsyncFnMut() -> Result<Option<String>>,
+    mut check_pending: impl AsyncFnMut() -> Result<Option<String>>,
 ) -> Result<Duration> {
     let started = Instant::now();
     loop {
-        let reason = match pending().await {
+        let reason = match check_pending().await {
             Ok(None) => return Ok(started.elapsed()),
             Ok(Some(reason)) => reason,
             Err(error) => format!("{error:#}"),
@@ -113,15 +113,15 @@ async fn wait_while(
 
 /// Waits until garbage is collected: no overwritten data is still retained for readers, and every
 /// node has then scanned all its shards.
-async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
+async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
     let mut initial_rounds = BTreeMap::new();
     wait_while(GC_TIMEOUT, async || {
-        let unreleased = pending_release(metadata).await?;
-        if unreleased.is_some() {
+        let pending_reason = describe_pending_release(metadata).await?;
+        if pending_reason.is_some() {
             initial_rounds.clear();
-            return Ok(unreleased);
+            return Ok(pending_reason);
         }
-        Ok(lagging_node(
+        Ok(describe_lagging_node(
             &mut initial_rounds,
             &gc_rounds(metadata).await?,
         ))
@@ -131,37 +131,37 @@ async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
 
 /// Describes a node that has not completed a full scan since its round count in `initial_rounds`,
 /// if there is one.
-fn lagging_node(
+fn describe_lagging_node(
     initial_rounds: &mut BTreeMap<NodeId, u64>,
     current_rounds: &BTreeMap<NodeId, u64>,
 ) -> Option<String> {
-    let is_behind = |(node, gc_rounds): (&NodeId, &u64)| {
-        let initial_rounds = initial_rounds.entry(*node).or_insert(*gc_rounds);
+    let describe_lag = |(node, rounds): (&NodeId, &u64)| {
+        let initial_rounds = initial_rounds.entry(*node).or_insert(*rounds);
         // A restarted node counts from zero again.
-        *initial_rounds = *gc_rounds.min(initial_rounds);
-        (*gc_rounds < *initial_rounds + GC_ROUNDS_PER_FULL_SCAN)
+        *initial_rounds = *rounds.min(initial_rounds);
+        (*rounds < *initial_rounds + GC_ROUNDS_PER_FULL_SCAN)
             .then(|| format!("{node} has not finished scanning its shards"))
     };
     if current_rounds.is_empty() {
         Some("no node has reported".to_owned())
     } else {
-        current_rounds.iter().filter_map(is_behind).last()
+        current_rounds.iter().filter_map(describe_lag).last()
     }
 }
 
 /// Describes replaced data that some metadata group has not released yet, if there is any.
-async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
+async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
         if let IndexResponse::PendingRelease(Some(PendingRelease {
-            replaced_at_index: since,
-            is_releasable: releasable,
+            replaced_at_index: replaced_at,
+            is_releasable: can_release,
         })) = response.response
         {
-            let blocker = if releasable { "watermarks" } else { "readers" };
+            let blocker = if can_release { "watermarks" } else { "readers" };
             let applied_index = response.applied;
             return Ok(Some(format!(
-                "{group} is holding data replaced at entry {since} for {blocker}, and is at entry \
+                "{group} is holding data replaced at entry {replaced_at} for {blocker}, and is at entry \
                  {applied_index}"
             )));
         }
@@ -173,7 +173,7 @@ async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
 async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(status
-            .collect
+            .gc
             .iter()
             .map(|(node, progress)| (*node, progress.rounds))
             .collect()),
@@ -182,8 +182,12 @@ async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
 }
 
 /// Runs [`converge`] against a cluster of real processes.
-pub async fn wait(cluster: &Cluster, timeout: Duration, wait_for_gc: bool) -> Result<Convergence> {
-    let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
+pub async fn wait_for_convergence(
+    cluster: &Cluster,
+    timeout: Duration,
+    wait_for_gc: bool,
+) -> Result<Convergence> {
+    let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let convergence = converge(&gateway, META_REPLICAS as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
     Ok(convergence)
@@ -191,7 +195,7 @@ pub async fn wait(cluster: &Cluster, timeout: Duration, wait_for_gc: bool) -> Re
 
 /// Waits until every stripe has 14 intact shards on their home disks. Returns the elapsed time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
-    let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
+    let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let elapsed = wait_while(timeout, async || describe_pending_repair(&gateway).await).await;
     gateway.shutdown().await;
     elapsed
@@ -204,8 +208,9 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     wait_while(timeout, async || {
         // Start a new gateway in each attempt, because gateway startup also needs the metadata
         // service and may fail.
-        let gateway = internal_gateway(&section, Fabric::Auto).await?;
-        let stats = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
+        let gateway = start_internal_gateway(&section, Fabric::Auto).await?;
+        let stats =
+            async { verify_widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
         let stats = stats?;
         let is_unreadable = stats.stripes > 0 && stats.min_intact < DATA_SHARDS;
@@ -219,21 +224,21 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
 /// replicas. `gateway` is an internal gateway that serves no clients.
 pub async fn converge(
     gateway: &Gateway,
-    replicas: usize,
+    replica_count: usize,
     timeout: Duration,
-    collected: bool,
+    wait_for_gc: bool,
 ) -> Convergence {
-    let repaired = wait_while(timeout, async || describe_pending_repair(gateway).await).await;
-    let collected = if collected {
-        wait_for_collectors(gateway.metadata()).await.map(drop)
+    let repair_result = wait_while(timeout, async || describe_pending_repair(gateway).await).await;
+    let gc_result = if wait_for_gc {
+        wait_for_gc_completion(gateway.metadata()).await.map(drop)
     } else {
         Ok(())
     };
-    let replica_mismatches = replicas::compare(gateway.metadata(), replicas).await;
+    let replica_mismatches = replicas::compare(gateway.metadata(), replica_count).await;
     Convergence {
         table: StripeTable::read(gateway.metadata()).await,
-        repair_result: repaired,
-        gc_result: collected,
+        repair_result,
+        gc_result,
         replica_mismatches,
     }
 }
@@ -241,25 +246,28 @@ pub async fn converge(
 /// Describes the outstanding repair work, if there is any.
 async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
-    let (full, groups) = (map.groups_at_full_width(), map.groups.len());
-    if full < groups {
+    let (full_groups, total_groups) = (map.groups_at_full_width(), map.groups.len());
+    if full_groups < total_groups {
         return Ok(Some(format!(
-            "{full} of {groups} placement groups are at full width"
+            "{full_groups} of {total_groups} placement groups are at full width"
         )));
     }
-    let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
-    if misplaced > 0 {
-        return Ok(Some(format!("{misplaced} stripes have misplaced shards")));
+    let misplaced_count = rows.iter().filter(|row| !row.overrides.is_empty()).count();
+    if misplaced_count > 0 {
+        return Ok(Some(format!(
+            "{misplaced_count} stripes have misplaced shards"
+        )));
     }
-    let widths = widths(gateway, &rows).await?;
-    if widths.full == widths.stripes {
+    let widths = verify_widths(gateway, &rows).await?;
+    if widths.full_width_stripes == widths.stripes {
         return Ok(None);
     }
-    if widths.min_intact == 0 && widths.full == 0 {
+    if widths.min_intact == 0 && widths.full_width_stripes == 0 {
         bail!("no node responded");
     }
-    let (full, total_stripes, min_shards) = (widths.full, widths.stripes, widths.min_intact);
+    let (full_stripes, total_stripes, min_shards) =
+        (widths.full_width_stripes, widths.stripes, widths.min_intact);
     Ok(Some(format!(
-        "{full} of {total_stripes} stripes have 14 intact shards; the worst has {min_shards}"
+        "{full_stripes} of {total_stripes} stripes have 14 intact shards; the worst has {min_shards}"
     )))
 }

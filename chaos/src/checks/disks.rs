@@ -11,10 +11,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use tenfour_erasure::{crc64, verify_blocks};
-use tenfour_node::store::record::{Tombstone, read_tombstones};
-use tenfour_node::store::{FIRST_RECORD, SegmentHeader, ShardKey, Superblock, superblock_of};
+use tenfour_node::store::record::{Tombstone, decode_tombstones};
+use tenfour_node::store::{
+    FIRST_RECORD_OFFSET, SegmentHeader, ShardKey, Superblock, read_superblock_in,
+};
 use tenfour_types::record::{ShardHeader, Stamp, header_bytes};
-use tenfour_types::{ShardIndex, TargetId};
+use tenfour_types::{DiskId, ShardIndex};
 
 /// Alignment of records and segments.
 const BLOCK_BYTES: usize = 4096;
@@ -35,16 +37,16 @@ struct ShardCopy {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskReport {
     /// Number of stripes in the metadata.
-    pub stripes: usize,
+    pub stripe_count: usize,
     /// Number of stripes with 14 intact shards on the expected disks.
-    pub intact: usize,
+    pub intact_stripes: usize,
     /// Shard copies that the metadata does not reference.
-    pub orphans: usize,
+    pub orphan_count: usize,
     pub orphan_bytes: u64,
     /// Total size of all shard copies.
-    pub bytes: u64,
+    pub total_bytes: u64,
     /// Descriptions of the first few missing or damaged shards.
-    pub missing: Vec<String>,
+    pub shard_problems: Vec<String>,
 }
 
 /// Compares the disks of the cluster in `dir` with `table`, and returns the report and its
@@ -54,7 +56,7 @@ pub fn check(
     table: &StripeTable,
     forbid_orphans: bool,
 ) -> (DiskReport, Vec<Violation>) {
-    match compare(dir, table) {
+    match compare_disks(dir, table) {
         Ok(report) => {
             let violations = report.violations(forbid_orphans);
             (report, violations)
@@ -67,25 +69,25 @@ pub fn check(
 }
 
 /// Reads all disks of the cluster in `dir`, and compares them with `table`.
-pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
-    let mut copies_by_disk: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
+pub fn compare_disks(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
+    let mut copies_by_disk: BTreeMap<DiskId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
     std::thread::scope(|scope| {
         let readers: Vec<_> = disk_dirs(dir)?
             .into_iter()
-            .filter_map(|dir| Some((superblock_of(&dir).ok()??, dir)))
+            .filter_map(|dir| Some((read_superblock_in(&dir).ok()??, dir)))
             .map(|(superblock, dir)| {
                 (
-                    superblock.target,
+                    superblock.disk_id,
                     scope.spawn(move || read_disk_shards(&dir, &superblock)),
                 )
             })
             .collect();
-        for (target, reader) in readers {
+        for (disk_id, reader) in readers {
             let copies = reader
                 .join()
                 .ok()
                 .context("a disk reader thread panicked")??;
-            copies_by_disk.insert(target, copies);
+            copies_by_disk.insert(disk_id, copies);
         }
         anyhow::Ok(())
     })?;
@@ -96,13 +98,13 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
 fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for node in std::fs::read_dir(cluster_dir)? {
-        let node = node?.path();
-        if node
+        let node_dir = node?.path();
+        if node_dir
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("node-"))
         {
             directories.extend(
-                std::fs::read_dir(&node)?
+                std::fs::read_dir(&node_dir)?
                     .flatten()
                     .map(|entry| entry.path())
                     .filter(|path| path.is_dir()),
@@ -113,63 +115,63 @@ fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn evaluate(
-    mut copies_by_disk: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>>,
+    mut copies_by_disk: BTreeMap<DiskId, HashMap<ShardKey, ShardCopy>>,
     table: &StripeTable,
 ) -> DiskReport {
     let mut report = DiskReport {
-        stripes: table.rows.len(),
+        stripe_count: table.rows.len(),
         ..DiskReport::default()
     };
-    report.bytes = copies_by_disk
+    report.total_bytes = copies_by_disk
         .values()
         .flat_map(HashMap::values)
         .map(|copy| copy.record_bytes as u64)
         .sum();
     for row in &table.rows {
-        let mut intact = 0;
+        let mut intact_shards = 0;
         for (index, digest) in ShardIndex::all().zip(row.digests) {
             let key = ShardKey {
                 stripe: row.id,
                 index,
                 digest,
             };
-            let Some(target) = row
+            let Some(disk_id) = row
                 .override_for(index)
                 .or_else(|| table.map.home(row, index))
             else {
                 continue;
             };
             let problem = match copies_by_disk
-                .get_mut(&target)
+                .get_mut(&disk_id)
                 .map(|copies| copies.remove(&key))
             {
                 Some(Some(copy)) if copy.is_intact => {
-                    intact += 1;
+                    intact_shards += 1;
                     continue;
                 }
                 Some(Some(_)) => "is damaged",
                 Some(None) => "is missing",
                 None => "has no disk",
             };
-            if report.missing.len() < REPORTED_MAX {
-                report.missing.push(format!(
-                    "shard {} of stripe {:?} on {target} {problem}",
+            if report.shard_problems.len() < REPORTED_MAX {
+                report.shard_problems.push(format!(
+                    "shard {} of stripe {:?} on {disk_id} {problem}",
                     index.get(),
                     row.id
                 ));
             }
         }
-        report.intact += usize::from(intact == row.digests.len());
+        report.intact_stripes += usize::from(intact_shards == row.digests.len());
     }
     // A lost disk gets no more writes, not even tombstones, so its leftover shards are not orphans.
-    copies_by_disk.retain(|target, _| !table.map.is_lost(*target));
+    copies_by_disk.retain(|disk_id, _| !table.map.is_lost(*disk_id));
     // Metadata backups have no stripe rows, and are not orphans.
     let orphans = copies_by_disk
         .values()
         .flatten()
         .filter(|(key, _)| !key.stripe.is_backup())
         .map(|(_, copy)| copy);
-    (report.orphans, report.orphan_bytes) = orphans.fold((0, 0), |(count, bytes), copy| {
+    (report.orphan_count, report.orphan_bytes) = orphans.fold((0, 0), |(count, bytes), copy| {
         (count + 1, bytes + copy.record_bytes as u64)
     });
     report
@@ -177,12 +179,13 @@ fn evaluate(
 
 impl fmt::Display for DiskReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mib = |bytes: u64| bytes >> 20;
-        let (stripes, intact, orphans) = (self.stripes, self.intact, self.orphans);
-        let (total_mib, orphaned_mib) = (mib(self.bytes), mib(self.orphan_bytes));
+        let to_mib = |bytes: u64| bytes >> 20;
+        let (stripes, intact_count, orphans) =
+            (self.stripe_count, self.intact_stripes, self.orphan_count);
+        let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
         write!(
             out,
-            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, \
+            "on disk: {intact_count} of {stripes} stripes intact; {orphans} orphaned shards, \
              {orphaned_mib} of {total_mib} MiB"
         )
     }
@@ -191,16 +194,16 @@ impl fmt::Display for DiskReport {
 impl DiskReport {
     pub fn violations(&self, forbid_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
-        if self.intact < self.stripes {
-            let (intact, stripes) = (self.intact, self.stripes);
+        if self.intact_stripes < self.stripe_count {
+            let (intact_count, stripes) = (self.intact_stripes, self.stripe_count);
             let text = format!(
-                "only {intact} of {stripes} stripes are intact on disk; {}",
-                self.missing.join("; ")
+                "only {intact_count} of {stripes} stripes are intact on disk; {}",
+                self.shard_problems.join("; ")
             );
             violations.push(Violation::new("I5", text));
         }
-        if forbid_orphans && self.orphans > 0 {
-            let text = format!("{} orphaned shards remain on disk", self.orphans);
+        if forbid_orphans && self.orphan_count > 0 {
+            let text = format!("{} orphaned shards remain on disk", self.orphan_count);
             violations.push(Violation::new("I6", text));
         }
         violations
@@ -232,12 +235,12 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
     for event in events.into_values() {
         match event {
             SegmentEvent::Stored(key, copy) => drop(copies.insert(key, copy)),
-            SegmentEvent::Tombstoned(entries) => {
+            SegmentEvent::Tombstoned(tombstones) => {
                 for Tombstone {
                     key,
                     generation,
                     sequence,
-                } in entries
+                } in tombstones
                 {
                     let is_match = |copy: &ShardCopy| {
                         (copy.generation, copy.sequence) == (generation, sequence)
@@ -258,12 +261,14 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
     let headers = [0, BLOCK_BYTES]
         .into_iter()
         .filter_map(|offset| SegmentHeader::from_bytes(segment.get(offset..)?));
-    let own_headers = headers.filter(|header| header.target_generation == superblock.generation);
+    let own_headers = headers.filter(|header| header.disk_generation == superblock.generation);
     let Some(header) = own_headers.max_by_key(|header| header.order) else {
         return;
     };
-    let (mut next_offset, mut last_sequence) =
-        (FIRST_RECORD as usize, header.min_sequence.checked_sub(1));
+    let (mut next_offset, mut last_sequence) = (
+        FIRST_RECORD_OFFSET as usize,
+        header.min_sequence.checked_sub(1),
+    );
     while let Some(record) = segment
         .get(next_offset..)
         .filter(|rest| rest.len() >= BLOCK_BYTES)
@@ -280,7 +285,7 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
         {
             continue;
         }
-        let event = if let Some(tombstones) = read_tombstones(record) {
+        let event = if let Some(tombstones) = decode_tombstones(record) {
             SegmentEvent::Tombstoned(tombstones)
         } else if let Ok(shard) = ShardHeader::read(record, crc64)
             && shard.read_table(record).is_ok()
@@ -304,9 +309,12 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
 }
 
 fn is_intact(shard: &ShardHeader, record: &[u8]) -> bool {
-    let bytes = shard.payload_bytes as usize;
-    let start = header_bytes(bytes);
-    match (shard.read_table(record), record.get(start..start + bytes)) {
+    let payload_len = shard.payload_bytes as usize;
+    let payload_start = header_bytes(payload_len);
+    match (
+        shard.read_table(record),
+        record.get(payload_start..payload_start + payload_len),
+    ) {
         (Ok(checksums), Some(payload)) => verify_blocks(payload, 0, &checksums).is_ok(),
         _ => false,
     }

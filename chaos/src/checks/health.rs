@@ -27,7 +27,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
-use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, NodeId, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,7 +58,7 @@ impl FailureTolerance {
     fn claimed_by(health: &Health) -> Self {
         // Ignore the tolerance after an incomplete scan, because the model then reports that it may
         // be too high.
-        let tolerance = health.tolerance.filter(|_| health.stripes.complete);
+        let tolerance = health.tolerance.filter(|_| health.stripes.is_complete);
         let (nodes, disks) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
             .unzip();
@@ -74,33 +74,41 @@ impl FailureTolerance {
     pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
-        down: &BTreeSet<String>,
+        down_processes: &BTreeSet<String>,
     ) -> Self {
-        let metas_down = down.iter().filter(|name| name.starts_with("meta-")).count();
-        let replicas = (META_REPLICAS as usize / 2).checked_sub(metas_down);
+        let replicas_down = down_processes
+            .iter()
+            .filter(|name| name.starts_with("meta-"))
+            .count();
+        let tolerated_replicas = (META_REPLICAS as usize / 2).checked_sub(replicas_down);
         let parse_node_id = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
-        let nodes_down: BTreeSet<NodeId> = down.iter().filter_map(parse_node_id).collect();
-        let is_alive = |target: &TargetId| {
-            !map.is_lost(*target)
+        let nodes_down: BTreeSet<NodeId> =
+            down_processes.iter().filter_map(parse_node_id).collect();
+        let is_alive = |disk_id: &DiskId| {
+            !map.is_lost(*disk_id)
                 && map
-                    .node_of(*target)
+                    .node_of(*disk_id)
                     .is_some_and(|node| !nodes_down.contains(&node))
         };
         let mut bound = Self {
             nodes: Some(PARITY_SHARDS),
             disks: Some(PARITY_SHARDS),
-            replicas,
+            replicas: tolerated_replicas,
         };
         for row in rows {
             let copies =
                 ShardIndex::all().map(|index| map.holders(row, index).filter(is_alive).collect());
-            let shards: Vec<Vec<TargetId>> = copies
-                .filter(|copies: &Vec<TargetId>| !copies.is_empty())
+            let copies_per_shard: Vec<Vec<DiskId>> = copies
+                .filter(|copies: &Vec<DiskId>| !copies.is_empty())
                 .collect();
             bound.nodes = bound
                 .nodes
-                .min(tolerated_losses(&shards, |target| map.node_of(target)));
-            bound.disks = bound.disks.min(tolerated_losses(&shards, |target| target));
+                .min(tolerated_losses(&copies_per_shard, |disk_id| {
+                    map.node_of(disk_id)
+                }));
+            bound.disks = bound
+                .disks
+                .min(tolerated_losses(&copies_per_shard, |disk_id| disk_id));
         }
         bound
     }
@@ -113,19 +121,20 @@ impl FailureTolerance {
 /// Returns how many failure domains can be lost, starting with those that hold the most shards,
 /// while ten shards remain. A shard with several possible copies is assumed to survive.
 fn tolerated_losses<D: Ord>(
-    shards: &[Vec<TargetId>],
-    domain_of: impl Fn(TargetId) -> D,
+    copies_per_shard: &[Vec<DiskId>],
+    domain_of: impl Fn(DiskId) -> D,
 ) -> Option<usize> {
     let mut shards_per_domain: BTreeMap<D, usize> = BTreeMap::new();
-    for copies in shards {
+    for copies in copies_per_shard {
         if let [only_copy] = copies[..] {
             *shards_per_domain.entry(domain_of(only_copy)).or_default() += 1;
         }
     }
     let mut shards_per_domain: Vec<usize> = shards_per_domain.into_values().collect();
     shards_per_domain.sort_unstable();
-    let shards_remaining_after =
-        |losses| shards.len() - shards_per_domain.iter().rev().take(losses).sum::<usize>();
+    let shards_remaining_after = |losses| {
+        copies_per_shard.len() - shards_per_domain.iter().rev().take(losses).sum::<usize>()
+    };
     (0..=PARITY_SHARDS)
         .take_while(|losses| shards_remaining_after(*losses) >= DATA_SHARDS)
         .last()
@@ -135,15 +144,15 @@ fn tolerated_losses<D: Ord>(
 #[derive(Clone, Debug)]
 pub struct Sample {
     /// When the query started, in µs.
-    pub started: u64,
+    pub started_us: u64,
     /// When the query ended, in µs.
-    pub ended: u64,
+    pub ended_us: u64,
     /// Whether the state was `ok`.
     pub is_ok: bool,
     /// The losses that the model claimed to tolerate.
-    pub claimed: FailureTolerance,
+    pub claimed_tolerance: FailureTolerance,
     /// An upper bound that held throughout the query.
-    pub bound: FailureTolerance,
+    pub upper_bound: FailureTolerance,
 }
 
 /// Samples the health model until `deadline`.
@@ -156,9 +165,11 @@ pub async fn watch(
     let mut samples = Vec::new();
     let mut earlier_table = StripeTable::read(metadata).await.ok();
     while Instant::now() < deadline {
-        let (started, down_before) = (journal.now(), down(cluster));
-        let health = Health::collect(metadata, TimeBudget::check()).await.ok();
-        let (ended, down_after) = (journal.now(), down(cluster));
+        let (started, down_before) = (journal.now_us(), down_processes(cluster));
+        let health = Health::collect(metadata, TimeBudget::for_check())
+            .await
+            .ok();
+        let (ended, down_after) = (journal.now_us(), down_processes(cluster));
         let later_table = StripeTable::read(metadata).await.ok();
         let down_throughout = down_before
             .intersection(&down_after)
@@ -183,11 +194,11 @@ pub async fn watch(
             .as_ref()
             .map_or(FailureTolerance::NONE, FailureTolerance::claimed_by);
         samples.push(Sample {
-            started,
-            ended,
+            started_us: started,
+            ended_us: ended,
             is_ok,
-            claimed,
-            bound,
+            claimed_tolerance: claimed,
+            upper_bound: bound,
         });
         earlier_table = later_table;
         sleep(SAMPLE_INTERVAL).await;
@@ -206,30 +217,36 @@ fn unchanged_stripes<'a>(
             .binary_search_by_key(&row.id, |other| other.id)
             .ok()
             .map(|index| &later_table.rows[index]);
-        later_row.is_some_and(|other| {
-            other.live_bytes > 0 && (other.group, &other.overrides) == (row.group, &row.overrides)
-        }) && earlier_table.map.row(row.group) == later_table.map.row(row.group)
+        later_row.is_some_and(|later_row| {
+            later_row.live_bytes > 0
+                && (later_row.group, &later_row.overrides) == (row.group, &row.overrides)
+        }) && earlier_table.map.placement_group(row.group)
+            == later_table.map.placement_group(row.group)
     })
 }
 
 /// Returns the dead or stopped processes. Each stopped process is paired with its context switch
 /// counts, which reveal whether it ran between two samples.
-fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
+fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
-    let down = |name: &String| {
+    let entry_if_down = |name: &String| {
         let Some(pid) = pids.get(name) else {
             return Some((name.clone(), String::new()));
         };
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let switches = status
+        let context_switches = status
             .lines()
             .filter(|line| line.contains("ctxt_switches"))
             .collect();
         status
             .contains("State:\tT")
-            .then(|| (name.clone(), switches))
+            .then(|| (name.clone(), context_switches))
     };
-    cluster.names.iter().filter_map(down).collect()
+    cluster
+        .process_names
+        .iter()
+        .filter_map(entry_if_down)
+        .collect()
 }
 
 /// Reports the first time the model overstated the tolerance, and the first outage during which the
@@ -238,16 +255,16 @@ pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -
     let overstates = |window: &&[Sample]| {
         window
             .iter()
-            .all(|sample| sample.claimed.exceeds(sample.bound))
+            .all(|sample| sample.claimed_tolerance.exceeds(sample.upper_bound))
     };
-    let overstated = samples
+    let overstatement = samples
         .windows(CONSECUTIVE_SAMPLES)
         .find(overstates)
         .map(|window| {
             let Sample {
-                started,
-                claimed,
-                bound,
+                started_us: started,
+                claimed_tolerance: claimed,
+                upper_bound: bound,
                 ..
             } = &window[0];
             let text = format!(
@@ -259,53 +276,58 @@ pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -
                 at: *started,
             }
         });
-    let mut healthy = samples.split(|sample| !sample.is_ok);
-    let outage = healthy.find_map(|window| {
-        outage(
-            window.first()?.ended,
-            window.last()?.started,
+    let mut healthy_periods = samples.split(|sample| !sample.is_ok);
+    let outage = healthy_periods.find_map(|window| {
+        find_outage(
+            window.first()?.ended_us,
+            window.last()?.started_us,
             history,
             faults,
         )
     });
-    overstated.into_iter().chain(outage).collect()
+    overstatement.into_iter().chain(outage).collect()
 }
 
 /// Finds a period between `start_us` and `end_us` in which writes through healthy gateways kept
 /// failing, and none succeeded.
-fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
+fn find_outage(
+    start_us: u64,
+    end_us: u64,
+    history: &[Record],
+    faults: &[InjectedFault],
+) -> Option<Violation> {
     let is_put = |record: &&Record| {
         matches!(record.action, Action::Put { .. }) && record.client < FIRST_PROXIED_CLIENT
     };
     let mut puts: Vec<&Record> = history
         .iter()
         .filter(is_put)
-        .filter(|put| put.ended <= to)
+        .filter(|put| put.ended <= end_us)
         .collect();
     puts.sort_by_key(|put| put.ended);
     let has_failed = |put: &Record| {
         matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
-            && put.began >= from
+            && put.began >= start_us
             && !is_gateway_faulted(put, faults)
     };
     puts.split(|put| put.outcome == Outcome::Done)
         .find_map(|failure_streak| {
-            let failed: Vec<&&Record> = failure_streak
+            let failed_puts: Vec<&&Record> = failure_streak
                 .iter()
                 .filter(|put| has_failed(put))
                 .collect();
-            let (first, last) = (failed.first()?, failed.last()?);
-            let duration = last.began.saturating_sub(first.ended);
+            let (first_failure, last_failure) = (failed_puts.first()?, failed_puts.last()?);
+            let duration_us = last_failure.began.saturating_sub(first_failure.ended);
             let text = format!(
                 "the health model was ok while all {} PUTs in {} s failed; the first: {:?}",
-                failed.len(),
-                duration / 1_000_000,
-                first.outcome
+                failed_puts.len(),
+                duration_us / 1_000_000,
+                first_failure.outcome
             );
-            (duration >= MIN_OUTAGE_US).then_some(Violation {
+            (duration_us >= MIN_OUTAGE_US).then_some(Violation {
                 invariant: "I13",
                 text,
-                at: first.ended,
+                at: first_failure.ended,
             })
         })
 }
@@ -313,11 +335,15 @@ fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> O
 /// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe
 /// still has ten intact shards. All shards must be intact beforehand, since the model does not
 /// account for undetected damage. Returns the names of the stopped processes.
-pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<Vec<String>> {
-    let (nodes, replicas) = wait_for_claimed_tolerance(metadata).await?;
+pub async fn verify_claimed_tolerance(
+    cluster: &Cluster,
+    metadata: &Metadata,
+    seed: u64,
+) -> Result<Vec<String>> {
+    let (node_count, replica_count) = wait_for_claimed_tolerance(metadata).await?;
     let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));
     let mut victims = Vec::new();
-    for (role, count) in [("node-", nodes), ("meta-", replicas)] {
+    for (role, count) in [("node-", node_count), ("meta-", replica_count)] {
         victims.extend(
             pids.iter()
                 .filter(|(name, _)| name.starts_with(role))
@@ -329,14 +355,14 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
         pids.filter(|pid| kill_process(*pid, signal).is_ok())
             .count()
     };
-    let stopped = signal_all(Signal::STOP);
-    let readable = convergence::wait_until_readable(cluster, RECOVERY_TIMEOUT).await;
+    let stopped_count = signal_all(Signal::STOP);
+    let read_result = convergence::wait_until_readable(cluster, RECOVERY_TIMEOUT).await;
     signal_all(Signal::CONT);
     let names: Vec<String> = victims.iter().map(|(name, _)| (*name).clone()).collect();
-    if stopped < nodes + replicas {
-        bail!("only {stopped} processes of {names:?} could be stopped");
+    if stopped_count < node_count + replica_count {
+        bail!("only {stopped_count} processes of {names:?} could be stopped");
     }
-    readable.with_context(|| {
+    read_result.with_context(|| {
         format!("the health model allowed the loss of {names:?}, but data was unreadable")
     })?;
     Ok(names)
@@ -347,10 +373,10 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
 async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize)> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let claimed = Health::collect(metadata, TimeBudget::check())
+        let claimed_tolerance = Health::collect(metadata, TimeBudget::for_check())
             .await
             .map(|health| FailureTolerance::claimed_by(&health));
-        match claimed {
+        match claimed_tolerance {
             Ok(FailureTolerance {
                 nodes: Some(nodes),
                 replicas: Some(replicas),

@@ -38,24 +38,24 @@ const FIRST_CLIENT: u16 = 2000;
 #[derive(Clone, Debug, Default)]
 pub struct IntruderReport {
     /// Requests that were correctly rejected.
-    pub rejected: usize,
+    pub rejected_requests: usize,
     /// Uploads that were aborted mid-body.
-    pub aborted: usize,
+    pub aborted_uploads: usize,
     /// Requests that should have been rejected but were not.
     pub violations: Vec<Violation>,
 }
 
 impl IntruderReport {
     pub fn merge(&mut self, other: Self) {
-        self.rejected += other.rejected;
-        self.aborted += other.aborted;
+        self.rejected_requests += other.rejected_requests;
+        self.aborted_uploads += other.aborted_uploads;
         self.violations.extend(other.violations);
     }
 }
 
 /// A misbehaving client of one gateway.
 pub struct Intruder {
-    number: u16,
+    client_id: u16,
     bucket: Bucket,
     journal: Journal,
     versions: VersionRegistry,
@@ -74,10 +74,10 @@ impl Intruder {
         seed: u64,
     ) -> Result<Self> {
         let bucket = Bucket::new(address.parse()?, UrlStyle::Path, BUCKET, "us-east-1")?;
-        let number = FIRST_CLIENT + number;
-        let random = StdRng::seed_from_u64(seed ^ u64::from(number) << 40);
+        let client_id = FIRST_CLIENT + number;
+        let random = StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40);
         Ok(Self {
-            number,
+            client_id,
             bucket,
             journal,
             versions,
@@ -143,14 +143,14 @@ impl Intruder {
             // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!("{method} {key} {description} returned status {status}");
-                let at = self.journal.now();
+                let at = self.journal.now_us();
                 self.report.violations.push(Violation {
                     invariant: "I10",
                     text,
                     at,
                 });
             }
-            Ok(Ok(403)) => self.report.rejected += 1,
+            Ok(Ok(403)) => self.report.rejected_requests += 1,
             _ => {}
         }
     }
@@ -158,8 +158,8 @@ impl Intruder {
     /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
     async fn abort_upload(&mut self) {
         self.sequence += 1;
-        let (key, bytes) = (self.random_key(), self.random.random_range(1000..BYTES_MAX));
-        let value = Value::new(self.number, self.sequence, bytes);
+        let (key, object_size) = (self.random_key(), self.random.random_range(1000..BYTES_MAX));
+        let value = Value::new(self.client_id, self.sequence, object_size);
         self.versions.add(&key, value, value.etag());
         let url = self
             .bucket
@@ -172,9 +172,9 @@ impl Intruder {
         } else {
             0
         };
-        let started = self.journal.now();
+        let started = self.journal.now_us();
         let request = async {
-            let mut stream = send_request_head("PUT", url.as_str(), bytes).await?;
+            let mut stream = send_request_head("PUT", url.as_str(), object_size).await?;
             stream
                 .write_all(content.get(..prefix_len).unwrap_or_default())
                 .await?;
@@ -190,9 +190,10 @@ impl Intruder {
             }
             anyhow::Ok(())
         };
-        self.report.aborted += usize::from(matches!(timeout(TIMEOUT, request).await, Ok(Ok(()))));
+        self.report.aborted_uploads +=
+            usize::from(matches!(timeout(TIMEOUT, request).await, Ok(Ok(()))));
         self.journal.add(Record {
-            client: self.number,
+            client: self.client_id,
             endpoint: "a broken connection".to_owned(),
             key,
             action: Action::Put {
@@ -201,14 +202,14 @@ impl Intruder {
                 parts: false,
             },
             began: started,
-            ended: self.journal.now(),
+            ended: self.journal.now_us(),
             outcome: Outcome::Failed("aborted".to_owned()),
         });
     }
 }
 
 /// Connects, and sends the request line and headers.
-async fn send_request_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
+async fn send_request_head(method: &str, url: &str, content_length: u64) -> Result<TcpStream> {
     let (host, path) = url
         .strip_prefix("http://")
         .and_then(|rest| rest.split_once('/'))
@@ -216,7 +217,7 @@ async fn send_request_head(method: &str, url: &str, bytes: u64) -> Result<TcpStr
     let mut stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
     let head = format!(
-        "{method} /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {bytes}\r\nconnection: \
+        "{method} /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {content_length}\r\nconnection: \
          close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).await?;

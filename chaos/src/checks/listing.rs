@@ -6,7 +6,9 @@
 //! key, and not definitely replaced before the listing started. Concurrent operations, and those
 //! with an unknown outcome, allow either result.
 
-use crate::checks::versions::{is_impossible, is_removed, latest_effect_time, may_be_removed};
+use crate::checks::versions::{
+    is_ineffective_removal, is_removed, latest_effect_time, may_be_removed,
+};
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::value::Value;
 use crate::load::versioned::is_versioned;
@@ -15,27 +17,29 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Checks every listing in a history. Returns a description of each error, with the listing's
 /// record.
 pub fn check(history: &[Record]) -> Vec<(String, Record)> {
-    let mut writes: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+    let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| may_have_happened(record)) {
-        writes.entry(&record.key).or_default().push(record);
+        writes_by_key.entry(&record.key).or_default().push(record);
     }
     let mut problems = Vec::new();
     for listing in history {
         let Outcome::Listed(entries) = &listing.outcome else {
             continue;
         };
-        let mut listed: BTreeMap<&str, Value> = BTreeMap::new();
+        let mut listed_versions: BTreeMap<&str, Value> = BTreeMap::new();
         for (key, value) in entries {
-            if listed.insert(key, *value).is_some() {
+            if listed_versions.insert(key, *value).is_some() {
                 problems.push((format!("{key} is listed twice"), listing.clone()));
             }
         }
         let is_in_bucket = |key: &&str| is_versioned(key) == (listing.action == Action::ListLatest);
-        let written_keys = writes.keys().copied().filter(is_in_bucket);
-        let keys: BTreeSet<&str> = written_keys.chain(listed.keys().copied()).collect();
+        let written_keys = writes_by_key.keys().copied().filter(is_in_bucket);
+        let keys: BTreeSet<&str> = written_keys
+            .chain(listed_versions.keys().copied())
+            .collect();
         for key in keys {
-            let writes = writes.get(key).map_or(&[][..], Vec::as_slice);
-            let problem = match listed.get(key) {
+            let writes = writes_by_key.get(key).map_or(&[][..], Vec::as_slice);
+            let problem = match listed_versions.get(key) {
                 None => check_missing(writes, listing),
                 Some(value) => check_listed(writes, listing, *value),
             };
@@ -47,7 +51,7 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
 
 fn may_have_happened(record: &Record) -> bool {
     let is_possible = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
-    record.action.is_write() && is_possible && !is_impossible(record)
+    record.action.is_write() && is_possible && !is_ineffective_removal(record)
 }
 
 /// Returns an error description if a key that the listing omits should have been listed.
@@ -68,8 +72,8 @@ fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
         Action::Mark(marker) => !is_removed(writes, marker, listing),
         _ => false,
     };
-    let may_be_deleted = writes.iter().any(|delete| {
-        may_hide(delete) && latest_effect_time(delete) >= put.began && delete.began <= listing.ended
+    let may_be_deleted = writes.iter().any(|write| {
+        may_hide(write) && latest_effect_time(write) >= put.began && write.began <= listing.ended
     });
     (!may_be_deleted)
         .then(|| "is missing, although it was stored earlier and not deleted".to_owned())
@@ -92,12 +96,12 @@ fn check_listed(writes: &[&Record], listing: &Record, listed_version: Value) -> 
         Some(version) => !may_be_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
-    let is_after = |write: &Record| {
+    let is_between_put_and_listing = |write: &Record| {
         write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began
     };
     let superseding_write = writes
         .iter()
-        .find(|write| is_after(write) && supersedes(write))?;
+        .find(|write| is_between_put_and_listing(write) && supersedes(write))?;
     let change = if matches!(superseding_write.action, Action::Put { .. }) {
         "replaced"
     } else {

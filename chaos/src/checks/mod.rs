@@ -55,13 +55,13 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             });
         }
     }
-    let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+    let mut records_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     let is_key_operation =
-        |record: &&Record| !record.key.is_empty() && !versions::is_impossible(record);
+        |record: &&Record| !record.key.is_empty() && !versions::is_ineffective_removal(record);
     for record in history.iter().filter(is_key_operation) {
-        keys.entry(&record.key).or_default().push(record);
+        records_by_key.entry(&record.key).or_default().push(record);
     }
-    for (key, records) in keys {
+    for (key, records) in records_by_key {
         violations.extend(to_violation(key, register::check(&records)));
     }
     for (key, version, records) in versions::version_histories(history) {

@@ -11,19 +11,27 @@ use std::collections::BTreeMap;
 /// Reports each request of a test user (guest or visitor) that was wrongly allowed or wrongly
 /// denied.
 pub fn check(history: &[Record]) -> Vec<Violation> {
-    let mut buckets: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
+    let mut records_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {
         match record.action {
             Action::Allow | Action::Forbid | Action::Share(_) => {
-                buckets.entry(&record.key).or_default().0.push(record);
+                records_by_bucket
+                    .entry(&record.key)
+                    .or_default()
+                    .0
+                    .push(record);
             }
             Action::Use | Action::Visit(_) => {
-                buckets.entry(&record.key).or_default().1.push(record);
+                records_by_bucket
+                    .entry(&record.key)
+                    .or_default()
+                    .1
+                    .push(record);
             }
             _ => {}
         }
     }
-    buckets
+    records_by_bucket
         .into_values()
         .flat_map(|(changes, requests)| check_requests(changes, &requests))
         .collect()
@@ -40,21 +48,23 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
         .count();
     let relevant_changes = changes.get(..=acknowledged_count).unwrap_or(&changes);
     let find_violation = |request: &&Record| {
-        let last_acknowledged = relevant_changes
+        let last_acknowledged_index = relevant_changes
             .iter()
             .rposition(|change| is_acknowledged(change) && change.ended < request.began)?;
-        let mut possibly_visible = relevant_changes
+        let mut possibly_visible_changes = relevant_changes
             .iter()
-            .skip(last_acknowledged)
+            .skip(last_acknowledged_index)
             .take_while(|change| change.began <= request.ended);
         let problem = match request.outcome {
             Outcome::Done
-                if !possibly_visible.any(|change| allows(&change.action, &request.action)) =>
+                if !possibly_visible_changes
+                    .any(|change| allows(&change.action, &request.action)) =>
             {
                 "succeeded, although it had been forbidden"
             }
             Outcome::Refused
-                if possibly_visible.all(|change| allows(&change.action, &request.action)) =>
+                if possibly_visible_changes
+                    .all(|change| allows(&change.action, &request.action)) =>
             {
                 "was denied, although it had been allowed"
             }
@@ -79,7 +89,9 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
 fn allows(change: &Action, request: &Action) -> bool {
     match (change, request) {
         (Action::Allow, Action::Use) => true,
-        (Action::Share(allowed), Action::Visit(operation)) => allowed.contains(operation),
+        (Action::Share(allowed_operations), Action::Visit(operation)) => {
+            allowed_operations.contains(operation)
+        }
         _ => false,
     }
 }

@@ -36,7 +36,7 @@ pub enum Verdict {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Effect {
     Write {
-        new: Option<Value>,
+        new_value: Option<Value>,
         condition: Condition,
     },
     Rejected {
@@ -58,17 +58,17 @@ struct Operation<'a> {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 struct SearchState {
     register_value: Option<Value>,
-    applied: BTreeSet<usize>,
+    applied_ops: BTreeSet<usize>,
 }
 
 /// Checks the records of one key, given in any order. The object is initially absent.
 pub fn check(records: &[&Record]) -> Verdict {
-    let operations = operations(records);
+    let operations = build_operations(records);
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
-    for (number, operation) in operations.iter().enumerate() {
-        events.push((operation.record.began, false, number));
+    for (op_index, operation) in operations.iter().enumerate() {
+        events.push((operation.record.began, false, op_index));
         if operation.has_known_outcome {
-            events.push((operation.record.ended, true, number));
+            events.push((operation.record.ended, true, op_index));
         }
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
@@ -76,79 +76,80 @@ pub fn check(records: &[&Record]) -> Verdict {
     let (mut pending, mut completed) = (BTreeSet::new(), BTreeSet::new());
     let mut states = HashSet::from([SearchState {
         register_value: None,
-        applied: BTreeSet::new(),
+        applied_ops: BTreeSet::new(),
     }]);
-    for (_, is_response, number) in events {
+    for (_, is_response, op_index) in events {
         if !is_response {
-            pending.insert(number);
+            pending.insert(op_index);
             continue;
         }
-        let record = || {
+        let current_record = || {
             Box::new(
                 operations
-                    .get(number)
-                    .map_or_else(placeholder_record, |it| it.record.clone()),
+                    .get(op_index)
+                    .map_or_else(placeholder_record, |operation| operation.record.clone()),
             )
         };
-        let Some(reached) = reachable_states(&operations, (&pending, &completed), states, number)
+        let Some(next_states) =
+            reachable_states(&operations, (&pending, &completed), states, op_index)
         else {
-            return Verdict::Undecided(record());
+            return Verdict::Undecided(current_record());
         };
-        if reached.is_empty() {
-            return Verdict::Violation(record());
+        if next_states.is_empty() {
+            return Verdict::Violation(current_record());
         }
-        pending.remove(&number);
-        completed.insert(number);
-        states = without_dominated(reached, &operations);
+        pending.remove(&op_index);
+        completed.insert(op_index);
+        states = without_dominated(next_states, &operations);
     }
     Verdict::Linearizable
 }
 
-fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
-    let mut observed: HashSet<Value> = records
+fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
+    let mut observed_versions: HashSet<Value> = records
         .iter()
         .filter_map(|record| observed_value(record))
         .collect();
     // Treat acknowledged versions that may expire as observed, so that a read can detect a removal
     // before expiry.
-    let acknowledged = records
+    let acknowledged_records = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
-    let acknowledged: HashSet<Value> = acknowledged
+    let acknowledged_versions: HashSet<Value> = acknowledged_records
         .filter_map(|record| record.action.added_version())
         .collect();
-    let expiring = records.iter().filter_map(|record| match record.action {
-        Action::Expire(value) => acknowledged.contains(&value).then_some(value),
+    let expiring_versions = records.iter().filter_map(|record| match record.action {
+        Action::Expire(value) => acknowledged_versions.contains(&value).then_some(value),
         _ => None,
     });
-    observed.extend(expiring);
+    observed_versions.extend(expiring_versions);
     let has_removals = records
         .iter()
         .any(|record| record.action.removed_version().is_some());
-    let mut sorted: Vec<&Record> = records.to_vec();
-    sorted.sort_by_key(|record| record.began);
+    let mut sorted_records: Vec<&Record> = records.to_vec();
+    sorted_records.sort_by_key(|record| record.began);
     let mut last_with_effect: HashMap<Effect, usize> = HashMap::new();
     let mut operations = Vec::new();
-    for record in sorted {
-        let Some((mut effect, completes)) = effect(record) else {
+    for record in sorted_records {
+        let Some((mut effect, has_known_outcome)) = effect_of(record) else {
             continue;
         };
         // With removals, an unknown write may first be observed when a newer version is removed,
         // and its precondition may no longer hold by then.
         if let Effect::Write { condition, .. } = &mut effect
             && has_removals
-            && !completes
+            && !has_known_outcome
         {
             *condition = Condition::None;
         }
-        let effect = anonymize(effect, &observed);
-        let predecessor = (!completes)
+        let effect = anonymize(effect, &observed_versions);
+        let predecessor = (!has_known_outcome)
             .then(|| last_with_effect.insert(effect, operations.len()))
             .flatten();
         operations.push(Operation {
             effect,
             record,
-            has_known_outcome: completes,
+            has_known_outcome,
             predecessor,
         });
     }
@@ -172,20 +173,20 @@ fn observed_value(record: &Record) -> Option<Value> {
 
 /// Maps all unobserved versions to one value, and all unobserved delete markers to another, since
 /// no client can distinguish them.
-fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
+fn anonymize(effect: Effect, observed_versions: &HashSet<Value>) -> Effect {
     match effect {
         Effect::Write {
-            new: Some(value),
+            new_value: Some(value),
             condition,
-        } if !observed.contains(&value) => Effect::Write {
-            new: Some(Value(value.bytes().min(1))),
+        } if !observed_versions.contains(&value) => Effect::Write {
+            new_value: Some(Value(value.bytes().min(1))),
             condition,
         },
         Effect::Write {
-            new: None,
+            new_value: None,
             condition: Condition::Is(value),
-        } if !observed.contains(&value) => Effect::Write {
-            new: None,
+        } if !observed_versions.contains(&value) => Effect::Write {
+            new_value: None,
             condition: Condition::Is(Value(value.bytes().min(1))),
         },
         effect => effect,
@@ -194,33 +195,33 @@ fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
 
 /// Returns a record's effect on the register, and whether its outcome is known. Returns `None` if
 /// the operation definitely had no effect, or is checked elsewhere.
-fn effect(record: &Record) -> Option<(Effect, bool)> {
-    let write = match record.action {
+fn effect_of(record: &Record) -> Option<(Effect, bool)> {
+    let write_effect = match record.action {
         Action::GetVersion(_) | Action::HeadVersion(_) => return None,
         Action::Put {
             value, condition, ..
         } => Effect::Write {
-            new: Some(value),
+            new_value: Some(value),
             condition,
         },
         Action::Mark(marker) => Effect::Write {
-            new: Some(marker),
+            new_value: Some(marker),
             condition: Condition::None,
         },
         Action::RemoveVersion { version, .. } => Effect::Remove(version),
         Action::Expire(value) => Effect::Write {
-            new: None,
+            new_value: None,
             condition: Condition::Is(value),
         },
         _ => Effect::Write {
-            new: None,
+            new_value: None,
             condition: Condition::None,
         },
     };
     match (&record.outcome, &record.action) {
         (Outcome::Saw(observed_value), _) => Some((Effect::Read(*observed_value), true)),
-        (Outcome::Done, action) if action.is_write() => Some((write, true)),
-        (Outcome::Unknown(_), action) if action.is_write() => Some((write, false)),
+        (Outcome::Done, action) if action.is_write() => Some((write_effect, true)),
+        (Outcome::Unknown(_), action) if action.is_write() => Some((write_effect, false)),
         (Outcome::Refused, Action::Put { condition, .. }) => Some((
             Effect::Rejected {
                 condition: *condition,
@@ -235,24 +236,29 @@ fn effect(record: &Record) -> Option<(Effect, bool)> {
 /// `register_value`.
 fn apply(
     effect: Effect,
-    state: Option<Value>,
+    register_value: Option<Value>,
     underlying_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
 ) -> Vec<Option<Value>> {
-    let object = state.filter(|value| !value.is_marker());
+    let visible_object = register_value.filter(|value| !value.is_marker());
     let condition_holds = |condition: Condition| match condition {
         Condition::None => true,
-        Condition::Absent => object.is_none(),
-        Condition::Is(value) => object == Some(value),
+        Condition::Absent => visible_object.is_none(),
+        Condition::Is(value) => visible_object == Some(value),
     };
-    let (is_possible, next_state) = match effect {
-        Effect::Write { new, condition } => (condition_holds(condition), new),
-        Effect::Rejected { condition } => (!condition_holds(condition), state),
-        Effect::Read(observed_value) => (observed_value == object, state),
-        Effect::Remove(value) if state == Some(value) => return underlying_versions(value),
-        Effect::Remove(_) => (true, state),
+    let (is_possible, next_value) = match effect {
+        Effect::Write {
+            new_value: new,
+            condition,
+        } => (condition_holds(condition), new),
+        Effect::Rejected { condition } => (!condition_holds(condition), register_value),
+        Effect::Read(observed_value) => (observed_value == visible_object, register_value),
+        Effect::Remove(value) if register_value == Some(value) => {
+            return underlying_versions(value);
+        }
+        Effect::Remove(_) => (true, register_value),
     };
     if is_possible {
-        vec![next_state]
+        vec![next_value]
     } else {
         Vec::new()
     }
@@ -270,21 +276,22 @@ fn underlying_versions(
         completed
             .iter()
             .chain(applied)
-            .filter_map(|number| operations.get(*number))
+            .filter_map(|op_index| operations.get(*op_index))
     };
-    let removed = applied_operations().filter_map(|operation| match operation.effect {
+    let removals = applied_operations().filter_map(|operation| match operation.effect {
         Effect::Remove(value) => Some(value),
         _ => None,
     });
-    let removed: HashSet<Value> = removed.chain([removed_version]).collect();
-    let added = applied_operations().filter_map(|operation| match operation.effect {
+    let removed_versions: HashSet<Value> = removals.chain([removed_version]).collect();
+    let added_versions = applied_operations().filter_map(|operation| match operation.effect {
         Effect::Write {
-            new: Some(value), ..
-        } if !removed.contains(&value) => Some((value, operation)),
+            new_value: Some(value),
+            ..
+        } if !removed_versions.contains(&value) => Some((value, operation)),
         _ => None,
     });
-    let remaining: Vec<(Value, &Operation<'_>)> = added.collect();
-    let latest_start = remaining
+    let remaining_versions: Vec<(Value, &Operation<'_>)> = added_versions.collect();
+    let latest_start = remaining_versions
         .iter()
         .map(|(_, operation)| operation.record.began)
         .max()
@@ -292,14 +299,15 @@ fn underlying_versions(
     let may_be_newest = |operation: &Operation<'_>| {
         !operation.has_known_outcome || operation.record.ended >= latest_start
     };
-    let newest = remaining
+    let candidates = remaining_versions
         .iter()
         .filter(|(_, operation)| may_be_newest(operation));
-    let newest: HashSet<Option<Value>> = newest.map(|(value, _)| Some(*value)).collect();
-    if newest.is_empty() {
+    let newest_versions: HashSet<Option<Value>> =
+        candidates.map(|(value, _)| Some(*value)).collect();
+    if newest_versions.is_empty() {
         vec![None]
     } else {
-        newest.into_iter().collect()
+        newest_versions.into_iter().collect()
     }
 }
 
@@ -312,25 +320,25 @@ fn reachable_states(
     operations: &[Operation<'_>],
     (pending, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
     states: HashSet<SearchState>,
-    number: usize,
+    op_index: usize,
 ) -> Option<Vec<SearchState>> {
-    let mut reached = Vec::new();
+    let mut result_states = Vec::new();
     let mut visited = VisitedStates::default();
     // Start with the states that have applied the fewest operations, so that dominating states are
     // visited first.
     let mut queue: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
-    states.sort_by_key(|search_state| search_state.applied.len());
+    states.sort_by_key(|search_state| search_state.applied_ops.len());
     queue.extend(
         states
             .into_iter()
             .filter(|search_state| visited.add(search_state, operations)),
     );
     while let Some(search_state) = queue.pop_front() {
-        if search_state.applied.contains(&number) {
+        if search_state.applied_ops.contains(&op_index) {
             let mut search_state = search_state;
-            search_state.applied.remove(&number);
-            reached.push(search_state);
+            search_state.applied_ops.remove(&op_index);
+            result_states.push(search_state);
             continue;
         }
         for &candidate in pending {
@@ -339,28 +347,28 @@ fn reachable_states(
             };
             let is_enabled = operation
                 .predecessor
-                .is_none_or(|predecessor| search_state.applied.contains(&predecessor));
-            if !is_enabled || search_state.applied.contains(&candidate) {
+                .is_none_or(|predecessor| search_state.applied_ops.contains(&predecessor));
+            if !is_enabled || search_state.applied_ops.contains(&candidate) {
                 continue;
             }
             let versions_below = |removed_version| {
                 underlying_versions(
                     operations,
                     completed,
-                    &search_state.applied,
+                    &search_state.applied_ops,
                     removed_version,
                 )
             };
-            for state in apply(
+            for next_value in apply(
                 operation.effect,
                 search_state.register_value,
                 versions_below,
             ) {
-                let mut applied = search_state.applied.clone();
+                let mut applied = search_state.applied_ops.clone();
                 applied.insert(candidate);
                 let next_state = SearchState {
-                    register_value: state,
-                    applied,
+                    register_value: next_value,
+                    applied_ops: applied,
                 };
                 if visited.add(&next_state, operations) {
                     queue.push_back(next_state);
@@ -371,38 +379,44 @@ fn reachable_states(
             return None;
         }
     }
-    Some(reached)
+    Some(result_states)
 }
 
 /// The visited search states. A state is dominated by another state that has the same value, the
 /// same known-outcome operations, and a subset of its unknown-outcome operations.
 #[derive(Default)]
 struct VisitedStates {
-    groups: HashMap<SearchState, Vec<BTreeSet<usize>>>,
+    unknown_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,
     count: usize,
 }
 
 impl VisitedStates {
     /// Records a state. Returns false if it is dominated.
     fn add(&mut self, search_state: &SearchState, operations: &[Operation<'_>]) -> bool {
-        let completes = |number: &usize| {
+        let has_known_outcome = |op_index: &usize| {
             operations
-                .get(*number)
+                .get(*op_index)
                 .is_some_and(|operation| operation.has_known_outcome)
         };
-        let (completed, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
-            search_state.applied.iter().copied().partition(completes);
-        let group = self
-            .groups
+        let (completed, unknown_ops): (BTreeSet<usize>, BTreeSet<usize>) = search_state
+            .applied_ops
+            .iter()
+            .copied()
+            .partition(has_known_outcome);
+        let unknown_sets = self
+            .unknown_sets_by_state
             .entry(SearchState {
                 register_value: search_state.register_value,
-                applied: completed,
+                applied_ops: completed,
             })
             .or_default();
-        if group.iter().any(|other_set| other_set.is_subset(&unknown)) {
+        if unknown_sets
+            .iter()
+            .any(|other_set| other_set.is_subset(&unknown_ops))
+        {
             return false;
         }
-        group.push(unknown);
+        unknown_sets.push(unknown_ops);
         self.count += 1;
         true
     }
@@ -413,51 +427,51 @@ fn without_dominated(
     states: Vec<SearchState>,
     operations: &[Operation<'_>],
 ) -> HashSet<SearchState> {
-    let completes = |number: &usize| {
+    let has_known_outcome = |op_index: &usize| {
         operations
-            .get(*number)
+            .get(*op_index)
             .is_some_and(|operation| operation.has_known_outcome)
     };
-    let mut groups: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
+    let mut unknown_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
     for SearchState {
-        register_value: state,
-        applied,
+        register_value: value,
+        applied_ops: applied,
     } in states
     {
-        let (completed, unknown) = applied.into_iter().partition(completes);
-        groups
+        let (completed, unknown_ops) = applied.into_iter().partition(has_known_outcome);
+        unknown_sets_by_state
             .entry(SearchState {
-                register_value: state,
-                applied: completed,
+                register_value: value,
+                applied_ops: completed,
             })
             .or_default()
-            .push(unknown);
+            .push(unknown_ops);
     }
-    let mut kept = HashSet::new();
+    let mut minimal_states = HashSet::new();
     for (
         SearchState {
-            register_value: state,
-            applied: completed,
+            register_value: value,
+            applied_ops: completed,
         },
-        mut unknown,
-    ) in groups
+        mut unknown_sets,
+    ) in unknown_sets_by_state
     {
-        unknown.sort_by_key(BTreeSet::len);
-        let mut minimal: Vec<BTreeSet<usize>> = Vec::new();
-        for unknown_set in unknown {
-            if !minimal
+        unknown_sets.sort_by_key(BTreeSet::len);
+        let mut minimal_sets: Vec<BTreeSet<usize>> = Vec::new();
+        for unknown_set in unknown_sets {
+            if !minimal_sets
                 .iter()
                 .any(|other_set| other_set.is_subset(&unknown_set))
             {
-                minimal.push(unknown_set);
+                minimal_sets.push(unknown_set);
             }
         }
-        kept.extend(minimal.into_iter().map(|unknown_set| SearchState {
-            register_value: state,
-            applied: &completed | &unknown_set,
+        minimal_states.extend(minimal_sets.into_iter().map(|unknown_set| SearchState {
+            register_value: value,
+            applied_ops: &completed | &unknown_set,
         }));
     }
-    kept
+    minimal_states
 }
 
 fn placeholder_record() -> Record {

@@ -26,7 +26,7 @@ const CATCH_UP_LIMIT: (Duration, u32) = (Duration::from_secs(20), 4);
 pub struct Elections {
     leaders: BTreeMap<(MetaGroupId, u64), u64>,
     /// When all replicas were last voting, in µs. Also reset when a violation is reported.
-    last_all_voting: u64,
+    last_all_voting_us: u64,
     pub violations: Vec<Violation>,
 }
 
@@ -39,30 +39,34 @@ impl Elections {
     /// Polls a metadata service with `replica_count` replicas until `deadline`.
     pub async fn watch(
         metadata: Metadata,
-        replicas: usize,
+        replica_count: usize,
         journal: Journal,
         deadline: Instant,
     ) -> Self {
         let mut elections = Self {
-            last_all_voting: journal.now(),
+            last_all_voting_us: journal.now_us(),
             ..Self::default()
         };
         while Instant::now() < deadline {
             let status = metadata.status().await;
             if let Ok(status) = &status {
-                elections.observe(status, journal.now());
+                elections.observe(status, journal.now_us());
             }
-            let tolerated = status.ok().and_then(|status| status.tolerated_failures());
-            elections.record_voting(tolerated >= Some((replicas - 1) / 2), journal.now());
+            let tolerated_failures = status.ok().and_then(|status| status.tolerated_failures());
+            elections.record_voting(
+                tolerated_failures >= Some((replica_count - 1) / 2),
+                journal.now_us(),
+            );
             sleep(POLL_INTERVAL).await;
         }
         elections
     }
 
     fn record_voting(&mut self, all_voting: bool, now_us: u64) {
-        let since_all_voting = Duration::from_micros(now_us.saturating_sub(self.last_all_voting));
+        let since_all_voting =
+            Duration::from_micros(now_us.saturating_sub(self.last_all_voting_us));
         if all_voting {
-            self.last_all_voting = now_us;
+            self.last_all_voting_us = now_us;
         } else if since_all_voting > VOTING_TIMEOUT {
             let text = format!(
                 "for {} s, there was no moment at which all metadata replicas voted in every group",
@@ -73,7 +77,7 @@ impl Elections {
                 text,
                 at: now_us,
             });
-            self.last_all_voting = now_us;
+            self.last_all_voting_us = now_us;
         }
     }
 
@@ -106,27 +110,27 @@ impl Elections {
 
 /// Compares the tables of all replicas, group by group, at the same log entry. There must be no
 /// concurrent writes.
-pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
+pub async fn compare(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
         let (started, mut attempts) = (Instant::now(), 0);
-        let text = loop {
+        let problem = loop {
             let digests = metadata.digests(group).await;
             attempts += 1;
-            match compare_digests(&digests, replicas) {
+            match compare_digests(&digests, replica_count) {
                 Some(Ok(())) => break None,
                 Some(Err(text)) => break Some(format!("{group}: {text}")),
                 None if started.elapsed() > CATCH_UP_LIMIT.0 && attempts >= CATCH_UP_LIMIT.1 => {
                     let indexes: Vec<u64> = digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
-                        "{group}: the {replicas} replicas did not reach the same log entry: \
+                        "{group}: the {replica_count} replicas did not reach the same log entry: \
                          {indexes:?}"
                     ));
                 }
                 None => sleep(POLL_INTERVAL).await,
             }
         };
-        violations.extend(text.map(|text| Violation::new("I8", text)));
+        violations.extend(problem.map(|text| Violation::new("I8", text)));
     }
     violations
 }
@@ -135,23 +139,24 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
 /// are at different log entries.
 fn compare_digests(
     digests: &[(HostPort, u64, [u8; 16])],
-    replicas: usize,
+    replica_count: usize,
 ) -> Option<Result<(), String>> {
     let indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
-    if digests.len() < replicas || indexes.len() != 1 {
+    if digests.len() < replica_count || indexes.len() != 1 {
         return None;
     }
-    let states: BTreeSet<[u8; 16]> = digests.iter().map(|(_, _, digest)| *digest).collect();
-    let text = || {
+    let distinct_digests: BTreeSet<[u8; 16]> =
+        digests.iter().map(|(_, _, digest)| *digest).collect();
+    let mismatch_message = || {
         format!(
             "the replicas have {} different states at entry {indexes:?}",
-            states.len()
+            distinct_digests.len()
         )
     };
-    Some(if states.len() == 1 {
+    Some(if distinct_digests.len() == 1 {
         Ok(())
     } else {
-        Err(text())
+        Err(mismatch_message())
     })
 }
 
@@ -160,8 +165,8 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn status(views: &[(u64, u64, u64)]) -> MetadataStatus {
-        let replica = |&(replica, term, leader): &(u64, u64, u64)| {
+    fn status(replica_views: &[(u64, u64, u64)]) -> MetadataStatus {
+        let replica_status = |&(replica, term, leader): &(u64, u64, u64)| {
             let group = GroupStatus {
                 group: MetaGroupId(1),
                 leader: Some(leader),
@@ -181,7 +186,7 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: views.iter().map(replica).collect(),
+            replicas: replica_views.iter().map(replica_status).collect(),
             unreachable: Vec::new(),
         }
     }
@@ -199,7 +204,7 @@ mod tests {
     #[test]
     fn detects_replica_that_never_votes_again() {
         let mut elections = Elections::default();
-        let votes = [
+        let samples = [
             (1, true),
             (30, false),
             (60, false),
@@ -207,7 +212,7 @@ mod tests {
             (100, false),
             (121, false),
         ];
-        for (second, all_voting) in votes {
+        for (second, all_voting) in samples {
             elections.record_voting(all_voting, second * 1_000_000);
             assert_eq!(elections.violations.len(), 0, "after {second} s");
         }
@@ -218,17 +223,20 @@ mod tests {
     #[test]
     fn states_are_compared_at_the_same_entry_only() {
         let address = |port| HostPort::from(([127, 0, 0, 1], port));
-        let matching = [
+        let matching_digests = [
             (address(1), 9, [1; 16]),
             (address(2), 9, [1; 16]),
             (address(3), 9, [1; 16]),
         ];
-        assert_eq!(compare_digests(&matching, 3), Some(Ok(())));
-        assert_eq!(compare_digests(&matching[..2], 3), None);
-        let [first, second, _] = matching;
-        let mut diverged = [first, second, (address(3), 8, [2; 16])];
-        assert_eq!(compare_digests(&diverged, 3), None);
-        diverged[2].1 = 9;
-        assert!(matches!(compare_digests(&diverged, 3), Some(Err(_))));
+        assert_eq!(compare_digests(&matching_digests, 3), Some(Ok(())));
+        assert_eq!(compare_digests(&matching_digests[..2], 3), None);
+        let [first, second, _] = matching_digests;
+        let mut diverged_digests = [first, second, (address(3), 8, [2; 16])];
+        assert_eq!(compare_digests(&diverged_digests, 3), None);
+        diverged_digests[2].1 = 9;
+        assert!(matches!(
+            compare_digests(&diverged_digests, 3),
+            Some(Err(_))
+        ));
     }
 }

@@ -47,7 +47,7 @@ fn is_forbidden_removal(record: &Record) -> bool {
 
 /// Whether the record is a forbidden removal with an unknown outcome, which therefore cannot have
 /// taken effect.
-pub fn is_impossible(record: &Record) -> bool {
+pub fn is_ineffective_removal(record: &Record) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
@@ -59,7 +59,10 @@ const PRESENT: Value = Value(1);
 /// unversioned key.
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
     let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
-    for record in history.iter().filter(|record| !is_impossible(record)) {
+    for record in history
+        .iter()
+        .filter(|record| !is_ineffective_removal(record))
+    {
         let put_action = Action::Put {
             value: PRESENT,
             condition: Condition::None,
@@ -88,29 +91,31 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
     }
     // Skip versions that were only written: the check of their key already covers them.
     let is_non_write = |record: &Record| !matches!(record.action, Action::Put { .. });
-    let accessed = histories
+    let accessed_histories = histories
         .into_iter()
         .filter(|(_, records)| records.iter().any(is_non_write));
-    accessed
+    accessed_histories
         .map(|((key, version), records)| (key, version, records))
         .collect()
 }
 
 /// Reports removals that were wrongly accepted or wrongly rejected, and errors in version listings.
 pub fn check(history: &[Record]) -> Vec<Violation> {
-    let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
+    let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     let is_possible =
         |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
     let writes = history
         .iter()
         .filter(|record| record.action.is_write())
         .filter(is_possible);
-    for record in writes.filter(|record| !is_impossible(record)) {
-        keys.entry(&record.key).or_default().push(record);
+    for record in writes.filter(|record| !is_ineffective_removal(record)) {
+        writes_by_key.entry(&record.key).or_default().push(record);
     }
     let mut violations = Vec::new();
     for record in history {
-        let writes = keys.get(&*record.key).map_or(&[][..], Vec::as_slice);
+        let writes = writes_by_key
+            .get(&*record.key)
+            .map_or(&[][..], Vec::as_slice);
         if let Some(problem) = check_removal(record, writes) {
             let text = format!(
                 "{}: {} through {} {problem}",
@@ -124,19 +129,19 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
                 at: record.ended,
             });
         }
-        let Outcome::ListedVersions(listed) = &record.outcome else {
+        let Outcome::ListedVersions(listed_versions) = &record.outcome else {
             continue;
         };
         let mut listed_by_key: BTreeMap<&str, Vec<&ListedVersion>> = BTreeMap::new();
-        for entry in listed {
+        for entry in listed_versions {
             listed_by_key.entry(&entry.key).or_default().push(entry);
         }
-        let versioned = keys
+        let versioned_writes = writes_by_key
             .iter()
             .filter(|(key, _)| crate::load::versioned::is_versioned(key));
-        for (key, writes) in versioned {
-            let listed = listed_by_key.remove(key).unwrap_or_default();
-            if let Some(problem) = check_listed(&listed, writes, record) {
+        for (key, writes) in versioned_writes {
+            let key_entries = listed_by_key.remove(key).unwrap_or_default();
+            if let Some(problem) = check_listed(&key_entries, writes, record) {
                 let text = format!(
                     "{key}: LIST versions through {}: {problem}",
                     record.endpoint
@@ -187,7 +192,11 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
 }
 
 /// Checks the versions of one key in a listing, and returns the first problem found.
-fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record) -> Option<String> {
+fn check_listed(
+    entries: &[&ListedVersion],
+    writes: &[&Record],
+    listing: &Record,
+) -> Option<String> {
     let write_that_added = |version: Value| {
         writes
             .iter()
@@ -200,7 +209,7 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         let Some(version) = write.action.added_version() else {
             continue;
         };
-        let is_listed = listed.iter().any(|entry| entry.version == version);
+        let is_listed = entries.iter().any(|entry| entry.version == version);
         if !is_listed && !may_be_removed(writes, version, listing) {
             return Some(format!(
                 "{version:?} is missing, although it was added earlier and not removed"
@@ -208,11 +217,11 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         }
     }
     // Skip delete markers that cannot be attributed to a request.
-    let attributed: Vec<&&ListedVersion> = listed
+    let attributed_entries: Vec<&&ListedVersion> = entries
         .iter()
         .filter(|entry| entry.version != Value::default())
         .collect();
-    for (index, entry) in attributed.iter().enumerate() {
+    for (index, entry) in attributed_entries.iter().enumerate() {
         let version = entry.version;
         let Some(adding_write) =
             write_that_added(version).filter(|adding_write| adding_write.began <= listing.ended)
@@ -222,19 +231,19 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         if is_removed(writes, version, listing) {
             return Some(format!("{version:?} is listed, but had been removed"));
         }
-        let later_entries = &attributed[index + 1..];
+        let later_entries = &attributed_entries[index + 1..];
         if later_entries.iter().any(|other| other.version == version) {
             return Some(format!("{version:?} is listed twice"));
         }
         let is_newer = |other: &&&&ListedVersion| {
             other.version.is_marker() == version.is_marker()
                 && write_that_added(other.version)
-                    .is_some_and(|other| other.began > latest_effect_time(adding_write))
+                    .is_some_and(|other_write| other_write.began > latest_effect_time(adding_write))
         };
-        if let Some(newer) = later_entries.iter().find(is_newer) {
+        if let Some(newer_entry) = later_entries.iter().find(is_newer) {
             return Some(format!(
                 "{version:?} is listed before {:?}, which is newer",
-                newer.version
+                newer_entry.version
             ));
         }
         let supersedes = |write: &&&Record| {

@@ -38,42 +38,42 @@ fn segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(segments)
 }
 
-fn open(segment: &Path) -> Result<File> {
-    let opened = File::options().read(true).write(true).open(segment);
-    opened.with_context(|| format!("failed to open {}", segment.display()))
+fn open_segment(segment: &Path) -> Result<File> {
+    let result = File::options().read(true).write(true).open(segment);
+    result.with_context(|| format!("failed to open {}", segment.display()))
 }
 
 /// Flips bits in non-zero bytes of the segments, and returns a summary.
 pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
-    let open = |path: PathBuf| {
-        let file = open(&path)?;
-        let bytes = file.metadata()?.len();
-        anyhow::Ok((file, bytes))
+    let open_with_len = |path: PathBuf| {
+        let file = open_segment(&path)?;
+        let len = file.metadata()?.len();
+        anyhow::Ok((file, len))
     };
     let segments = segments(disk_dir)?
         .into_iter()
-        .map(open)
+        .map(open_with_len)
         .collect::<Result<Vec<_>>>()?;
-    let mut flipped = 0;
+    let mut flip_count = 0;
     for _ in 0..PROBES_MAX {
-        let (file, bytes) = segments
+        let (file, len) = segments
             .choose(random)
             .context("the disk has no segments")?;
-        let offset = random.random_range(0..(*bytes).max(1));
+        let offset = random.random_range(0..(*len).max(1));
         let mut byte = [0];
         if file.read_at(&mut byte, offset)? == 1 && byte != [0] {
             let bit = random.random_range(0..8);
             file.write_all_at(&[byte[0] ^ 1 << bit], offset)?;
-            flipped += 1;
+            flip_count += 1;
         }
-        if flipped == FLIPS_PER_FAULT {
+        if flip_count == FLIPS_PER_FAULT {
             break;
         }
     }
-    if flipped == 0 {
+    if flip_count == 0 {
         bail!("found no data to corrupt");
     }
-    Ok(format!("{flipped} bits in {} segments", segments.len()))
+    Ok(format!("{flip_count} bits in {} segments", segments.len()))
 }
 
 /// A point-in-time copy of a disk's segments.
@@ -81,11 +81,11 @@ pub struct DiskSnapshot(BTreeMap<PathBuf, Vec<u8>>);
 
 impl DiskSnapshot {
     pub fn take(disk_dir: &Path) -> Result<Self> {
-        let read = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
+        let read_segment = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
         Ok(Self(
             segments(disk_dir)?
                 .into_iter()
-                .map(read)
+                .map(read_segment)
                 .collect::<Result<_>>()?,
         ))
     }
@@ -94,37 +94,44 @@ impl DiskSnapshot {
     /// content is written to another block of the same segment. Returns a summary.
     pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
         let mut changed_blocks = Vec::new();
-        for (path, old) in &self.0 {
-            let new = std::fs::read(path).unwrap_or_default();
-            let blocks = old
+        for (path, old_content) in &self.0 {
+            let new_content = std::fs::read(path).unwrap_or_default();
+            let blocks = old_content
                 .chunks_exact(BLOCK_BYTES)
-                .zip(new.chunks_exact(BLOCK_BYTES))
+                .zip(new_content.chunks_exact(BLOCK_BYTES))
                 .enumerate();
-            let changed = blocks.filter(|(_, (old, new))| old != new);
+            let differing_blocks =
+                blocks.filter(|(_, (old_block, new_block))| old_block != new_block);
             changed_blocks.extend(
-                changed.map(|(block_index, (old, new))| (path, block_index, old, new.to_vec())),
+                differing_blocks.map(|(block_index, (old_block, new_block))| {
+                    (path, block_index, old_block, new_block.to_vec())
+                }),
             );
         }
-        let lost = changed_blocks
+        let lost_blocks = changed_blocks
             .sample(random, MAX_LOST_BLOCKS)
             .collect::<Vec<_>>();
-        for (path, block_index, old, new) in &lost {
-            let file = open(path)?;
+        for (path, block_index, old_block, new_block) in &lost_blocks {
+            let file = open_segment(path)?;
             if misdirect {
                 let last_block = changed_blocks
                     .iter()
-                    .filter(|(other, ..)| other == path)
+                    .filter(|(other_path, ..)| other_path == path)
                     .map(|(_, block_index, ..)| *block_index)
                     .max();
                 let other_block = random.random_range(0..=last_block.unwrap_or(0));
-                file.write_all_at(new, (other_block * BLOCK_BYTES) as u64)?;
+                file.write_all_at(new_block, (other_block * BLOCK_BYTES) as u64)?;
             }
-            file.write_all_at(old, (block_index * BLOCK_BYTES) as u64)?;
+            file.write_all_at(old_block, (block_index * BLOCK_BYTES) as u64)?;
         }
-        if lost.is_empty() {
+        if lost_blocks.is_empty() {
             bail!("nothing was written in the meantime");
         }
-        Ok(format!("{} of {} blocks", lost.len(), changed_blocks.len()))
+        Ok(format!(
+            "{} of {} blocks",
+            lost_blocks.len(),
+            changed_blocks.len()
+        ))
     }
 }
 

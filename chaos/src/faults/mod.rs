@@ -69,63 +69,66 @@ enum Undo {
 pub async fn inject(
     cluster: &Cluster,
     metadata: &Metadata,
-    planned: Vec<PlannedFault>,
+    planned_faults: Vec<PlannedFault>,
     journal: &Journal,
     seed: u64,
 ) -> Vec<InjectedFault> {
     let start = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
-    let injections = planned.into_iter().enumerate().map(|(number, mut fault)| {
-        let mut random = StdRng::seed_from_u64(random.random());
-        async move {
-            sleep_until(start + fault.at).await;
-            if fault.victim.starts_with("meta")
-                && !fault.kind.causes_outage()
-                && random.random_ratio(2, 3)
-            {
-                fault.victim = leader(cluster, metadata, &mut random)
-                    .await
-                    .unwrap_or(fault.victim);
-            }
-            let start_us = journal.now();
-            let injected = match fault.kind {
-                FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
-                    "skipped: losing this store would cost some group its majority, because \
+    let injections = planned_faults
+        .into_iter()
+        .enumerate()
+        .map(|(number, mut fault)| {
+            let mut random = StdRng::seed_from_u64(random.random());
+            async move {
+                sleep_until(start + fault.start_offset).await;
+                if fault.victim.starts_with("meta")
+                    && !fault.kind.causes_outage()
+                    && random.random_ratio(2, 3)
+                {
+                    fault.victim = random_leader_name(cluster, metadata, &mut random)
+                        .await
+                        .unwrap_or(fault.victim);
+                }
+                let start_us = journal.now_us();
+                let start_result = match fault.kind {
+                    FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
+                        "skipped: losing this store would cost some group its majority, because \
                      another replica is not a voter yet"
-                )),
-                FaultKind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
-                    "skipped: a stripe was written while many nodes were down, and would not \
+                    )),
+                    FaultKind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
+                        "skipped: a stripe was written while many nodes were down, and would not \
                      survive the loss of two of its nodes"
-                )),
-                _ => start_fault(cluster, &fault, number as u16, &mut random),
-            };
-            let (happened, mut note) = match &injected {
-                Ok((_, note)) => (true, note.clone()),
-                Err(error) => (false, format!("{error:#}")),
-            };
-            if let Ok((undo_action, _)) = injected
-                && !fault.duration.is_zero()
-            {
-                match undo_action {
-                    Undo::StopThrottling(pid) => slow_down(pid, fault.duration).await,
-                    _ => sleep(fault.duration).await,
+                    )),
+                    _ => start_fault(cluster, &fault, number as u16, &mut random),
+                };
+                let (was_injected, mut note) = match &start_result {
+                    Ok((_, note)) => (true, note.clone()),
+                    Err(error) => (false, format!("{error:#}")),
+                };
+                if let Ok((undo_action, _)) = start_result
+                    && !fault.duration.is_zero()
+                {
+                    match undo_action {
+                        Undo::StopThrottling(pid) => throttle_process(pid, fault.duration).await,
+                        _ => sleep(fault.duration).await,
+                    }
+                    if let Err(error) = undo(cluster, undo_action) {
+                        note = format!("{note}; failed to undo it: {error:#}");
+                    }
                 }
-                if let Err(error) = undo(cluster, undo_action) {
-                    note = format!("{note}; failed to undo it: {error:#}");
+                InjectedFault {
+                    kind: fault.kind,
+                    victim: fault.victim,
+                    at: start_us,
+                    until: journal.now_us(),
+                    note,
+                    happened: was_injected,
                 }
             }
-            InjectedFault {
-                kind: fault.kind,
-                victim: fault.victim,
-                at: start_us,
-                until: journal.now(),
-                note,
-                happened,
-            }
-        }
-    });
+        });
     let mut injections = futures::future::join_all(injections).await;
-    injections.sort_by_key(|injected| injected.at);
+    injections.sort_by_key(|fault| fault.at);
     injections
 }
 
@@ -148,14 +151,18 @@ async fn can_lose_shards(metadata: &Metadata) -> bool {
 
 /// Whether a stripe remains readable after losing any two of the nodes that hold its shards.
 fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
-    let target = |index| row.override_for(index).or_else(|| map.home(row, index));
-    let nodes = ShardIndex::all().filter_map(|index| map.node_of(target(index)?));
+    let disk_of = |index| row.override_for(index).or_else(|| map.home(row, index));
+    let nodes = ShardIndex::all().filter_map(|index| map.node_of(disk_of(index)?));
     node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
 }
 
 /// Returns the process name of the leader of a random group. The leader is matched by address,
 /// because a wiped replica gets a new id.
-async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> Option<String> {
+async fn random_leader_name(
+    cluster: &Cluster,
+    metadata: &Metadata,
+    random: &mut StdRng,
+) -> Option<String> {
     let status = metadata.status().await.ok()?;
     let group = *metadata.index_groups().choose(random)?;
     let leader = status.group(group)?.leader?;
@@ -168,14 +175,14 @@ async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> 
         "meta-{}",
         1 + configured_addresses
             .iter()
-            .position(|configured| configured == address)?
+            .position(|configured_address| configured_address == address)?
     ))
 }
 
 fn undo(cluster: &Cluster, action: Undo) -> Result<()> {
     match action {
         Undo::None => Ok(()),
-        Undo::RestoreSpace(disk) => resize(&disk, SMALL_DISK_BYTES),
+        Undo::RestoreSpace(disk_dir) => resize_tmpfs(&disk_dir, SMALL_DISK_BYTES),
         Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
         Undo::Heal(partition) => cluster
             .network
@@ -195,7 +202,7 @@ fn start_fault(
     let pid = pid
         .and_then(Pid::from_raw)
         .context("the process was not running")?;
-    let process = format!("process {}", pid.as_raw_nonzero());
+    let process_label = format!("process {}", pid.as_raw_nonzero());
     match fault.kind {
         FaultKind::KillNode
         | FaultKind::KillMeta
@@ -203,17 +210,17 @@ fn start_fault(
         | FaultKind::KillMany
         | FaultKind::KillAll => {
             kill_process(pid, Signal::KILL)?;
-            Ok((Undo::None, process))
+            Ok((Undo::None, process_label))
         }
         FaultKind::PauseNode | FaultKind::PauseMeta | FaultKind::PauseGateway => {
             kill_process(pid, Signal::STOP)?;
             Ok((
                 Undo::Resume(pid),
-                format!("{process} for {} ms", fault.duration.as_millis()),
+                format!("{process_label} for {} ms", fault.duration.as_millis()),
             ))
         }
         FaultKind::CutNode | FaultKind::CutMeta | FaultKind::CutGateway => {
-            cut(cluster, fault, number, random)
+            start_partition(cluster, fault, number, random)
         }
         FaultKind::FlipBits => Ok((
             Undo::None,
@@ -222,15 +229,15 @@ fn start_fault(
         FaultKind::SlowNode => Ok((
             Undo::StopThrottling(pid),
             format!(
-                "{process} runs a fifth of the time for {} ms",
+                "{process_label} runs a fifth of the time for {} ms",
                 fault.duration.as_millis()
             ),
         )),
         FaultKind::FillDisk => {
-            let disk = cluster.dir.join(&fault.victim).join("target");
-            resize(&disk, 0)?;
+            let disk_dir = cluster.dir.join(&fault.victim).join("target");
+            resize_tmpfs(&disk_dir, 0)?;
             Ok((
-                Undo::RestoreSpace(disk),
+                Undo::RestoreSpace(disk_dir),
                 format!("disk full for {} ms", fault.duration.as_millis()),
             ))
         }
@@ -243,22 +250,25 @@ fn start_fault(
             wipe(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
         FaultKind::StopGateway => {
-            let point = NAMES
+            let crash_point = NAMES
                 .choose(random)
                 .context("no crash points are defined")?;
-            let point = format!("{point}:{}", random.random_range(1..=CRASH_POINT_HITS_MAX));
-            cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &point)?;
+            let crash_point = format!(
+                "{crash_point}:{}",
+                random.random_range(1..=CRASH_POINT_HITS_MAX)
+            );
+            cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &crash_point)?;
             kill_process(pid, Signal::KILL)?;
             Ok((
                 Undo::None,
-                format!("{process}; after its restart it will crash at {point}"),
+                format!("{process_label}; after its restart it will crash at {crash_point}"),
             ))
         }
     }
 }
 
 /// Throttles a process by alternately stopping and continuing it.
-async fn slow_down(pid: Pid, duration: Duration) {
+async fn throttle_process(pid: Pid, duration: Duration) {
     let deadline = Instant::now() + duration;
     while Instant::now() < deadline && kill_process(pid, Signal::STOP).is_ok() {
         sleep(THROTTLE_DUTY_CYCLE.0).await;
@@ -270,14 +280,14 @@ async fn slow_down(pid: Pid, duration: Duration) {
 }
 
 /// Resizes a small disk, but not below its used size: zero makes the disk full.
-fn resize(disk: &Path, bytes: u64) -> Result<()> {
-    let status =
-        rustix::fs::statvfs(disk).with_context(|| format!("failed to stat {}", disk.display()))?;
-    let used = (status.f_blocks - status.f_bfree) * status.f_frsize;
-    let size = format!("remount,size={}", bytes.max(used));
+fn resize_tmpfs(disk_dir: &Path, bytes: u64) -> Result<()> {
+    let status = rustix::fs::statvfs(disk_dir)
+        .with_context(|| format!("failed to stat {}", disk_dir.display()))?;
+    let used_bytes = (status.f_blocks - status.f_bfree) * status.f_frsize;
+    let mount_options = format!("remount,size={}", bytes.max(used_bytes));
     let output = Command::new("mount")
-        .args(["-o", &size])
-        .arg(disk)
+        .args(["-o", &mount_options])
+        .arg(disk_dir)
         .output()
         .context("failed to run mount")?;
     if !output.status.success() {
@@ -287,7 +297,7 @@ fn resize(disk: &Path, bytes: u64) -> Result<()> {
 }
 
 /// Partitions a process from some or all of the others, in one or both directions.
-fn cut(
+fn start_partition(
     cluster: &Cluster,
     fault: &PlannedFault,
     number: u16,
@@ -299,7 +309,7 @@ fn cut(
         .context("network isolation is not enabled")?;
     let victim = fault.victim.as_str();
     let mut peers: Vec<&str> = cluster
-        .names
+        .process_names
         .iter()
         .map(String::as_str)
         .filter(|name| *name != victim)
@@ -331,14 +341,14 @@ fn cut(
         1 => ("traffic from", inbound.collect()),
         _ => ("traffic to and from", outbound.chain(inbound).collect()),
     };
-    let peer_names = if peers.len() + 1 == cluster.names.len() {
+    let peer_names = if peers.len() + 1 == cluster.process_names.len() {
         "all".to_owned()
     } else {
         peers.join(" ")
     };
-    let cut = network.cut(number, &pairs)?;
+    let partition = network.cut(number, &pairs)?;
     Ok((
-        Undo::Heal(cut),
+        Undo::Heal(partition),
         format!(
             "{direction} {peer_names} is dropped for {} ms",
             fault.duration.as_millis()
@@ -363,32 +373,32 @@ pub fn wipe(dir: &Path) -> Result<String> {
     std::fs::rename(dir, &renamed_dir)
         .with_context(|| format!("failed to move {}", dir.display()))?;
     // Retry, because the process may still be creating files in the directory.
-    let removed = (0..REMOVE_ATTEMPTS)
+    let removal_result = (0..REMOVE_ATTEMPTS)
         .map(|_| std::fs::remove_dir_all(&renamed_dir))
         .find(Result::is_ok);
-    removed.with_context(|| format!("failed to remove {}", renamed_dir.display()))??;
+    removal_result.with_context(|| format!("failed to remove {}", renamed_dir.display()))??;
     Ok("removed its directory while it was running".to_owned())
 }
 
 /// Whether the directory is a mount point.
 pub fn is_mounted(dir: &Path) -> bool {
-    let device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
-    let parent_device = dir.parent().and_then(device);
-    device(dir)
+    let device_of = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
+    let parent_device = dir.parent().and_then(device_of);
+    device_of(dir)
         .is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
 }
 
 /// Waits until `process_count` processes are running, and returns the time taken.
 pub async fn wait_for_processes(
     cluster: &Cluster,
-    processes: usize,
+    process_count: usize,
     timeout: Duration,
 ) -> Result<Duration> {
     let started = Instant::now();
-    while cluster.pids().len() < processes {
+    while cluster.pids().len() < process_count {
         if started.elapsed() > timeout {
             bail!(
-                "only {} of {processes} processes are running after {} s",
+                "only {} of {process_count} processes are running after {} s",
                 cluster.pids().len(),
                 timeout.as_secs()
             );
@@ -401,13 +411,13 @@ pub async fn wait_for_processes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, NodeState, Target, TargetState, plan};
+    use tenfour_placement::{Disk, DiskState, Node, NodeState, plan};
     use tenfour_types::{
-        Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, StripeId, TargetId,
+        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId, StripeId,
     };
 
     #[test]
-    fn stripe_on_few_nodes_is_not_spread() {
+    fn stripe_on_fewer_than_seven_nodes_cannot_survive_two_losses() {
         let mut map = ClusterMap::default();
         for number in 1..=14 {
             let node = Node {
@@ -416,20 +426,20 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(number), node);
-            let target = Target {
+            let disk = Disk {
                 node: NodeId(number),
                 weight: 1,
-                state: TargetState::Up,
+                state: DiskState::Up,
             };
-            map.targets.insert(TargetId(number), target);
+            map.disks.insert(DiskId(number), disk);
         }
         map.groups = plan(&map, 1);
-        let survives_when_on = |nodes: u32| {
-            let placements = ShardIndex::all().zip((1..=nodes).cycle());
+        let survives_on_node_count = |node_count: u32| {
+            let placements = ShardIndex::all().zip((1..=node_count).cycle());
             let overrides = placements
                 .map(|(index, node)| Override {
                     index,
-                    target: TargetId(node),
+                    disk: DiskId(node),
                 })
                 .collect();
             let id = StripeId {
@@ -437,7 +447,7 @@ mod tests {
                 lease: LeaseId(1),
                 counter: 1,
             };
-            let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
+            let (digests, group, epoch) = ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
             let row = StripeRow {
                 id,
                 group,
@@ -449,7 +459,9 @@ mod tests {
             };
             survives_node_losses(&map, &row)
         };
-        assert!(survives_when_on(14) && survives_when_on(10) && survives_when_on(7));
-        assert!(!survives_when_on(6) && !survives_when_on(5));
+        assert!(
+            survives_on_node_count(14) && survives_on_node_count(10) && survives_on_node_count(7)
+        );
+        assert!(!survives_on_node_count(6) && !survives_on_node_count(5));
     }
 }

@@ -30,8 +30,8 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts a proxy in front of the gateway with the given URL.
-    pub async fn start(gateway: &str, seed: u64) -> Result<Self> {
-        let gateway_address = gateway
+    pub async fn start(gateway_url: &str, seed: u64) -> Result<Self> {
+        let gateway_address = gateway_url
             .strip_prefix("http://")
             .context("the gateway URL must start with http://")?
             .to_owned();
@@ -76,8 +76,11 @@ async fn forward(
     may_corrupt: bool,
 ) {
     let mut chunk = vec![0; CHUNK_BYTES];
-    while let Ok(bytes) = reader.read(&mut chunk).await {
-        let Some(chunk) = chunk.get_mut(..bytes).filter(|chunk| !chunk.is_empty()) else {
+    while let Ok(bytes_read) = reader.read(&mut chunk).await {
+        let Some(chunk) = chunk
+            .get_mut(..bytes_read)
+            .filter(|chunk| !chunk.is_empty())
+        else {
             return;
         };
         if random.random_ratio(1, FAULT_ONE_IN.0) {

@@ -31,7 +31,7 @@ pub struct Endpoint {
     /// Registry shared by all endpoints of the run.
     pub versions: VersionRegistry,
     /// The versioned bucket, accessed through the same gateway over HTTP.
-    pub versioned: Option<VersionedBucket>,
+    pub versioned_bucket: Option<VersionedBucket>,
     client: Client,
 }
 
@@ -51,14 +51,14 @@ impl Endpoint {
         Ok(Self {
             name,
             versions,
-            versioned: None,
+            versioned_bucket: None,
             client,
         })
     }
 
     /// Adds access to the versioned bucket, if `address` is an HTTP address.
-    pub fn with_versions(mut self, address: &str) -> Self {
-        self.versioned = VersionedBucket::new(address, self.versions.clone());
+    pub fn with_versioned_bucket(mut self, address: &str) -> Self {
+        self.versioned_bucket = VersionedBucket::new(address, self.versions.clone());
         self
     }
 
@@ -94,9 +94,9 @@ impl Endpoint {
             .put_object(BUCKET, key, &buffer.freeze(), &options)
             .await
         {
-            Ok(stored) if stored.etag.to_string() != value.etag() => Outcome::Wrong(format!(
+            Ok(response) if response.etag.to_string() != value.etag() => Outcome::Wrong(format!(
                 "acknowledged with ETag {}, expected {}",
-                stored.etag,
+                response.etag,
                 value.etag()
             )),
             Ok(_) => Outcome::Done,
@@ -106,17 +106,22 @@ impl Endpoint {
 
     /// Uploads a value in two parts. Calls `before_complete` just before sending
     /// CompleteMultipartUpload.
-    pub async fn put_parts(&self, key: &str, value: Value, on_complete: impl FnOnce()) -> Outcome {
+    pub async fn put_parts(
+        &self,
+        key: &str,
+        value: Value,
+        before_complete: impl FnOnce(),
+    ) -> Outcome {
         let content = value.pattern().to_bytes();
         let part_ends = [PART_BYTES.min(content.len()), content.len()];
         self.versions
             .add(key, value, value.multipart_etag(&part_ends));
-        let upload = match self
+        let upload_id = match self
             .client
             .create_upload(BUCKET, key, &Headers::default(), None)
             .await
         {
-            Ok(upload) => upload,
+            Ok(upload_id) => upload_id,
             Err(error) => return Outcome::Failed(format!("failed to create the upload: {error}")),
         };
         let mut parts = Vec::new();
@@ -124,7 +129,7 @@ impl Endpoint {
             match self
                 .put_part(
                     key,
-                    &upload,
+                    &upload_id,
                     number,
                     content.get(start..end).unwrap_or_default(),
                 )
@@ -136,17 +141,17 @@ impl Endpoint {
                     checksum: None,
                 }),
                 Err(error) => {
-                    let _ = self.client.abort_upload(BUCKET, key, &upload).await;
+                    let _ = self.client.abort_upload(BUCKET, key, &upload_id).await;
                     return Outcome::Failed(format!("part {number}: {error}"));
                 }
             }
         }
-        on_complete();
+        before_complete();
         let options = CompleteOptions::default();
-        let completed = self
+        let completion = self
             .client
-            .complete_upload(BUCKET, key, &upload, &parts, &options);
-        match completed.await {
+            .complete_upload(BUCKET, key, &upload_id, &parts, &options);
+        match completion.await {
             Ok(_) => Outcome::Done,
             Err(error) if error.code() == Some("NoSuchUpload") => Outcome::Wrong(
                 "the upload disappeared before it was completed or aborted".to_owned(),
@@ -158,7 +163,7 @@ impl Endpoint {
     async fn put_part(
         &self,
         key: &str,
-        upload: &str,
+        upload_id: &str,
         number: u32,
         content: &[u8],
     ) -> Result<ETag, Error> {
@@ -166,11 +171,11 @@ impl Endpoint {
         buffer.copy_from_slice(content);
         let body = buffer.freeze();
         let options = PutOptions::default();
-        let stored = self
+        let response = self
             .client
-            .upload_part(BUCKET, key, upload, number, &body, &options)
+            .upload_part(BUCKET, key, upload_id, number, &body, &options)
             .await?;
-        Ok(stored.etag)
+        Ok(response.etag)
     }
 
     pub async fn delete(&self, key: &str) -> Outcome {
@@ -255,11 +260,11 @@ impl Endpoint {
             most: u64::MAX,
             ..ListOptions::default()
         };
-        let listed = match self.client.list(BUCKET, &options).await {
-            Ok(listed) => listed,
+        let listing = match self.client.list(BUCKET, &options).await {
+            Ok(listing) => listing,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let version = |entry: Entry| match entry {
+        let to_version = |entry: Entry| match entry {
             Entry::Object {
                 key, size, etag, ..
             } => self
@@ -268,7 +273,7 @@ impl Endpoint {
                 .map(|value| (key, value)),
             Entry::CommonPrefix(prefix) => Err(format!("unexpected common prefix {prefix}")),
         };
-        match listed.entries.into_iter().map(version).collect() {
+        match listing.entries.into_iter().map(to_version).collect() {
             Ok(versions) => Outcome::Listed(versions),
             Err(problem) => Outcome::Wrong(problem),
         }

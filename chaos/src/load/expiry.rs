@@ -44,7 +44,7 @@ pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
         sleep(Duration::from_millis(day_ms - now_ms() % day_ms)).await;
-        let command = metadata.cluster(ClusterCommand::SetTime { now_ms: now_ms() });
+        let command = metadata.cluster_command(ClusterCommand::SetTime { now_ms: now_ms() });
         let _ = timeout(SET_TIME_TIMEOUT, command).await;
     }
 }
@@ -77,23 +77,23 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     let expiring_records = history
         .iter()
         .filter(|record| record.key.starts_with(PREFIX));
-    let mut writes: HashMap<&str, Vec<&Record>> = HashMap::new();
+    let mut writes_by_key: HashMap<&str, Vec<&Record>> = HashMap::new();
     for record in expiring_records
         .clone()
         .filter(|record| record.action.is_write() && record.outcome == Outcome::Done)
     {
-        writes.entry(&record.key).or_default().push(record);
+        writes_by_key.entry(&record.key).or_default().push(record);
     }
     // Most objects are overwritten within a day, and so cannot expire. Omitting them saves the
     // checkers thousands of cases.
     let is_replaced = |record: &Record, deadline_us: u64| {
-        let mut key_writes = writes.get(record.key.as_str()).into_iter().flatten();
+        let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done
             && key_writes.any(|write| write.began >= record.ended && write.ended <= deadline_us)
     };
     let expirations = expiring_records.filter_map(|record| {
-        let started = record.began.saturating_add(min_age_us);
-        if is_replaced(record, started) {
+        let earliest_expiry_us = record.began.saturating_add(min_age_us);
+        if is_replaced(record, earliest_expiry_us) {
             return None;
         }
         let (action, outcome) = (
@@ -102,8 +102,8 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
         );
         Some(Record {
             action,
-            began: started,
-            ended: started,
+            began: earliest_expiry_us,
+            ended: earliest_expiry_us,
             outcome,
             ..record.clone()
         })

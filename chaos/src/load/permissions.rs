@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 /// Time between permission changes.
 const CHANGE_INTERVAL_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the guest's requests to one gateway.
-const PAUSE_MS: std::ops::Range<u64> = 5..40;
+const REQUEST_PAUSE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The guest's clients, one per gateway, take the following ids.
-const FIRST_CLIENT: u16 = 3000;
+const FIRST_CLIENT_ID: u16 = 3000;
 const SECRET: &str = "a-guest-and-no-more";
 
 /// Runs the workload until `deadline`, with one guest client per gateway.
@@ -36,29 +36,29 @@ pub async fn run(
     deadline: Instant,
 ) {
     // Number of the current guest; 0 until the first exists.
-    let guest = AtomicU32::new(0);
+    let current_guest = AtomicU32::new(0);
     let guest_clients = (1..).zip(&gateways).map(|(number, address)| {
-        let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
-        let user = Guest {
-            number,
+        let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + number) << 40);
+        let guest_client = Guest {
+            gateway_number: number,
             address,
             journal: &journal,
             random,
         };
-        user.run(&guest, deadline)
+        guest_client.run(&current_guest, deadline)
     });
-    let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT) << 40);
+    let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID) << 40);
     let admin = Admin {
         metadata,
         gateways: &gateways,
         journal: &journal,
         random,
     };
-    tokio::join!(admin.run(&guest, deadline), join_all(guest_clients));
+    tokio::join!(admin.run(&current_guest, deadline), join_all(guest_clients));
 }
 
-fn name(guest: u32) -> String {
-    format!("guest-{guest}")
+fn guest_name(guest_number: u32) -> String {
+    format!("guest-{guest_number}")
 }
 
 /// The client that changes the guest's permissions.
@@ -70,12 +70,12 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(mut self, guest: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_guest: &AtomicU32, deadline: Instant) {
         for guest_number in 1.. {
             let mut is_acknowledged = self.set_allowed(guest_number, true).await
                 && self.create_guest_bucket(guest_number).await;
             if is_acknowledged {
-                guest.store(guest_number, Ordering::Relaxed);
+                current_guest.store(guest_number, Ordering::Relaxed);
             }
             let mut is_allowed = true;
             while is_acknowledged && Instant::now() < deadline {
@@ -98,11 +98,11 @@ impl Admin<'_> {
     }
 
     /// Creates the guest's bucket, owned by the guest.
-    async fn create_guest_bucket(&mut self, guest: u32) -> bool {
-        let Some(address) = self.gateways.iter().cycle().nth(guest as usize) else {
+    async fn create_guest_bucket(&mut self, guest_number: u32) -> bool {
+        let Some(address) = self.gateways.iter().cycle().nth(guest_number as usize) else {
             return false;
         };
-        let name = name(guest);
+        let name = guest_name(guest_number);
         let Ok(s3) = S3::new(
             address,
             "us-east-1",
@@ -119,8 +119,8 @@ impl Admin<'_> {
     }
 
     /// Enables or disables the guest. Returns whether the change was acknowledged.
-    async fn set_allowed(&mut self, guest: u32, is_allowed: bool) -> bool {
-        let (access_key, started) = (name(guest), self.journal.now());
+    async fn set_allowed(&mut self, guest_number: u32, is_allowed: bool) -> bool {
+        let (access_key, started) = (guest_name(guest_number), self.journal.now_us());
         let user = User {
             access_key: access_key.clone(),
             secret_key: SECRET.to_owned(),
@@ -130,16 +130,16 @@ impl Admin<'_> {
         };
         let outcome = match self
             .metadata
-            .cluster(ClusterCommand::PutUser { user })
+            .cluster_command(ClusterCommand::PutUser { user })
             .await
         {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(rejection)) => Outcome::Unknown(rejection.to_string()),
             Err(error) => Outcome::Unknown(error.to_string()),
         };
-        let is_done = outcome == Outcome::Done;
+        let is_acknowledged = outcome == Outcome::Done;
         self.journal.add(Record {
-            client: FIRST_CLIENT,
+            client: FIRST_CLIENT_ID,
             endpoint: "metadata".to_owned(),
             key: access_key,
             action: if is_allowed {
@@ -148,28 +148,31 @@ impl Admin<'_> {
                 Action::Forbid
             },
             began: started,
-            ended: self.journal.now(),
+            ended: self.journal.now_us(),
             outcome,
         });
-        is_done
+        is_acknowledged
     }
 }
 
 /// The guest's client for one gateway.
 struct Guest<'a> {
-    number: u16,
+    gateway_number: u16,
     address: &'a str,
     journal: &'a Journal,
     random: StdRng,
 }
 
 impl Guest<'_> {
-    async fn run(mut self, guest: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_guest: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
-            sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
-            let guest = guest.load(Ordering::Relaxed);
-            if guest > 0 {
-                self.try_read(name(guest)).await;
+            sleep(Duration::from_millis(
+                self.random.random_range(REQUEST_PAUSE_MS),
+            ))
+            .await;
+            let guest_number = current_guest.load(Ordering::Relaxed);
+            if guest_number > 0 {
+                self.try_read(guest_name(guest_number)).await;
             }
         }
     }
@@ -184,7 +187,7 @@ impl Guest<'_> {
         ) else {
             return;
         };
-        let started = self.journal.now();
+        let started = self.journal.now_us();
         let outcome = match timeout(
             REQUEST_TIMEOUT,
             s3.ask("GET", Some("nothing"), &[], &[], String::new()),
@@ -196,12 +199,12 @@ impl Guest<'_> {
             Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
-            client: FIRST_CLIENT + self.number,
-            endpoint: format!("gateway-{}", self.number),
+            client: FIRST_CLIENT_ID + self.gateway_number,
+            endpoint: format!("gateway-{}", self.gateway_number),
             key: name,
             action: Action::Use,
             began: started,
-            ended: self.journal.now(),
+            ended: self.journal.now_us(),
             outcome,
         });
     }

@@ -20,7 +20,7 @@ pub struct ClientStats {
     /// Longest latency of a request, including its retries.
     pub max_latency: Duration,
     /// Requests that never succeeded, with the reasons.
-    pub failed: Vec<String>,
+    pub failures: Vec<String>,
 }
 
 impl ClientStats {
@@ -28,7 +28,7 @@ impl ClientStats {
         self.requests += other.requests;
         self.retries += other.retries;
         self.max_latency = self.max_latency.max(other.max_latency);
-        self.failed.extend(other.failed);
+        self.failures.extend(other.failures);
         self
     }
 }
@@ -45,7 +45,7 @@ pub async fn run(mut worker: Worker, stop: watch::Receiver<bool>) -> ClientStats
             if started.elapsed() >= RETRY_TIMEOUT {
                 let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
                 stats
-                    .failed
+                    .failures
                     .push(format!("{kind} {key} through {endpoint}: {reason}"));
                 break;
             }
@@ -70,7 +70,7 @@ mod tests {
             requests: 3,
             retries: 1,
             max_latency: Duration::from_secs(2),
-            failed: vec!["a".to_owned()],
+            failures: vec!["a".to_owned()],
         };
         let second = ClientStats {
             requests: 4,
@@ -83,7 +83,7 @@ mod tests {
                 merged.requests,
                 merged.retries,
                 merged.max_latency.as_secs(),
-                merged.failed.len()
+                merged.failures.len()
             ),
             (7, 1, 2, 1)
         );

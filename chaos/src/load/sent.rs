@@ -7,14 +7,14 @@ use tenfour_client::native::{ETag, parse_etag};
 
 /// Maps the ETag of every version sent to its key and value, and each value back to its ETag.
 #[derive(Clone, Default)]
-pub struct VersionRegistry(Arc<Mutex<State>>);
+pub struct VersionRegistry(Arc<Mutex<RegistryState>>);
 
 #[derive(Default)]
-struct State {
+struct RegistryState {
     by_etag: HashMap<String, (String, Value)>,
-    etags: HashMap<Value, String>,
+    etag_by_value: HashMap<Value, String>,
     /// Version ids by key, in the order in which they were recorded.
-    ids: HashMap<String, Vec<(Value, String)>>,
+    version_ids_by_key: HashMap<String, Vec<(Value, String)>>,
 }
 
 impl VersionRegistry {
@@ -22,14 +22,14 @@ impl VersionRegistry {
     pub fn add(&self, key: &str, value: Value, etag: String) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.by_etag.insert(etag.clone(), (key.to_owned(), value));
-        state.etags.insert(value, etag);
+        state.etag_by_value.insert(value, etag);
     }
 
     /// Records the id that the store reported for a version of `key`. Fails if ids and versions do
     /// not map one to one.
     pub fn record_id(&self, key: &str, value: Value, id: &str) -> Result<(), String> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let ids = state.ids.entry(key.to_owned()).or_default();
+        let ids = state.version_ids_by_key.entry(key.to_owned()).or_default();
         match ids
             .iter()
             .find(|(other_value, other_id)| *other_value == value || other_id == id)
@@ -49,13 +49,20 @@ impl VersionRegistry {
     /// recorded.
     pub fn version_ids(&self, key: &str) -> Vec<(Value, String)> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.ids.get(key).cloned().unwrap_or_default()
+        state
+            .version_ids_by_key
+            .get(key)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns the ETag of a registered version.
     pub fn etag(&self, value: Value) -> Option<ETag> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.etags.get(&value).and_then(|etag| parse_etag(etag))
+        state
+            .etag_by_value
+            .get(&value)
+            .and_then(|etag| parse_etag(etag))
     }
 
     /// Finds the version of `key` with this ETag and size.

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// Time between policy changes.
 const POLICY_CHANGE_INTERVAL_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the visitor's requests to one gateway.
-const PAUSE_MS: std::ops::Range<u64> = 5..40;
+const REQUEST_PAUSE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The visitor's clients, one per gateway, take the following ids.
 const FIRST_CLIENT_ID: u16 = 3100;
@@ -39,40 +39,47 @@ pub async fn run(
     deadline: Instant,
 ) {
     // Number of the current bucket; 0 until the first exists.
-    let bucket = AtomicU32::new(0);
-    let random =
+    let current_bucket = AtomicU32::new(0);
+    let rng_for_client =
         |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + number) << 40);
-    let visits = (1..).zip(&gateways).map(|(number, address)| {
+    let visitor_clients = (1..).zip(&gateways).map(|(number, address)| {
         let visitor = Visitor {
-            number,
+            gateway_number: number,
             address,
             journal: &journal,
-            random: random(number),
+            random: rng_for_client(number),
         };
-        visitor.run(&bucket, deadline)
+        visitor.run(&current_bucket, deadline)
     });
     let admin = Admin {
         metadata,
         gateways: &gateways,
         journal: &journal,
-        random: random(0),
+        random: rng_for_client(0),
     };
-    tokio::join!(admin.run(&bucket, deadline), join_all(visits));
+    tokio::join!(
+        admin.run(&current_bucket, deadline),
+        join_all(visitor_clients)
+    );
 }
 
 fn object_key(prefix: u8) -> String {
     format!("{prefix}/object")
 }
 
-fn bucket_name(bucket: u32) -> String {
-    format!("{BUCKET}-shared-{bucket}")
+fn bucket_name(bucket_number: u32) -> String {
+    format!("{BUCKET}-shared-{bucket_number}")
 }
 
-fn s3_client(address: &str, bucket: u32, (access_key, secret_key): (&str, &str)) -> Option<S3> {
+fn s3_client(
+    address: &str,
+    bucket_number: u32,
+    (access_key, secret_key): (&str, &str),
+) -> Option<S3> {
     S3::new(
         address,
         "us-east-1",
-        &bucket_name(bucket),
+        &bucket_name(bucket_number),
         access_key,
         secret_key,
     )
@@ -82,9 +89,9 @@ fn s3_client(address: &str, bucket: u32, (access_key, secret_key): (&str, &str))
 /// Builds a policy that allows the visitor exactly the operations in `allowed_operations`. It has
 /// either one Allow per operation, or a blanket Allow and one Deny for every other operation.
 /// Returns `None` if there would be no statements.
-pub fn policy(
+pub fn build_policy(
     bucket: &str,
-    allowed: &[VisitorOperation],
+    allowed_operations: &[VisitorOperation],
     use_deny_statements: bool,
 ) -> Option<String> {
     let statement = |effect: &str, (action, resource): (&str, &str)| {
@@ -100,7 +107,7 @@ pub fn policy(
     let statements: Vec<String> = if use_deny_statements {
         let deny_statements = VisitorOperation::ALL
             .iter()
-            .filter(|operation| !allowed.contains(operation))
+            .filter(|operation| !allowed_operations.contains(operation))
             .map(action_and_resource);
         let deny_statements =
             deny_statements.map(|(action, resource)| statement("Deny", (action, &resource)));
@@ -108,7 +115,7 @@ pub fn policy(
             .chain([statement("Allow", ("s3:*Object", ""))])
             .collect()
     } else {
-        allowed
+        allowed_operations
             .iter()
             .map(action_and_resource)
             .map(|(action, resource)| statement("Allow", (action, &resource)))
@@ -131,7 +138,7 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(mut self, bucket: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_bucket: &AtomicU32, deadline: Instant) {
         while !self.add_visitor().await {
             self.pause().await;
             if Instant::now() >= deadline {
@@ -142,7 +149,7 @@ impl Admin<'_> {
             let mut is_acknowledged =
                 self.create_bucket(bucket_number).await && self.change_policy(bucket_number).await;
             if is_acknowledged {
-                bucket.store(bucket_number, Ordering::Relaxed);
+                current_bucket.store(bucket_number, Ordering::Relaxed);
             }
             while is_acknowledged && Instant::now() < deadline {
                 self.pause().await;
@@ -178,7 +185,7 @@ impl Admin<'_> {
         };
         matches!(
             self.metadata
-                .cluster(ClusterCommand::PutUser { user })
+                .cluster_command(ClusterCommand::PutUser { user })
                 .await,
             Ok(Ok(_))
         )
@@ -186,38 +193,46 @@ impl Admin<'_> {
 
     /// Creates a bucket owned by root, with an object under each prefix: without list permission,
     /// reading a missing key would be denied.
-    async fn create_bucket(&mut self, bucket: u32) -> bool {
-        let Some(s3) = s3_client(self.random_gateway(), bucket, KEYS) else {
+    async fn create_bucket(&mut self, bucket_number: u32) -> bool {
+        let Some(s3) = s3_client(self.random_gateway(), bucket_number, KEYS) else {
             return false;
         };
-        let fill = async {
+        let create_and_fill = async {
             s3.create_bucket().await?;
             for prefix in PREFIXES {
                 s3.put(&object_key(prefix), String::new()).await?;
             }
             Ok::<_, ClientError>(())
         };
-        matches!(timeout(REQUEST_TIMEOUT, fill).await, Ok(Ok(())))
+        matches!(timeout(REQUEST_TIMEOUT, create_and_fill).await, Ok(Ok(())))
     }
 
     /// Replaces or deletes the bucket's policy. Returns whether the change was acknowledged.
-    async fn change_policy(&mut self, bucket: u32) -> bool {
-        let allowed: Vec<VisitorOperation> = VisitorOperation::ALL
+    async fn change_policy(&mut self, bucket_number: u32) -> bool {
+        let allowed_operations: Vec<VisitorOperation> = VisitorOperation::ALL
             .into_iter()
             .filter(|_| self.random.random_bool(0.5))
             .collect();
-        let text = policy(&bucket_name(bucket), &allowed, self.random.random_bool(0.3));
-        let Some(s3) = s3_client(self.random_gateway(), bucket, KEYS) else {
+        let policy_text = build_policy(
+            &bucket_name(bucket_number),
+            &allowed_operations,
+            self.random.random_bool(0.3),
+        );
+        let Some(s3) = s3_client(self.random_gateway(), bucket_number, KEYS) else {
             return false;
         };
-        let method = if text.is_some() { "PUT" } else { "DELETE" };
-        let started = self.journal.now();
+        let method = if policy_text.is_some() {
+            "PUT"
+        } else {
+            "DELETE"
+        };
+        let started = self.journal.now_us();
         let request = s3.ask(
             method,
             None,
             &[("policy", "")],
             &[],
-            text.unwrap_or_default(),
+            policy_text.unwrap_or_default(),
         );
         let outcome = match timeout(REQUEST_TIMEOUT, request).await {
             Ok(Ok(_)) => Outcome::Done,
@@ -228,10 +243,10 @@ impl Admin<'_> {
         self.journal.add(Record {
             client: FIRST_CLIENT_ID,
             endpoint: "a gateway".to_owned(),
-            key: bucket_name(bucket),
-            action: Action::Share(allowed),
+            key: bucket_name(bucket_number),
+            action: Action::Share(allowed_operations),
             began: started,
-            ended: self.journal.now(),
+            ended: self.journal.now_us(),
             outcome,
         });
         is_acknowledged
@@ -240,33 +255,36 @@ impl Admin<'_> {
 
 /// The visitor's client for one gateway.
 struct Visitor<'a> {
-    number: u16,
+    gateway_number: u16,
     address: &'a str,
     journal: &'a Journal,
     random: StdRng,
 }
 
 impl Visitor<'_> {
-    async fn run(mut self, bucket: &AtomicU32, deadline: Instant) {
+    async fn run(mut self, current_bucket: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
-            sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
+            sleep(Duration::from_millis(
+                self.random.random_range(REQUEST_PAUSE_MS),
+            ))
+            .await;
             let operation =
                 VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
-            let bucket = bucket.load(Ordering::Relaxed);
-            if let Some(s3) =
-                s3_client(self.address, bucket, VISITOR_CREDENTIALS).filter(|_| bucket > 0)
+            let bucket_number = current_bucket.load(Ordering::Relaxed);
+            if let Some(s3) = s3_client(self.address, bucket_number, VISITOR_CREDENTIALS)
+                .filter(|_| bucket_number > 0)
             {
-                self.visit(&s3, operation).await;
+                self.attempt_operation(&s3, operation).await;
             }
         }
     }
 
-    async fn visit(&self, s3: &S3, operation: VisitorOperation) {
+    async fn attempt_operation(&self, s3: &S3, operation: VisitorOperation) {
         let (method, key) = match operation {
             VisitorOperation::Read(prefix) => ("GET", object_key(prefix)),
             VisitorOperation::Write(prefix) => ("PUT", object_key(prefix)),
         };
-        let started = self.journal.now();
+        let started = self.journal.now_us();
         let outcome = match timeout(
             REQUEST_TIMEOUT,
             s3.ask(method, Some(&key), &[], &[], String::new()),
@@ -278,12 +296,12 @@ impl Visitor<'_> {
             Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
-            client: FIRST_CLIENT_ID + self.number,
-            endpoint: format!("gateway-{}", self.number),
+            client: FIRST_CLIENT_ID + self.gateway_number,
+            endpoint: format!("gateway-{}", self.gateway_number),
             key: s3.bucket().to_owned(),
             action: Action::Visit(operation),
             began: started,
-            ended: self.journal.now(),
+            ended: self.journal.now_us(),
             outcome,
         });
     }
@@ -311,16 +329,18 @@ mod tests {
             ..Principal::anonymous()
         };
         for (mask, use_deny_statements) in (0..16).flat_map(|mask| [(mask, false), (mask, true)]) {
-            let allowed: Vec<VisitorOperation> = (0..)
+            let allowed_operations: Vec<VisitorOperation> = (0..)
                 .zip(VisitorOperation::ALL)
                 .filter(|(bit, _)| mask >> bit & 1 == 1)
                 .map(|(_, operation)| operation)
                 .collect();
-            let policy = policy("b", &allowed, use_deny_statements).map(|text| NamedPolicy {
-                name: "the policy".to_owned(),
-                policy: Policy::parse_bucket(&text, "b").unwrap(),
+            let policy = build_policy("b", &allowed_operations, use_deny_statements).map(|text| {
+                NamedPolicy {
+                    name: "the policy".to_owned(),
+                    policy: Policy::parse_bucket(&text, "b").unwrap(),
+                }
             });
-            assert!(policy.is_some() || allowed.is_empty());
+            assert!(policy.is_some() || allowed_operations.is_empty());
             for operation in VisitorOperation::ALL {
                 let (action, prefix) = match operation {
                     VisitorOperation::Read(prefix) => ("s3:GetObject", prefix),
@@ -339,8 +359,8 @@ mod tests {
                 };
                 assert_eq!(
                     decide(&policies, &request).is_allowed,
-                    allowed.contains(&operation),
-                    "{allowed:?} {use_deny_statements} {operation:?}"
+                    allowed_operations.contains(&operation),
+                    "{allowed_operations:?} {use_deny_statements} {operation:?}"
                 );
             }
         }

@@ -92,12 +92,12 @@ mod tests {
         assert_eq!(value.pattern().to_bytes(), value.0.to_le_bytes().as_slice());
         assert_ne!(value, Value::new(3, 10, 8));
         assert_ne!(value, Value::new(4, 9, 8));
-        let content = Value::new(1, 1, 5000);
+        let larger_value = Value::new(1, 1, 5000);
         assert_eq!(
-            content.etag(),
-            hex(&Md5::digest(content.pattern().to_bytes()))
+            larger_value.etag(),
+            hex(&Md5::digest(larger_value.pattern().to_bytes()))
         );
-        assert!(content.multipart_etag(&[2500, 5000]).ends_with("-2"));
+        assert!(larger_value.multipart_etag(&[2500, 5000]).ends_with("-2"));
         let marker = Value::marker(3, 9);
         assert!(marker.is_marker() && !value.is_marker() && marker != Value::marker(3, 10));
     }

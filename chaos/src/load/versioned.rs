@@ -13,7 +13,7 @@ use tenfour_client::{Answer, ClientError, S3};
 
 const BUCKET: &str = "chaos-versions";
 /// Number of keys whose versions can be deleted.
-pub const UNLOCKED_KEYS: u32 = 4;
+pub const UNLOCKED_KEY_COUNT: u32 = 4;
 /// Keys whose versions are locked, one for each kind of lock.
 pub const LOCKED_KEYS: [(&str, Lock); 3] = [
     ("held/0", Lock::LegalHold),
@@ -37,16 +37,16 @@ pub enum Lock {
 pub fn lock_for_key(key: &str) -> Option<Lock> {
     LOCKED_KEYS
         .iter()
-        .find(|(locked, _)| *locked == key)
+        .find(|(locked_key, _)| *locked_key == key)
         .map(|(_, lock)| *lock)
 }
 
 /// Returns all keys of the versioned bucket.
 pub fn keys() -> Vec<String> {
-    let locked = LOCKED_KEYS.iter().map(|(key, _)| (*key).to_owned());
-    (0..UNLOCKED_KEYS)
+    let locked_keys = LOCKED_KEYS.iter().map(|(key, _)| (*key).to_owned());
+    (0..UNLOCKED_KEY_COUNT)
         .map(|number| format!("version/{number}"))
-        .chain(locked)
+        .chain(locked_keys)
         .collect()
 }
 
@@ -66,14 +66,14 @@ impl VersionedBucket {
     /// Returns `None` if `address` is not an HTTP address.
     pub fn new(address: &str, versions: VersionRegistry) -> Option<Self> {
         Some(Self {
-            s3: client(address).ok()?,
+            s3: new_client(address).ok()?,
             versions,
         })
     }
 
     /// Creates the bucket through the gateway at `address`.
     pub async fn create(address: &str) -> Result<()> {
-        let s3 = client(address)?;
+        let s3 = new_client(address)?;
         match s3
             .ask(
                 "PUT",
@@ -88,9 +88,16 @@ impl VersionedBucket {
             Err(error) if error_code(&error) == "BucketAlreadyOwnedByYou" => {}
             Err(error) => bail!("failed to create the versioned bucket: {error}"),
         }
-        let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-        s3.ask("PUT", None, &[("versioning", "")], &[], enabled.to_owned())
-            .await?;
+        let versioning_config =
+            "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+        s3.ask(
+            "PUT",
+            None,
+            &[("versioning", "")],
+            &[],
+            versioning_config.to_owned(),
+        )
+        .await?;
         Ok(())
     }
 
@@ -98,7 +105,7 @@ impl VersionedBucket {
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
         self.versions.add(key, value, etag.clone());
-        let lock: &[(&str, &str)] = match lock_for_key(key) {
+        let lock_headers: &[(&str, &str)] = match lock_for_key(key) {
             None => &[],
             Some(Lock::LegalHold) => &[("x-amz-object-lock-legal-hold", "ON")],
             Some(Lock::Governance) => &[
@@ -111,15 +118,15 @@ impl VersionedBucket {
             ],
         };
         let expected_etag = match condition {
-            Condition::Is(expected_etag) => self
+            Condition::Is(expected_value) => self
                 .versions
-                .etag(expected_etag)
+                .etag(expected_value)
                 .map(|etag| format!("\"{etag}\"")),
             _ => None,
         };
         let md5 = value.content_md5();
         // A PUT with object lock settings requires a checksum.
-        let mut headers = [&[("content-md5", &*md5)], lock].concat();
+        let mut headers = [&[("content-md5", &*md5)], lock_headers].concat();
         match (condition, &expected_etag) {
             (Condition::Absent, _) => headers.push(("if-none-match", "*")),
             (_, Some(expected_etag)) => headers.push(("if-match", expected_etag)),
@@ -157,7 +164,7 @@ impl VersionedBucket {
     /// Records the new version's id.
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response
-            .header(VERSION_ID)
+            .header(VERSION_ID_HEADER)
             .map(|id| self.versions.record_id(key, version, id))
         {
             Some(Ok(())) => Outcome::Done,
@@ -194,7 +201,7 @@ impl VersionedBucket {
         let (Some(etag), Some(size)) = (etag, size.and_then(|size| size.parse().ok())) else {
             return Outcome::Wrong("missing ETag or size".to_owned());
         };
-        let Some(version_id) = response.header(VERSION_ID) else {
+        let Some(version_id) = response.header(VERSION_ID_HEADER) else {
             return Outcome::Wrong("missing version id".to_owned());
         };
         let observed = self.versions.find(key, etag, size).and_then(|observed| {
@@ -208,8 +215,8 @@ impl VersionedBucket {
                 ));
             }
             match version {
-                Some(requested) if requested != observed => {
-                    Err(format!("got {observed:?}, requested {requested:?}"))
+                Some(requested_version) if requested_version != observed => {
+                    Err(format!("got {observed:?}, requested {requested_version:?}"))
                 }
                 _ => Ok(observed),
             }
@@ -221,7 +228,7 @@ impl VersionedBucket {
         self.versions
             .version_ids(key)
             .into_iter()
-            .find(|(candidate, _)| *candidate == version)
+            .find(|(known_version, _)| *known_version == version)
             .map(|(_, id)| id)
     }
 
@@ -270,12 +277,12 @@ impl VersionedBucket {
         let entries = entries
             .iter()
             .flat_map(|page| xml_elements(page, "Contents"));
-        let entry = |entry: &str| {
-            self.entry(entry)
+        let parse_object = |entry: &str| {
+            self.parse_entry(entry)
                 .map(|(key, value)| (key.to_owned(), value))
         };
         entries
-            .map(entry)
+            .map(parse_object)
             .collect::<Result<_, _>>()
             .map_or_else(Outcome::Wrong, Outcome::Listed)
     }
@@ -302,22 +309,25 @@ impl VersionedBucket {
                     .map(|entry| (entry, true)),
             )
         });
-        let entry = |(entry, is_marker)| {
-            let id = text(entry, "VersionId").ok_or("missing version id")?;
+        let parse_version = |(entry, is_marker)| {
+            let id = xml_text(entry, "VersionId").ok_or("missing version id")?;
             let (key, version) = if is_marker {
-                let key = text(entry, "Key").ok_or("delete marker without a key")?;
-                let candidate = self
+                let key = xml_text(entry, "Key").ok_or("delete marker without a key")?;
+                let known_marker = self
                     .versions
                     .version_ids(key)
                     .into_iter()
-                    .find(|(_, candidate)| candidate == id);
-                (key, candidate.map(|(marker, _)| marker).unwrap_or_default())
+                    .find(|(_, candidate_id)| candidate_id == id);
+                (
+                    key,
+                    known_marker.map(|(marker, _)| marker).unwrap_or_default(),
+                )
             } else {
-                let (key, version) = self.entry(entry)?;
+                let (key, version) = self.parse_entry(entry)?;
                 self.versions.record_id(key, version, id)?;
                 (key, version)
             };
-            let is_latest = text(entry, "IsLatest") == Some("true");
+            let is_latest = xml_text(entry, "IsLatest") == Some("true");
             Ok::<_, String>(ListedVersion {
                 key: key.to_owned(),
                 version,
@@ -325,16 +335,16 @@ impl VersionedBucket {
             })
         };
         entries
-            .map(entry)
+            .map(parse_version)
             .collect::<Result<_, _>>()
             .map_or_else(Outcome::Wrong, Outcome::ListedVersions)
     }
 
     /// Parses the key and version from a listing element.
-    fn entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
-        let key = text(entry, "Key").ok_or("object without a key")?;
-        let etag = text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
-        let size = text(entry, "Size").and_then(|size| size.parse().ok());
+    fn parse_entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
+        let key = xml_text(entry, "Key").ok_or("object without a key")?;
+        let etag = xml_text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
+        let size = xml_text(entry, "Size").and_then(|size| size.parse().ok());
         let (Some(etag), Some(size)) = (etag.as_deref().and_then(parse_etag), size) else {
             return Err(format!("{key} has no ETag or size"));
         };
@@ -355,11 +365,13 @@ impl VersionedBucket {
             query.extend(
                 pagination_params
                     .iter()
-                    .filter_map(|(name, parameter)| Some((*parameter, text(last_page, name)?))),
+                    .filter_map(|(element_name, parameter)| {
+                        Some((*parameter, xml_text(last_page, element_name)?))
+                    }),
             );
             let response = self.s3.ask("GET", None, &query, &[], no_body()).await?;
             let page = String::from_utf8_lossy(&response.body).into_owned();
-            let is_last = text(&page, "IsTruncated") != Some("true");
+            let is_last = xml_text(&page, "IsTruncated") != Some("true");
             pages.push(page);
             if is_last {
                 return Ok(pages);
@@ -368,9 +380,9 @@ impl VersionedBucket {
     }
 }
 
-const VERSION_ID: &str = "x-amz-version-id";
+const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
-fn client(address: &str) -> Result<S3, ClientError> {
+fn new_client(address: &str) -> Result<S3, ClientError> {
     S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1)
 }
 
@@ -379,24 +391,24 @@ fn no_body() -> String {
 }
 
 /// Returns the text of the first element with this name. The workload's keys need no unescaping.
-fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+fn xml_text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
 }
 
 /// Returns all elements with this name.
 fn xml_elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
-    let (start, end) = (format!("<{name}>"), format!("</{name}>"));
-    xml.split(&start)
+    let (start_tag, end_tag) = (format!("<{name}>"), format!("</{name}>"));
+    xml.split(&start_tag)
         .skip(1)
-        .filter_map(|rest| rest.split_once(&end).map(|(element, _)| element))
+        .filter_map(|rest| rest.split_once(&end_tag).map(|(element, _)| element))
         .collect()
 }
 
 /// Returns the S3 error code, or an empty string if there is none.
 pub(super) fn error_code(error: &ClientError) -> &str {
     match error {
-        ClientError::Status { text: body, .. } => text(body, "Code").unwrap_or_default(),
+        ClientError::Status { text: body, .. } => xml_text(body, "Code").unwrap_or_default(),
         _ => "",
     }
 }
@@ -404,7 +416,7 @@ pub(super) fn error_code(error: &ClientError) -> &str {
 /// Classifies a write error. The outcome is `Failed` only if the write certainly did not take
 /// effect.
 fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
-    let is_certain = match error {
+    let is_definite_failure = match error {
         ClientError::Status { status, .. } => {
             !status.is_server_error() || !matches!(error_code(error), "" | "InternalError")
         }
@@ -413,7 +425,7 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
     };
     match error_code(error) {
         "PreconditionFailed" | "NoSuchKey" if has_condition => Outcome::Refused,
-        _ if is_certain => Outcome::Failed(error.to_string()),
+        _ if is_definite_failure => Outcome::Failed(error.to_string()),
         _ => Outcome::Unknown(error.to_string()),
     }
 }

@@ -5,7 +5,7 @@ use crate::load::endpoint::{BYTES_MAX, Endpoint, PART_BYTES};
 use crate::load::expiry;
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::{BYTES_MIN, Value};
-use crate::load::versioned::{LOCKED_KEYS, UNLOCKED_KEYS, VersionedBucket, is_versioned};
+use crate::load::versioned::{LOCKED_KEYS, UNLOCKED_KEY_COUNT, VersionedBucket, is_versioned};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::HashMap;
@@ -15,12 +15,12 @@ use tenfour_client::native::Range;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Number of heavily contended keys.
-const HOT_KEYS: u32 = 8;
+const HOT_KEY_COUNT: u32 = 8;
 /// Number of rarely accessed keys.
-const COLD_KEYS: u32 = 60;
+const COLD_KEY_COUNT: u32 = 60;
 /// Number of keys that are written once, early, and then only read, while the objects that share
 /// their stripes are replaced.
-const WRITE_ONCE_KEYS: u32 = 8;
+const WRITE_ONCE_KEY_COUNT: u32 = 8;
 /// Size of a body that is small enough to share a stripe with others.
 const SMALL_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
@@ -31,7 +31,7 @@ const RECENT_VERSIONS: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between a client's operations.
-const PAUSE_MS: std::ops::Range<u64> = 5..60;
+const OPERATION_PAUSE_MS: std::ops::Range<u64> = 5..60;
 
 /// The shared history of all clients, and the clock for its timestamps.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ impl Default for Journal {
 
 impl Journal {
     /// Returns the microseconds since the journal was created.
-    pub fn now(&self) -> u64 {
+    pub fn now_us(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
@@ -73,22 +73,22 @@ impl Journal {
 
 /// Returns all keys of the unversioned bucket.
 pub fn keys() -> Vec<String> {
-    let numbered = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
-    let permanent = numbered("hot", HOT_KEYS)
-        .chain(numbered("cold", COLD_KEYS))
-        .chain(numbered("kept", WRITE_ONCE_KEYS));
-    permanent.chain(expiry::keys()).collect()
+    let numbered_keys = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
+    let non_expiring_keys = numbered_keys("hot", HOT_KEY_COUNT)
+        .chain(numbered_keys("cold", COLD_KEY_COUNT))
+        .chain(numbered_keys("kept", WRITE_ONCE_KEY_COUNT));
+    non_expiring_keys.chain(expiry::keys()).collect()
 }
 
 /// A workload client.
 pub struct Worker {
     /// Client id, which is embedded in the values that it writes.
-    pub client: u16,
+    pub client_id: u16,
     pub endpoint: Endpoint,
     pub journal: Journal,
     random: StdRng,
     sequence: u32,
-    last_seen: HashMap<String, Value>,
+    last_seen_values: HashMap<String, Value>,
     bytes_max: u64,
 }
 
@@ -96,12 +96,12 @@ impl Worker {
     pub fn new(client: u16, endpoint: Endpoint, journal: Journal, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed ^ (u64::from(client) + 1) << 40);
         Self {
-            client,
+            client_id: client,
             endpoint,
             journal,
             random,
             sequence: 0,
-            last_seen: HashMap::new(),
+            last_seen_values: HashMap::new(),
             bytes_max: BYTES_MAX,
         }
     }
@@ -124,7 +124,7 @@ impl Worker {
     /// Chooses the next key and action.
     pub(super) fn next_request(&mut self) -> (String, Action) {
         let is_versioned_request =
-            self.endpoint.versioned.is_some() && self.random.random_ratio(1, 3);
+            self.endpoint.versioned_bucket.is_some() && self.random.random_ratio(1, 3);
         if is_versioned_request {
             self.choose_versioned()
         } else {
@@ -152,19 +152,22 @@ impl Worker {
 
     /// Sleeps for a random time between operations.
     pub(super) async fn pause(&mut self) {
-        sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
+        sleep(Duration::from_millis(
+            self.random.random_range(OPERATION_PAUSE_MS),
+        ))
+        .await;
     }
 
     fn choose_unversioned(&mut self) -> (String, Action) {
-        if self.endpoint.versioned.is_some() && self.random.random_ratio(1, 6) {
+        if self.endpoint.versioned_bucket.is_some() && self.random.random_ratio(1, 6) {
             return self.choose_expiring();
         }
         let key = match self.random.random_range(0..20) {
             0..2 => return self.choose_write_once(),
-            2..15 => format!("hot/{}", self.random.random_range(0..HOT_KEYS)),
-            _ => format!("cold/{}", self.random.random_range(0..COLD_KEYS)),
+            2..15 => format!("hot/{}", self.random.random_range(0..HOT_KEY_COUNT)),
+            _ => format!("cold/{}", self.random.random_range(0..COLD_KEY_COUNT)),
         };
-        let put = |value, condition| Action::Put {
+        let put_action = |value, condition| Action::Put {
             value,
             condition,
             parts: false,
@@ -173,19 +176,19 @@ impl Worker {
             0..24 => Action::Get,
             24..34 => Action::GetRange,
             34..42 => Action::Head,
-            42..64 => put(self.random_value(), Condition::None),
-            64..73 => put(self.random_value(), Condition::Absent),
+            42..64 => put_action(self.random_value(), Condition::None),
+            64..73 => put_action(self.random_value(), Condition::Absent),
             73..83 => {
-                let seen = self.last_seen.get(&key).copied();
-                put(
+                let last_value = self.last_seen_values.get(&key).copied();
+                put_action(
                     self.random_value(),
-                    seen.map_or(Condition::None, Condition::Is),
+                    last_value.map_or(Condition::None, Condition::Is),
                 )
             }
             83..94 => Action::Delete,
             94..98 => Action::List,
             _ if self.bytes_max <= PART_BYTES as u64 + 1 => {
-                put(self.random_value(), Condition::None)
+                put_action(self.random_value(), Condition::None)
             }
             _ => {
                 let bytes = self
@@ -212,7 +215,7 @@ impl Worker {
         (
             key,
             if is_put {
-                self.put_small(Condition::None)
+                self.small_put_action(Condition::None)
             } else {
                 Action::Get
             },
@@ -220,12 +223,12 @@ impl Worker {
     }
 
     fn choose_write_once(&mut self) -> (String, Action) {
-        let key = format!("kept/{}", self.random.random_range(0..WRITE_ONCE_KEYS));
+        let key = format!("kept/{}", self.random.random_range(0..WRITE_ONCE_KEY_COUNT));
         let is_put = self.random.random_ratio(1, 3);
         (
             key,
             if is_put {
-                self.put_small(Condition::Absent)
+                self.small_put_action(Condition::Absent)
             } else {
                 Action::Get
             },
@@ -237,12 +240,15 @@ impl Worker {
         if let Some((key, _)) = LOCKED_KEYS.get(locked_index) {
             return ((*key).to_owned(), self.choose_locked(key));
         }
-        let key = format!("version/{}", self.random.random_range(0..UNLOCKED_KEYS));
-        let seen = self.last_seen.get(&key).copied();
+        let key = format!(
+            "version/{}",
+            self.random.random_range(0..UNLOCKED_KEY_COUNT)
+        );
+        let last_value = self.last_seen_values.get(&key).copied();
         let action = match self.random.random_range(0..100) {
-            0..18 => self.put_version(Condition::None),
-            18..22 => self.put_version(Condition::Absent),
-            22..26 => self.put_version(seen.map_or(Condition::None, Condition::Is)),
+            0..18 => self.put_version_action(Condition::None),
+            18..22 => self.put_version_action(Condition::Absent),
+            22..26 => self.put_version_action(last_value.map_or(Condition::None, Condition::Is)),
             26..38 => Action::Mark(self.next_marker()),
             38..56 => Action::Get,
             56..62 => Action::Head,
@@ -254,7 +260,7 @@ impl Worker {
             80..85 => self
                 .pick_version(&key)
                 .map_or(Action::Head, Action::HeadVersion),
-            _ => self.remove_version(&key, false),
+            _ => self.remove_version_action(&key, false),
         };
         (key, action)
     }
@@ -263,18 +269,18 @@ impl Worker {
     /// many attempted removals.
     fn choose_locked(&mut self, key: &str) -> Action {
         match self.random.random_range(0..100) {
-            0..12 => self.put_version(Condition::None),
+            0..12 => self.put_version_action(Condition::None),
             12..15 => Action::Mark(self.next_marker()),
             15..30 => Action::Get,
             30..50 => self
                 .pick_version(key)
                 .map_or(Action::Get, Action::GetVersion),
-            50..90 => self.remove_version(key, false),
-            _ => self.remove_version(key, true),
+            50..90 => self.remove_version_action(key, false),
+            _ => self.remove_version_action(key, true),
         }
     }
 
-    fn put_version(&mut self, condition: Condition) -> Action {
+    fn put_version_action(&mut self, condition: Condition) -> Action {
         let bytes = self
             .random
             .random_range(BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
@@ -285,7 +291,7 @@ impl Worker {
         }
     }
 
-    fn remove_version(&mut self, key: &str, bypass: bool) -> Action {
+    fn remove_version_action(&mut self, key: &str, bypass: bool) -> Action {
         let version = self.pick_version(key);
         version.map_or(Action::Get, |version| Action::RemoveVersion {
             version,
@@ -295,7 +301,7 @@ impl Worker {
 
     fn next_marker(&mut self) -> Value {
         self.sequence += 1;
-        Value::marker(self.client, self.sequence)
+        Value::marker(self.client_id, self.sequence)
     }
 
     /// Picks a version whose id is known, with a bias towards the newest.
@@ -313,7 +319,7 @@ impl Worker {
     }
 
     /// Returns a PUT of a new value that is small enough to share a stripe.
-    pub fn put_small(&mut self, condition: Condition) -> Action {
+    pub fn small_put_action(&mut self, condition: Condition) -> Action {
         Action::Put {
             value: self.next_value(SMALL_BYTES),
             condition,
@@ -337,19 +343,19 @@ impl Worker {
 
     fn next_value(&mut self, bytes: u64) -> Value {
         self.sequence += 1;
-        Value::new(self.client, self.sequence, bytes)
+        Value::new(self.client_id, self.sequence, bytes)
     }
 
     /// Performs the action, records it in the journal, and returns its outcome.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
-        let mut started = self.journal.now();
+        let mut started = self.journal.now_us();
         let default_range = Range::From(0, Some(self.random.random_range(1..BYTES_MIN)));
-        let read_range = match self.last_seen.get(key) {
-            Some(seen) => {
-                let start = self.random.random_range(0..seen.bytes());
+        let read_range = match self.last_seen_values.get(key) {
+            Some(last_value) => {
+                let start = self.random.random_range(0..last_value.bytes());
                 Range::From(
                     start,
-                    Some(self.random.random_range(start..seen.bytes()) + 1),
+                    Some(self.random.random_range(start..last_value.bytes()) + 1),
                 )
             }
             None => default_range,
@@ -358,8 +364,8 @@ impl Worker {
         let endpoint = self.endpoint.clone();
         let operation = async {
             if is_versioned(key) || matches!(action, Action::ListLatest | Action::ListVersions) {
-                return match &endpoint.versioned {
-                    Some(versioned) => perform_versioned(versioned, key, &action).await,
+                return match &endpoint.versioned_bucket {
+                    Some(bucket) => perform_versioned(bucket, key, &action).await,
                     None => Outcome::Failed("this endpoint has no versioned bucket".to_owned()),
                 };
             }
@@ -368,7 +374,7 @@ impl Worker {
                     value, parts: true, ..
                 } => {
                     endpoint
-                        .put_parts(key, *value, || started = journal.now())
+                        .put_parts(key, *value, || started = journal.now_us())
                         .await
                 }
                 Action::Put {
@@ -396,39 +402,39 @@ impl Worker {
             (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
                 if !value.is_marker() =>
             {
-                self.last_seen.insert(key.to_owned(), *value);
+                self.last_seen_values.insert(key.to_owned(), *value);
             }
             _ => {}
         }
         let key = if action.is_listing() { "" } else { key };
         self.journal.add(Record {
-            client: self.client,
+            client: self.client_id,
             endpoint: self.endpoint.name.clone(),
             key: key.to_owned(),
             action,
             began: started,
-            ended: self.journal.now(),
+            ended: self.journal.now_us(),
             outcome: outcome.clone(),
         });
         outcome
     }
 }
 
-async fn perform_versioned(versioned: &VersionedBucket, key: &str, action: &Action) -> Outcome {
+async fn perform_versioned(bucket: &VersionedBucket, key: &str, action: &Action) -> Outcome {
     match *action {
         Action::Put {
             value, condition, ..
-        } => versioned.put(key, value, condition).await,
-        Action::Mark(marker) => versioned.put_delete_marker(key, marker).await,
-        Action::Get | Action::GetRange => versioned.get(key, None).await,
-        Action::Head => versioned.head(key, None).await,
-        Action::GetVersion(version) => versioned.get(key, Some(version)).await,
-        Action::HeadVersion(version) => versioned.head(key, Some(version)).await,
+        } => bucket.put(key, value, condition).await,
+        Action::Mark(marker) => bucket.put_delete_marker(key, marker).await,
+        Action::Get | Action::GetRange => bucket.get(key, None).await,
+        Action::Head => bucket.head(key, None).await,
+        Action::GetVersion(version) => bucket.get(key, Some(version)).await,
+        Action::HeadVersion(version) => bucket.head(key, Some(version)).await,
         Action::RemoveVersion { version, bypass } => {
-            versioned.delete_version(key, version, bypass).await
+            bucket.delete_version(key, version, bypass).await
         }
-        Action::ListLatest => versioned.list().await,
-        Action::ListVersions => versioned.list_versions().await,
+        Action::ListLatest => bucket.list().await,
+        Action::ListVersions => bucket.list_versions().await,
         _ => Outcome::Failed("this action is not supported on the versioned bucket".to_owned()),
     }
 }

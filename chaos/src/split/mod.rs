@@ -19,7 +19,7 @@ use crate::load::sent::VersionRegistry;
 use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
 use crate::resources;
-use crate::run::{endpoints, keep, remove_data, resolve_binary};
+use crate::run::{keep_temp_dir, open_endpoints, remove_data, resolve_binary};
 use anyhow::{Context, Result, bail};
 use objects::SyntheticObjects;
 use progress::SplitProgress;
@@ -41,7 +41,7 @@ const CLUSTER_SIZE: (u32, u16) = (14, 2);
 /// Duration of the load before and after the split.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Timeout of the split: a base, plus an amount per object.
-const TIMEOUT: (Duration, Duration) = (Duration::from_secs(300), Duration::from_micros(200));
+const SPLIT_TIMEOUT: (Duration, Duration) = (Duration::from_secs(300), Duration::from_micros(200));
 /// Long enough to avoid metadata backups, which would read all objects while they are being copied.
 const BACKUP_INTERVAL: &str = "12h";
 
@@ -73,7 +73,7 @@ struct SplitReport {
     progress: SplitProgress,
     stats: ClientStats,
     /// Number of objects in each group.
-    groups: BTreeMap<MetaGroupId, u64>,
+    objects_by_group: BTreeMap<MetaGroupId, u64>,
     /// Final disk usage of the largest replica directory.
     disk_bytes: u64,
     violations: Vec<Violation>,
@@ -105,7 +105,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         arguments.objects,
         dir.display()
     );
-    let objects = fill(&dir, &options, arguments.objects).await?;
+    let synthetic_objects = create_synthetic_objects(&dir, &options, arguments.objects).await?;
     let fill_time = started.elapsed();
     println!(
         "stored in {:.0} s; splitting the group under load",
@@ -122,7 +122,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
             &cluster,
             &options.program,
             &arguments,
-            &objects,
+            &synthetic_objects,
             &journal,
         ))
         .await;
@@ -134,11 +134,11 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
                 .violations
                 .push(Violation::new("I9", format!("{error:#}")));
         }
-        let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
+        let start_us = u64::try_from(start_time.as_micros()).unwrap_or(0);
         report.violations.extend(resources::check_exits(
             &cluster,
             &report.progress.leader_kills,
-            start_time,
+            start_us,
         ));
         report
     });
@@ -148,7 +148,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     {
         // Keep the logs and history for diagnosis, but not the bulky data.
         remove_data(&cluster.dir)?;
-        keep(Some(temp_dir));
+        keep_temp_dir(Some(temp_dir));
     }
     let report = report_result?;
     print_report(&arguments, fill_time, &report);
@@ -156,57 +156,65 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
 }
 
 /// Bootstraps a cluster in `dir`, stops it, and writes the objects directly to its tables.
-async fn fill(dir: &Path, options: &ClusterOptions, count: u64) -> Result<SyntheticObjects> {
+async fn create_synthetic_objects(
+    dir: &Path,
+    options: &ClusterOptions,
+    object_count: u64,
+) -> Result<SyntheticObjects> {
     let mut cluster = Cluster::start(dir, options).await?;
-    let objects = SyntheticObjects::create(&cluster, count).await;
+    let objects = SyntheticObjects::create(&cluster, object_count).await;
     cluster.stop().await?;
-    let (objects, data) = (objects?, cluster.dir.clone());
+    let (objects, data_dir) = (objects?, cluster.dir.clone());
     let fill_task =
-        tokio::task::spawn_blocking(move || tables::fill(&data, &objects).map(|()| objects));
+        tokio::task::spawn_blocking(move || tables::fill(&data_dir, &objects).map(|()| objects));
     fill_task.await?
 }
 
 /// Runs the split under load, followed by the checks.
 async fn run_split(
     cluster: &Cluster,
-    tenfour: &Path,
+    binary: &Path,
     arguments: &SplitArguments,
     objects: &SyntheticObjects,
     journal: &Journal,
 ) -> Result<SplitReport> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     if let Err(error) = metadata
-        .cluster(ClusterCommand::EndLease {
+        .cluster_command(ClusterCommand::EndLease {
             lease: objects.lease,
         })
         .await?
     {
         bail!("failed to end the lease that stored the objects: {error}");
     }
-    let http = cluster.http.first().context("no gateway serves HTTP")?;
-    S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
+    let http_endpoint = cluster
+        .http_endpoints
+        .first()
+        .context("no gateway serves HTTP")?;
+    S3::new(http_endpoint, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
         .create_bucket()
         .await?;
-    VersionedBucket::create(http).await?;
-    let endpoints = endpoints(cluster, &VersionRegistry::default()).await?;
-    let initial_usage = resources::usage(cluster);
+    VersionedBucket::create(http_endpoint).await?;
+    let endpoints = open_endpoints(cluster, &VersionRegistry::default()).await?;
+    let initial_usage = resources::usage_by_process(cluster);
 
-    let (stop, stop_receiver) = watch::channel(false);
+    let (stop_sender, stop_receiver) = watch::channel(false);
     let mut clients = JoinSet::new();
-    let per_client = endpoints
+    let client_endpoints = endpoints
         .iter()
-        .flat_map(|each| std::iter::repeat_n(each, arguments.clients.into()));
-    for (client, endpoint) in (0..).zip(per_client) {
+        .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
+    for (client, endpoint) in (0..).zip(client_endpoints) {
         let worker = Worker::new(client, endpoint.clone(), journal.clone(), arguments.seed);
         clients.spawn_local(retrying::run(worker, stop_receiver.clone()));
     }
     sleep(WARM_UP).await;
-    request_split(cluster, tenfour).await?;
-    let timeout = TIMEOUT.0 + TIMEOUT.1 * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
+    request_split(cluster, binary).await?;
+    let timeout =
+        SPLIT_TIMEOUT.0 + SPLIT_TIMEOUT.1 * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
     let progress =
         SplitProgress::watch(cluster, &metadata, journal, arguments.kill_leader, timeout).await;
     sleep(WARM_UP).await;
-    stop.send_replace(true);
+    stop_sender.send_replace(true);
     let stats = clients
         .join_all()
         .await
@@ -215,38 +223,38 @@ async fn run_split(
     let progress = progress?;
     println!("  the split is complete; verifying");
 
-    let failed = stats
-        .failed
+    let request_violations = stats
+        .failures
         .iter()
         .map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
-    let mut violations: Vec<Violation> = failed.collect();
+    let mut violations: Vec<Violation> = request_violations.collect();
     violations.extend(
         availability::read_all(&endpoints, journal, arguments.seed)
             .await
             .1,
     );
-    let (groups, object_violations) = verify::check(cluster, &metadata, objects).await?;
+    let (objects_by_group, object_violations) = verify::check(cluster, &metadata, objects).await?;
     violations.extend(object_violations);
     violations.extend(replicas::compare(&metadata, META_REPLICAS as usize).await);
     violations.extend(resources::check_usage(
         &initial_usage,
-        &resources::usage(cluster),
+        &resources::usage_by_process(cluster),
     ));
     let history = journal.records();
     violations.extend(tokio::task::spawn_blocking(move || checks::check(&history)).await?);
     Ok(SplitReport {
         progress,
         stats,
-        groups,
+        objects_by_group,
         disk_bytes: progress::largest_replica_bytes(cluster),
         violations,
     })
 }
 
 /// Requests the split with `tenfour admin split-group`, as an operator would.
-async fn request_split(cluster: &Cluster, tenfour: &Path) -> Result<()> {
+async fn request_split(cluster: &Cluster, binary: &Path) -> Result<()> {
     let group = INDEX_GROUP.0.to_string();
-    let mut command = Command::new(tenfour);
+    let mut command = Command::new(binary);
     command
         .args(["admin", "split-group", &group, "--yes", "--data"])
         .arg(&cluster.dir);
@@ -264,39 +272,41 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
     let SplitReport {
         progress,
         stats,
-        groups,
+        objects_by_group: groups,
         disk_bytes,
         violations,
     } = report;
-    let line = |label: &str, value: String| println!("{label:<44}{value:>16}");
-    let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
+    let print_line = |label: &str, value: String| println!("{label:<44}{value:>16}");
+    let format_seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
     println!();
-    line("objects", arguments.objects.to_string());
+    print_line("objects", arguments.objects.to_string());
     groups.iter().for_each(|(group, count)| {
-        line(
+        print_line(
             &format!("  in metadata group {}", group.0),
             count.to_string(),
         );
     });
-    line("stored the objects", seconds(fill_time));
-    progress
-        .phases
-        .iter()
-        .for_each(|(phase, duration)| line(progress::phase_name(*phase), seconds(*duration)));
-    line("leaders killed", progress.leader_kills.len().to_string());
-    line("client requests", stats.requests.to_string());
-    line("  retries", stats.retries.to_string());
-    line("  failed", stats.failed.len().to_string());
-    line("maximum latency, with retries", seconds(stats.max_latency));
-    line(
+    print_line("stored the objects", format_seconds(fill_time));
+    progress.phases.iter().for_each(|(phase, duration)| {
+        print_line(progress::phase_name(*phase), format_seconds(*duration));
+    });
+    print_line("leaders killed", progress.leader_kills.len().to_string());
+    print_line("client requests", stats.requests.to_string());
+    print_line("  retries", stats.retries.to_string());
+    print_line("  failed", stats.failures.len().to_string());
+    print_line(
+        "maximum latency, with retries",
+        format_seconds(stats.max_latency),
+    );
+    print_line(
         "peak memory of a metadata replica",
         format!("{} MiB", progress.peak_memory_kib >> 10),
     );
-    line(
+    print_line(
         "peak disk usage of a replica",
         format!("{} MiB", progress.peak_disk_bytes >> 20),
     );
-    line("final disk usage", format!("{} MiB", disk_bytes >> 20));
+    print_line("final disk usage", format!("{} MiB", disk_bytes >> 20));
     println!("\n{} violations", violations.len());
     for Violation {
         invariant, text, ..

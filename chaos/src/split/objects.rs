@@ -33,14 +33,14 @@ pub(super) struct SyntheticObjects {
     pub(super) lease: LeaseId,
     pub(super) count: u64,
     /// One past the last object number.
-    pub(super) end: u64,
+    pub(super) end_number: u64,
     /// The metadata group of each key slot, before the split.
     slots: Vec<MetaGroupId>,
     modified_ms: u64,
 }
 
 /// Returns the key of the object with this number.
-pub(super) fn key(number: u64) -> String {
+pub(super) fn object_key(number: u64) -> String {
     format!("filled/{number:010}")
 }
 
@@ -56,15 +56,18 @@ impl SyntheticObjects {
     /// Creates the bucket, acquires a lease, and commits the first object as a gateway would, so
     /// that the group knows the lease and accepts the other objects.
     pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
-        let http = cluster.http.first().context("no gateway serves HTTP")?;
-        S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
+        let http_endpoint = cluster
+            .http_endpoints
+            .first()
+            .context("no gateway serves HTTP")?;
+        S3::new(http_endpoint, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
             .create_bucket()
             .await?;
         let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
         // Disable automatic splitting, which would otherwise split the group before the request,
         // and again while the objects are counted.
         if let Err(error) = metadata
-            .cluster(ClusterCommand::LimitGroups { objects: Some(0) })
+            .cluster_command(ClusterCommand::SetSplitThreshold { objects: Some(0) })
             .await?
         {
             bail!("failed to disable automatic splitting: {error}");
@@ -74,13 +77,13 @@ impl SyntheticObjects {
             .buckets
             .values()
             .find(|bucket| bucket.name.as_str() == BUCKET);
-        let lease = metadata.lease("loader of a metadata group").await?;
+        let lease = metadata.acquire_lease("loader of a metadata group").await?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let mut objects = Self {
             bucket: bucket.context("the bucket does not exist")?.id,
             lease: lease.id(),
             count,
-            end: u64::MAX,
+            end_number: u64::MAX,
             slots: config.slots.clone(),
             modified_ms: u64::try_from(now.as_millis())?,
         };
@@ -88,32 +91,32 @@ impl SyntheticObjects {
             objects.slots.contains(&INDEX_GROUP),
             "{INDEX_GROUP} has no keys"
         );
-        let first = objects
+        let first_number = objects
             .numbers()
             .next()
             .context("there are no objects to store")?;
         if let Err(error) = metadata
-            .commit(INDEX_GROUP, objects.put_command(first)?)
+            .commit(INDEX_GROUP, objects.put_command(first_number)?)
             .await?
         {
             bail!("{INDEX_GROUP} rejected the first object: {error}");
         }
-        objects.end = objects.numbers().last().unwrap_or(first) + 1;
+        objects.end_number = objects.numbers().last().unwrap_or(first_number) + 1;
         Ok(objects)
     }
 
     /// Returns the numbers of all objects, in ascending order.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         let count = usize::try_from(self.count).unwrap_or(usize::MAX);
-        (0..self.end)
+        (0..self.end_number)
             .filter(|number| self.contains(*number))
             .take(count)
     }
 
     /// Whether an object with this number exists.
     pub(super) fn contains(&self, number: u64) -> bool {
-        let slot = usize::from(key_slot(self.bucket, &key(number)));
-        number < self.end && self.slots.get(slot) == Some(&INDEX_GROUP)
+        let slot = usize::from(key_slot(self.bucket, &object_key(number)));
+        number < self.end_number && self.slots.get(slot) == Some(&INDEX_GROUP)
     }
 
     /// Builds the command that a gateway would send to store an object.
@@ -142,7 +145,7 @@ impl SyntheticObjects {
         };
         let (bucket, key, precondition) = (
             self.bucket,
-            ObjectKey::new(&key(number))?,
+            ObjectKey::new(&object_key(number))?,
             Precondition::None,
         );
         let command = IndexCommand::PutObject {

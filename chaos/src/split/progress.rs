@@ -1,7 +1,7 @@
 //! Monitors a split in progress: the duration of each phase, the replicas' resource usage, and the
 //! leaders killed.
 
-use super::tables::replicas;
+use super::tables::replica_dirs;
 use crate::cluster::{Cluster, META_REPLICAS};
 use crate::faults::InjectedFault;
 use crate::load::workload::Journal;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// During the copy phase, the leader is killed when the first replica has finished copying, or
 /// after this time.
-const KILL_AFTER: Duration = Duration::from_secs(30);
+const COPY_PHASE_KILL_DELAY: Duration = Duration::from_secs(30);
 
 /// Observations made during a split.
 #[derive(Default)]
@@ -57,11 +57,11 @@ impl SplitProgress {
         let (mut progress, started) = (Self::default(), Instant::now());
         let mut last_poll = started;
         loop {
-            let split = splitting::fetch(metadata).await;
+            let splits_result = splitting::fetch(metadata).await;
             let now = Instant::now();
             let elapsed = now - std::mem::replace(&mut last_poll, now);
-            progress.measure(cluster);
-            let last_status = match split.map(|splits| splits.current) {
+            progress.record_resource_usage(cluster);
+            let last_status = match splits_result.map(|splits| splits.current) {
                 Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
                     progress.record_phase(split.phase, elapsed);
@@ -107,33 +107,37 @@ impl SplitProgress {
     }
 
     fn should_kill_leader(&self, split: &Split) -> bool {
-        let duration = self
+        let phase_duration = self
             .phases
             .last()
             .map_or(Duration::ZERO, |(_, duration)| *duration);
         match split.phase {
             SplitPhase::Copying => {
-                self.leader_kills.is_empty() && (!split.copied.is_empty() || duration > KILL_AFTER)
+                self.leader_kills.is_empty()
+                    && (!split.replicas_with_copy.is_empty()
+                        || phase_duration > COPY_PHASE_KILL_DELAY)
             }
             SplitPhase::Bootstrapping => false,
             SplitPhase::Trimming => self.leader_kills.len() < 2,
         }
     }
 
-    fn measure(&mut self, cluster: &Cluster) {
-        let metas = cluster
+    fn record_resource_usage(&mut self, cluster: &Cluster) {
+        let replica_processes = cluster
             .pids()
             .into_iter()
             .filter(|(name, _)| name.starts_with("meta"));
-        let memory = metas.filter_map(|(_, pid)| peak_memory_kib(pid)).max();
-        self.peak_memory_kib = self.peak_memory_kib.max(memory.unwrap_or(0));
+        let max_memory_kib = replica_processes
+            .filter_map(|(_, pid)| peak_memory_kib(pid))
+            .max();
+        self.peak_memory_kib = self.peak_memory_kib.max(max_memory_kib.unwrap_or(0));
         self.peak_disk_bytes = self.peak_disk_bytes.max(largest_replica_bytes(cluster));
     }
 }
 
 /// Returns the current disk usage of the largest replica directory.
 pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
-    replicas(&cluster.dir)
+    replica_dirs(&cluster.dir)
         .iter()
         .map(|dir| disk_usage(dir))
         .max()
@@ -143,12 +147,12 @@ pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
 /// Ignores errors, since files may be deleted concurrently.
 fn disk_usage(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let bytes = entries.map(|entry| match entry.metadata() {
+    let entry_sizes = entries.map(|entry| match entry.metadata() {
         Ok(stat) if stat.is_dir() => disk_usage(&entry.path()),
         Ok(stat) => stat.blocks() * 512,
         Err(_) => 0,
     });
-    bytes.sum()
+    entry_sizes.sum()
 }
 
 async fn kill_leader(
@@ -169,12 +173,12 @@ async fn kill_leader(
         .with_context(|| format!("{victim} of {META_REPLICAS} is not running"))?;
     kill_process(pid, Signal::KILL)?;
     println!("  killed {victim}, the group's leader");
-    let at = journal.now();
+    let now_us = journal.now_us();
     Ok(InjectedFault {
         kind: FaultKind::KillMeta,
         victim,
-        at,
-        until: at,
+        at: now_us,
+        until: now_us,
         note: String::new(),
         happened: true,
     })
@@ -186,18 +190,18 @@ mod tests {
 
     #[test]
     fn leader_is_killed_once_per_long_phase() {
-        let split = |phase, copied: &[u64]| Split {
+        let split_in_phase = |phase, copied: &[u64]| Split {
             parent: MetaGroupId(1),
             child: MetaGroupId(3),
             phase,
-            copied: copied.iter().copied().collect(),
+            replicas_with_copy: copied.iter().copied().collect(),
         };
         let mut progress = SplitProgress::default();
         progress.record_phase(SplitPhase::Copying, Duration::from_secs(1));
-        assert!(!progress.should_kill_leader(&split(SplitPhase::Copying, &[])));
-        assert!(progress.should_kill_leader(&split(SplitPhase::Copying, &[2])));
-        progress.record_phase(SplitPhase::Copying, KILL_AFTER);
-        assert!(progress.should_kill_leader(&split(SplitPhase::Copying, &[])));
+        assert!(!progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[])));
+        assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[2])));
+        progress.record_phase(SplitPhase::Copying, COPY_PHASE_KILL_DELAY);
+        assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[])));
         let (kind, victim, note) = (FaultKind::KillMeta, "meta-1".to_owned(), String::new());
         progress.leader_kills.push(InjectedFault {
             kind,
@@ -207,12 +211,17 @@ mod tests {
             note,
             happened: true,
         });
-        assert!(!progress.should_kill_leader(&split(SplitPhase::Copying, &[2])));
-        assert!(!progress.should_kill_leader(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
-        assert!(progress.should_kill_leader(&split(SplitPhase::Trimming, &[1, 2, 3])));
+        assert!(!progress.should_kill_leader(&split_in_phase(SplitPhase::Copying, &[2])));
+        assert!(
+            !progress.should_kill_leader(&split_in_phase(SplitPhase::Bootstrapping, &[1, 2, 3]))
+        );
+        assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Trimming, &[1, 2, 3])));
         assert_eq!(
             progress.phases,
-            [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]
+            [(
+                SplitPhase::Copying,
+                Duration::from_secs(1) + COPY_PHASE_KILL_DELAY
+            )]
         );
     }
 }

@@ -26,65 +26,66 @@ const PROGRESS_STEPS: u64 = 10;
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.
-pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
+pub(super) fn replica_dirs(cluster_dir: &Path) -> Vec<PathBuf> {
     (1..=META_REPLICAS)
-        .map(|number| cluster.join(format!("meta-{number}")).join("data"))
+        .map(|number| cluster_dir.join(format!("meta-{number}")).join("data"))
         .collect()
 }
 
 /// Fails early if the disk has too little free space for the objects.
-pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
-    let disk =
+pub(super) fn check_space(dir: &Path, object_count: u64) -> Result<()> {
+    let fs_stat =
         rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
-    let (free, needed) = (
-        disk.f_bavail.saturating_mul(disk.f_frsize),
-        objects * BYTES_PER_OBJECT + BASE_BYTES,
+    let (free_bytes, required_bytes) = (
+        fs_stat.f_bavail.saturating_mul(fs_stat.f_frsize),
+        object_count * BYTES_PER_OBJECT + BASE_BYTES,
     );
-    if free < needed {
+    if free_bytes < required_bytes {
         let path = dir.display();
         bail!(
-            "{path} has {} GiB free, but {objects} objects may need {}: lower --objects, or pass \
+            "{path} has {} GiB free, but {object_count} objects may need {}: lower --objects, or pass \
              a directory on another disk with --data",
-            free >> 30,
-            (needed >> 30) + 1
+            free_bytes >> 30,
+            (required_bytes >> 30) + 1
         );
     }
     Ok(())
 }
 
 /// Stores all objects in the directory of a stopped cluster. Blocking.
-pub(super) fn fill(cluster: &Path, objects: &SyntheticObjects) -> Result<()> {
-    let mut replicas = replicas(cluster);
+pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()> {
+    let mut replica_paths = replica_dirs(cluster_dir);
     let mut applied_indexes = Vec::new();
-    for replica in &replicas {
+    for replica in &replica_paths {
         applied_indexes.push(IndexGroup::open(replica)?.applied());
     }
     // The most advanced replica has every acknowledged command, since the leader applied it.
-    let most_advanced = (0..replicas.len())
+    let most_advanced_index = (0..replica_paths.len())
         .max_by_key(|index| applied_indexes.get(*index).copied())
         .context("there are no replicas")?;
-    let source_replica = replicas.swap_remove(most_advanced);
+    let source_replica = replica_paths.swap_remove(most_advanced_index);
 
-    let (mut group, started, mut stored) = (IndexGroup::open(&source_replica)?, Instant::now(), 0);
+    let (mut group, started, mut stored_count) =
+        (IndexGroup::open(&source_replica)?, Instant::now(), 0);
     let (mut numbers, mut batch) = (
         objects.numbers().peekable(),
         Vec::with_capacity(BATCH_SIZE + 1),
     );
     while let Some(number) = numbers.next() {
         batch.push(objects.put_command(number)?);
-        stored += 1;
+        stored_count += 1;
         if batch.len() < BATCH_SIZE && numbers.peek().is_some() {
             continue;
         }
         batch.push(objects.watermark_command(number));
         group.apply(&batch)?;
         let (stored_before, report_interval) = (
-            stored + 1 - batch.len() as u64,
+            stored_count + 1 - batch.len() as u64,
             objects.count / PROGRESS_STEPS,
         );
-        if report_interval > 0 && stored_before / report_interval < stored / report_interval {
+        if report_interval > 0 && stored_before / report_interval < stored_count / report_interval {
             println!(
-                "  {stored} of {} objects after {} s",
+                "  {stored_count} of {} objects after {} s",
                 objects.count,
                 started.elapsed().as_secs()
             );
@@ -94,12 +95,12 @@ pub(super) fn fill(cluster: &Path, objects: &SyntheticObjects) -> Result<()> {
     group.checkpoint()?;
     drop(group);
 
-    let tables = IndexGroup::tables_path(&source_replica);
-    remove_dir_if_exists(&tables.join(CHANGE_LOG_DIR))?;
-    for replica in &replicas {
+    let tables_dir = IndexGroup::tables_path(&source_replica);
+    remove_dir_if_exists(&tables_dir.join(CHANGE_LOG_DIR))?;
+    for replica in &replica_paths {
         let destination = IndexGroup::tables_path(replica);
         remove_dir_if_exists(&destination)?;
-        copy_dir(&tables, &destination)
+        copy_dir(&tables_dir, &destination)
             .with_context(|| format!("failed to copy the tables to {}", destination.display()))?;
     }
     Ok(())
@@ -114,14 +115,15 @@ fn remove_dir_if_exists(dir: &Path) -> Result<()> {
     }
 }
 
-fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let (entry, destination) = entry.map(|entry| (entry.path(), to.join(entry.file_name())))?;
-        if entry.is_dir() {
-            copy_dir(&entry, &destination)?;
+fn copy_dir(source_dir: &Path, destination_dir: &Path) -> Result<()> {
+    fs::create_dir_all(destination_dir)?;
+    for entry in fs::read_dir(source_dir)? {
+        let (source_path, destination) =
+            entry.map(|entry| (entry.path(), destination_dir.join(entry.file_name())))?;
+        if source_path.is_dir() {
+            copy_dir(&source_path, &destination)?;
         } else {
-            fs::copy(&entry, &destination)?;
+            fs::copy(&source_path, &destination)?;
         }
     }
     Ok(())

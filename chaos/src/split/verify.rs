@@ -1,7 +1,7 @@
 //! Verifies the objects after a split: each must be in one of the two groups, and be counted,
 //! listed and readable there.
 
-use super::objects::{BUCKET, SyntheticObjects, etag, key};
+use super::objects::{BUCKET, SyntheticObjects, etag, object_key};
 use crate::checks::Violation;
 use crate::cluster::{Cluster, KEYS};
 use anyhow::{Context, Result, bail};
@@ -27,18 +27,21 @@ pub(super) async fn check(
 ) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
     metadata.refresh_config().await?;
     let groups = metadata.index_groups();
-    let listings =
-        futures::future::try_join_all(groups.iter().map(|group| list(metadata, *group, objects)));
+    let listings = futures::future::try_join_all(
+        groups
+            .iter()
+            .map(|group| list_group(metadata, *group, objects)),
+    );
     let (mut total_listed, mut counts, mut violations) = (0, BTreeMap::new(), Vec::new());
-    for (group, (count, misplaced)) in groups.iter().zip(listings.await?) {
-        let reported_count = usage_count(metadata, *group, objects).await?;
+    for (group, (count, misplaced_key)) in groups.iter().zip(listings.await?) {
+        let reported_count = reported_object_count(metadata, *group, objects).await?;
         if reported_count != count {
             let text = format!(
                 "{group} lists {count} of the objects, but its usage counter says {reported_count}"
             );
             violations.push(Violation::new("I2", text));
         }
-        violations.extend(misplaced.map(|key| {
+        violations.extend(misplaced_key.map(|key| {
             Violation::new(
                 "I2",
                 format!("{group} lists {key}, which belongs to another group"),
@@ -56,26 +59,26 @@ pub(super) async fn check(
         );
         violations.push(Violation::new("I1", text));
     }
-    violations.extend(sample_requests(cluster, objects).await?);
+    violations.extend(verify_sampled_objects(cluster, objects).await?);
     Ok((counts, violations))
 }
 
 /// Returns the number of objects that a group lists, and the first listed key that belongs to
 /// another group. If no key is misplaced, there are no duplicates across groups, since each key
 /// maps to one slot and each slot to one group.
-async fn list(
+async fn list_group(
     metadata: &Metadata,
     group: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
-    let (slots, mut after) = (metadata.config().slots.clone(), None);
-    let (mut count, mut misplaced) = (0, None);
+    let (slots, mut marker) = (metadata.config().slots.clone(), None);
+    let (mut count, mut misplaced_key) = (0, None);
     loop {
         let request = ListRequest {
             bucket: objects.bucket,
             prefix: String::new(),
             delimiter: None,
-            after,
+            after: marker,
             limit: LIST_KEYS_MAX as u32,
         };
         let IndexResponse::List(page) = metadata
@@ -93,16 +96,19 @@ async fn list(
             .map(ListEntry::sort_key)
             .find(is_misplaced)
             .map(str::to_owned);
-        misplaced = misplaced.or(first_misplaced);
+        misplaced_key = misplaced_key.or(first_misplaced);
         count += page.entries.len() as u64;
-        after = page.entries.last().map(|last| last.sort_key().to_owned());
-        if !page.has_more || after.is_none() {
-            return Ok((count, misplaced));
+        marker = page
+            .entries
+            .last()
+            .map(|last_entry| last_entry.sort_key().to_owned());
+        if !page.has_more || marker.is_none() {
+            return Ok((count, misplaced_key));
         }
     }
 }
 
-async fn usage_count(
+async fn reported_object_count(
     metadata: &Metadata,
     group: MetaGroupId,
     objects: &SyntheticObjects,
@@ -117,9 +123,12 @@ async fn usage_count(
 }
 
 /// Checks a sample of the objects with HEAD and LIST requests, rotating through the gateways.
-async fn sample_requests(cluster: &Cluster, objects: &SyntheticObjects) -> Result<Vec<Violation>> {
+async fn verify_sampled_objects(
+    cluster: &Cluster,
+    objects: &SyntheticObjects,
+) -> Result<Vec<Violation>> {
     let clients: Vec<S3> = cluster
-        .http
+        .http_endpoints
         .iter()
         .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
         .collect::<Result<_, _>>()?;
@@ -127,10 +136,11 @@ async fn sample_requests(cluster: &Cluster, objects: &SyntheticObjects) -> Resul
     let mut next_client = || clients.next().context("no gateway serves HTTP");
     let mut violations = Vec::new();
     for number in evenly_spaced(objects, HEAD_SAMPLES) {
-        let Some(number) = (number..objects.end).find(|number| objects.contains(*number)) else {
+        let Some(number) = (number..objects.end_number).find(|number| objects.contains(*number))
+        else {
             continue;
         };
-        let key = key(number);
+        let key = object_key(number);
         match next_client()?
             .ask("HEAD", Some(key.as_str()), &[], &[], String::new())
             .await
@@ -144,16 +154,20 @@ async fn sample_requests(cluster: &Cluster, objects: &SyntheticObjects) -> Resul
         }
     }
     for number in evenly_spaced(objects, LIST_SAMPLES) {
-        let first = number - number % NUMBERS_PER_LIST;
-        let existing = (first..first + NUMBERS_PER_LIST).filter(|number| objects.contains(*number));
-        let (expected, mut prefix) = (existing.map(key).collect::<Vec<_>>(), key(first));
+        let first_number = number - number % NUMBERS_PER_LIST;
+        let existing_numbers = (first_number..first_number + NUMBERS_PER_LIST)
+            .filter(|number| objects.contains(*number));
+        let (expected, mut prefix) = (
+            existing_numbers.map(object_key).collect::<Vec<_>>(),
+            object_key(first_number),
+        );
         prefix.truncate(prefix.len() - 2);
-        let listed = next_client()?.list(&prefix, None, None).await?;
-        let listed: Vec<String> = listed.objects.into_iter().map(|(key, _)| key).collect();
-        if listed != expected {
+        let listing = next_client()?.list(&prefix, None, None).await?;
+        let listed_keys: Vec<String> = listing.objects.into_iter().map(|(key, _)| key).collect();
+        if listed_keys != expected {
             let text = format!(
                 "LIST {prefix}: got {} keys, expected {}",
-                listed.len(),
+                listed_keys.len(),
                 expected.len()
             );
             violations.push(Violation::new("I2", text));
@@ -164,6 +178,6 @@ async fn sample_requests(cluster: &Cluster, objects: &SyntheticObjects) -> Resul
 
 /// Returns up to `sample_count` evenly spaced object numbers.
 fn evenly_spaced(objects: &SyntheticObjects, sample_count: u64) -> impl Iterator<Item = u64> {
-    let end = objects.end;
+    let end = objects.end_number;
     (0..sample_count.min(end)).map(move |index| index * end / sample_count.min(end))
 }

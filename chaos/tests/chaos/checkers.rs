@@ -11,10 +11,10 @@ use tenfour_chaos::load::history::{
 };
 use tenfour_chaos::load::value::Value;
 use tenfour_chaos::schedule::FaultKind;
-use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState, plan};
+use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState, plan};
 use tenfour_types::{
-    Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, ShardIndex, StripeId,
-    StripeRow, TargetId,
+    Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId, ShardIndex,
+    StripeId, StripeRow,
 };
 
 fn record(key: &str, (started, ended): (u64, u64), action: Action, outcome: Outcome) -> Record {
@@ -51,10 +51,10 @@ fn put(number: u32, interval: (u64, u64)) -> Record {
 }
 
 fn put_unknown(number: u32, interval: (u64, u64)) -> Record {
-    put_if(number, Condition::None, interval, unknown())
+    put_if(number, Condition::None, interval, unknown_outcome())
 }
 
-fn unknown() -> Outcome {
+fn unknown_outcome() -> Outcome {
     Outcome::Unknown("no answer".to_owned())
 }
 
@@ -62,16 +62,21 @@ fn delete(interval: (u64, u64), outcome: Outcome) -> Record {
     record("k", interval, Action::Delete, outcome)
 }
 
-fn get(seen: Option<u32>, interval: (u64, u64)) -> Record {
-    record("k", interval, Action::Get, Outcome::Saw(seen.map(value)))
+fn get(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
+    record(
+        "k",
+        interval,
+        Action::Get,
+        Outcome::Saw(observed_version.map(value)),
+    )
 }
 
-fn list(seen: &[(&str, u32)], interval: (u64, u64)) -> Record {
-    let seen = seen
+fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> Record {
+    let entries = entries
         .iter()
         .map(|(key, number)| ((*key).to_owned(), value(*number)))
         .collect();
-    record("", interval, Action::List, Outcome::Listed(seen))
+    record("", interval, Action::List, Outcome::Listed(entries))
 }
 
 fn violations(history: &[Record]) -> Vec<String> {
@@ -152,9 +157,10 @@ fn lost_update_is_caught() {
         put_if_match(2, (20, 40), Outcome::Done),
         put_if_match(3, (25, 45), Outcome::Refused),
     ]);
-    let created = |number, interval| put_if(number, Condition::Absent, interval, Outcome::Done);
+    let put_if_absent =
+        |number, interval| put_if(number, Condition::Absent, interval, Outcome::Done);
     assert_caught(
-        &[created(1, (0, 10)), created(2, (5, 15))],
+        &[put_if_absent(1, (0, 10)), put_if_absent(2, (5, 15))],
         "not linearizable at PUT if-none-match",
     );
     assert_caught(
@@ -165,17 +171,17 @@ fn lost_update_is_caught() {
 
 #[test]
 fn spurious_precondition_failure_is_caught() {
-    let rejected = |interval| put_if(2, Condition::Absent, interval, Outcome::Refused);
+    let rejected_put = |interval| put_if(2, Condition::Absent, interval, Outcome::Refused);
     assert_caught(
-        &[rejected((0, 10))],
+        &[rejected_put((0, 10))],
         "not linearizable at PUT if-none-match",
     );
-    assert_accepted(&[put_unknown(1, (0, 5)), rejected((10, 20))]);
+    assert_accepted(&[put_unknown(1, (0, 5)), rejected_put((10, 20))]);
     assert_caught(
         &[
             put(1, (0, 10)),
             delete((20, 30), Outcome::Done),
-            rejected((40, 50)),
+            rejected_put((40, 50)),
         ],
         "not linearizable at PUT",
     );
@@ -193,17 +199,17 @@ fn resurrected_object_is_caught() {
     );
     assert_accepted(&[
         put(1, (0, 10)),
-        delete((20, 30), unknown()),
+        delete((20, 30), unknown_outcome()),
         get(Some(1), (40, 50)),
         get(None, (60, 70)),
     ]);
-    let resurrected = [
+    let history = [
         put(1, (0, 9)),
-        delete((20, 30), unknown()),
+        delete((20, 30), unknown_outcome()),
         get(None, (40, 50)),
         get(Some(1), (60, 70)),
     ];
-    assert_caught(&resurrected, "not linearizable at GET");
+    assert_caught(&history, "not linearizable at GET");
 }
 
 #[test]
@@ -233,64 +239,72 @@ fn unknown_write_applies_at_most_once() {
 fn many_unknown_outcomes_hide_no_violation() {
     let mut history = Vec::new();
     for round in 0..150 {
-        let at = u64::from(round) * 100;
-        let number = |offset: u32| 10 * round + offset + 1;
+        let start = u64::from(round) * 100;
+        let value_number = |offset: u32| 10 * round + offset + 1;
         history.extend([
-            put_unknown(number(0), (at, at + 10)),
-            delete((at, at + 10), unknown()),
-            put_if(number(1), Condition::Absent, (at, at + 10), unknown()),
-            put(number(2), (at + 20, at + 60)),
-            put(number(3), (at + 20, at + 60)),
+            put_unknown(value_number(0), (start, start + 10)),
+            delete((start, start + 10), unknown_outcome()),
             put_if(
-                number(4),
+                value_number(1),
                 Condition::Absent,
-                (at + 20, at + 60),
+                (start, start + 10),
+                unknown_outcome(),
+            ),
+            put(value_number(2), (start + 20, start + 60)),
+            put(value_number(3), (start + 20, start + 60)),
+            put_if(
+                value_number(4),
+                Condition::Absent,
+                (start + 20, start + 60),
                 Outcome::Refused,
             ),
-            get(Some(number(2)), (at + 70, at + 80)),
+            get(Some(value_number(2)), (start + 70, start + 80)),
         ]);
     }
     assert_accepted(&history);
     let end = 20_000;
-    let stale = [
+    let stale_read_history = [
         put(9001, (end, end + 1)),
         put(9002, (end + 2, end + 3)),
         get(Some(9001), (end + 4, end + 5)),
     ];
-    history.extend(stale);
+    history.extend(stale_read_history);
     assert_caught(&history, "not linearizable at GET");
 }
 
 #[test]
 fn visible_failed_write_is_caught() {
-    let failed = put_if(
+    let failed_put = put_if(
         1,
         Condition::None,
         (0, 10),
         Outcome::Failed("refused".to_owned()),
     );
-    assert_accepted(&[failed.clone(), get(None, (20, 30))]);
-    assert_caught(&[failed, get(Some(1), (20, 30))], "not linearizable at GET");
+    assert_accepted(&[failed_put.clone(), get(None, (20, 30))]);
+    assert_caught(
+        &[failed_put, get(Some(1), (20, 30))],
+        "not linearizable at GET",
+    );
 }
 
 #[test]
 fn wrong_bytes_are_caught() {
-    let wrong = record(
+    let corrupt_read = record(
         "k",
         (20, 30),
         Action::Get,
         Outcome::Wrong("byte 7 differs".to_owned()),
     );
     assert_caught(
-        &[put(1, (0, 10)), wrong],
+        &[put(1, (0, 10)), corrupt_read],
         "I3 GET k through test: byte 7 differs",
     );
 }
 
 #[test]
 fn listing_must_include_stored_keys() {
-    let stored = [put(1, (0, 10))];
-    let history_with = |extra: &[Record]| [&stored[..], extra].concat();
+    let base_history = [put(1, (0, 10))];
+    let history_with = |extra_records: &[Record]| [&base_history[..], extra_records].concat();
     assert_accepted(&history_with(&[list(&[("k", 1)], (20, 30))]));
     assert_caught(&history_with(&[list(&[], (20, 30))]), "k: is missing");
     assert_accepted(&history_with(&[list(&[], (5, 30))]));
@@ -299,7 +313,7 @@ fn listing_must_include_stored_keys() {
         list(&[], (20, 30)),
     ]));
     assert_accepted(&history_with(&[
-        delete((11, 12), unknown()),
+        delete((11, 12), unknown_outcome()),
         list(&[], (20, 30)),
     ]));
     assert_caught(
@@ -310,18 +324,18 @@ fn listing_must_include_stored_keys() {
 
 #[test]
 fn listing_must_not_include_stale_entries() {
-    let deleted = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
+    let put_then_delete = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
     assert_caught(
-        &[&deleted[..], &[list(&[("k", 1)], (20, 30))]].concat(),
+        &[&put_then_delete[..], &[list(&[("k", 1)], (20, 30))]].concat(),
         "had been deleted",
     );
-    assert_accepted(&[&deleted[..], &[list(&[("k", 1)], (14, 30))]].concat());
-    let replaced = [put(1, (0, 10)), put(2, (12, 15))];
+    assert_accepted(&[&put_then_delete[..], &[list(&[("k", 1)], (14, 30))]].concat());
+    let two_puts = [put(1, (0, 10)), put(2, (12, 15))];
     assert_caught(
-        &[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(),
+        &[&two_puts[..], &[list(&[("k", 1)], (20, 30))]].concat(),
         "had been replaced",
     );
-    assert_accepted(&[&replaced[..], &[list(&[("k", 2)], (20, 30))]].concat());
+    assert_accepted(&[&two_puts[..], &[list(&[("k", 2)], (20, 30))]].concat());
     assert_caught(&[list(&[("ghost", 1)], (20, 30))], "was never stored");
     assert_caught(
         &[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))],
@@ -364,27 +378,35 @@ fn remove(version: Value, interval: (u64, u64), outcome: Outcome) -> Record {
     )
 }
 
-fn read(seen: Option<u32>, interval: (u64, u64)) -> Record {
+fn read(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
     record(
         "version/0",
         interval,
         Action::Get,
-        Outcome::Saw(seen.map(value)),
+        Outcome::Saw(observed_version.map(value)),
     )
 }
 
 #[test]
 fn removing_latest_version_exposes_previous() {
-    let both = [
+    let base_history = [
         put_version(1, (0, 10)),
         put_version(2, (20, 30)),
         remove(value(2), (40, 50), Outcome::Done),
     ];
-    let history_then = |seen, interval| [&both[..], &[read(seen, interval)]].concat();
-    assert_accepted(&history_then(Some(1), (60, 70)));
-    assert_accepted(&history_then(Some(2), (45, 70)));
-    assert_caught(&history_then(Some(2), (60, 70)), "not linearizable at GET");
-    assert_caught(&history_then(None, (60, 70)), "not linearizable at GET");
+    let history_with_read = |observed_version, interval| {
+        [&base_history[..], &[read(observed_version, interval)]].concat()
+    };
+    assert_accepted(&history_with_read(Some(1), (60, 70)));
+    assert_accepted(&history_with_read(Some(2), (45, 70)));
+    assert_caught(
+        &history_with_read(Some(2), (60, 70)),
+        "not linearizable at GET",
+    );
+    assert_caught(
+        &history_with_read(None, (60, 70)),
+        "not linearizable at GET",
+    );
     // The order of two concurrent writes is unknown.
     let history = [
         put_version(1, (0, 10)),
@@ -392,8 +414,8 @@ fn removing_latest_version_exposes_previous() {
         put_version(3, (20, 30)),
         remove(value(3), (40, 50), Outcome::Done),
     ];
-    for seen in [1, 2] {
-        assert_accepted(&[&history[..], &[read(Some(seen), (60, 70))]].concat());
+    for observed_version in [1, 2] {
+        assert_accepted(&[&history[..], &[read(Some(observed_version), (60, 70))]].concat());
     }
     assert_caught(
         &[
@@ -407,71 +429,79 @@ fn removing_latest_version_exposes_previous() {
 
 #[test]
 fn lost_delete_marker_is_caught() {
-    let hidden = [
+    let base_history = [
         put_version(1, (0, 10)),
         put_delete_marker(2, (20, 30)),
         put_version(3, (40, 50)),
         remove(value(3), (60, 70), Outcome::Done),
     ];
-    assert_accepted(&[&hidden[..], &[read(None, (80, 90))]].concat());
+    assert_accepted(&[&base_history[..], &[read(None, (80, 90))]].concat());
     assert_caught(
-        &[&hidden[..], &[read(Some(1), (80, 90))]].concat(),
+        &[&base_history[..], &[read(Some(1), (80, 90))]].concat(),
         "not linearizable at GET",
     );
     let marker = Value::marker(1, 2);
-    let head_version = |seen, interval| {
+    let head_version = |observed_version, interval| {
         record(
             "version/0",
             interval,
             Action::HeadVersion(marker),
-            Outcome::Saw(seen),
+            Outcome::Saw(observed_version),
         )
     };
-    assert_accepted(&[&hidden[..], &[head_version(Some(marker), (80, 90))]].concat());
+    assert_accepted(&[&base_history[..], &[head_version(Some(marker), (80, 90))]].concat());
     assert_caught(
-        &[&hidden[..], &[head_version(None, (80, 90))]].concat(),
+        &[&base_history[..], &[head_version(None, (80, 90))]].concat(),
         "not linearizable at HEAD",
     );
-    let uncovered = [
-        &hidden[..],
+    let marker_removed_history = [
+        &base_history[..],
         &[
             remove(marker, (80, 90), Outcome::Done),
             read(Some(1), (100, 110)),
         ],
     ];
-    assert_accepted(&uncovered.concat());
+    assert_accepted(&marker_removed_history.concat());
 }
 
 #[test]
 fn version_persists_until_removed() {
-    let get_version = |seen: Option<u32>, interval| {
+    let get_version = |observed_version: Option<u32>, interval| {
         record(
             "version/0",
             interval,
             Action::GetVersion(value(1)),
-            Outcome::Saw(seen.map(value)),
+            Outcome::Saw(observed_version.map(value)),
         )
     };
-    let covered = [
+    let base_history = [
         put_version(1, (0, 10)),
         put_version(2, (20, 30)),
         put_delete_marker(3, (40, 50)),
     ];
-    assert_accepted(&[&covered[..], &[get_version(Some(1), (60, 70))]].concat());
+    assert_accepted(&[&base_history[..], &[get_version(Some(1), (60, 70))]].concat());
     assert_caught(
-        &[&covered[..], &[get_version(None, (60, 70))]].concat(),
+        &[&base_history[..], &[get_version(None, (60, 70))]].concat(),
         "not linearizable at GET",
     );
-    let removed = [&covered[..], &[remove(value(1), (60, 70), Outcome::Done)]].concat();
-    assert_accepted(&[&removed[..], &[get_version(None, (80, 90))]].concat());
+    let history_with_removal = [
+        &base_history[..],
+        &[remove(value(1), (60, 70), Outcome::Done)],
+    ]
+    .concat();
+    assert_accepted(&[&history_with_removal[..], &[get_version(None, (80, 90))]].concat());
     assert_caught(
-        &[&removed[..], &[get_version(Some(1), (80, 90))]].concat(),
+        &[&history_with_removal[..], &[get_version(Some(1), (80, 90))]].concat(),
         "not linearizable at GET",
     );
-    let maybe_removed = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
+    let history_with_unknown_removal = [
+        &base_history[..],
+        &[remove(value(1), (60, 70), unknown_outcome())],
+    ]
+    .concat();
     assert_accepted(
         &[
-            &maybe_removed[..],
+            &history_with_unknown_removal[..],
             &[
                 get_version(Some(1), (80, 90)),
                 get_version(None, (100, 110)),
@@ -483,7 +513,7 @@ fn version_persists_until_removed() {
 
 #[test]
 fn removal_of_locked_version_is_caught() {
-    let stored = |key| {
+    let put_record = |key| {
         let action = Action::Put {
             value: value(1),
             condition: Condition::None,
@@ -491,9 +521,9 @@ fn removal_of_locked_version_is_caught() {
         };
         record(key, (0, 10), action, Outcome::Done)
     };
-    let removal = |key, bypass, outcome| {
+    let removal_history = |key, bypass, outcome| {
         [
-            stored(key),
+            put_record(key),
             record(
                 key,
                 (20, 30),
@@ -507,11 +537,11 @@ fn removal_of_locked_version_is_caught() {
     };
     for key in ["held/0", "governed/0", "compliant/0"] {
         assert_caught(
-            &removal(key, false, Outcome::Done),
+            &removal_history(key, false, Outcome::Done),
             "removed a locked version",
         );
-        assert_accepted(&removal(key, false, Outcome::Refused));
-        let deleted = record(
+        assert_accepted(&removal_history(key, false, Outcome::Refused));
+        let missing_version_read = record(
             key,
             (40, 50),
             Action::GetVersion(value(1)),
@@ -519,36 +549,40 @@ fn removal_of_locked_version_is_caught() {
         );
         // A forbidden removal with an unknown outcome cannot have taken effect either.
         assert_caught(
-            &[&removal(key, false, unknown())[..], &[deleted]].concat(),
+            &[
+                &removal_history(key, false, unknown_outcome())[..],
+                &[missing_version_read],
+            ]
+            .concat(),
             "not linearizable at GET",
         );
     }
     assert_caught(
-        &removal("held/0", true, Outcome::Done),
+        &removal_history("held/0", true, Outcome::Done),
         "removed a locked version",
     );
     assert_caught(
-        &removal("compliant/0", true, Outcome::Done),
+        &removal_history("compliant/0", true, Outcome::Done),
         "removed a locked version",
     );
-    assert_accepted(&removal("governed/0", true, Outcome::Done));
+    assert_accepted(&removal_history("governed/0", true, Outcome::Done));
     assert_caught(
-        &removal("version/0", false, Outcome::Refused),
+        &removal_history("version/0", false, Outcome::Refused),
         "the version is not locked",
     );
 }
 
 #[test]
 fn version_listing_must_be_complete() {
-    let stored = [
+    let base_history = [
         put_version(1, (0, 10)),
         put_delete_marker(2, (20, 30)),
         put_version(3, (40, 50)),
         remove(value(1), (60, 70), Outcome::Done),
     ];
     let (marker, newest) = (Value::marker(1, 2), value(3));
-    let history_with = |listed: &[(Value, bool)], interval| {
-        let listed = listed.iter().map(|(version, is_latest)| ListedVersion {
+    let history_with = |entries: &[(Value, bool)], interval| {
+        let entries = entries.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
             version: *version,
             is_latest: *is_latest,
@@ -557,9 +591,9 @@ fn version_listing_must_be_complete() {
             "",
             interval,
             Action::ListVersions,
-            Outcome::ListedVersions(listed.collect()),
+            Outcome::ListedVersions(entries.collect()),
         );
-        [&stored[..], &[listing]].concat()
+        [&base_history[..], &[listing]].concat()
     };
     assert_accepted(&history_with(&[(newest, true), (marker, false)], (80, 90)));
     assert_accepted(&history_with(
@@ -593,71 +627,86 @@ fn version_listing_must_be_complete() {
         "was never added",
     );
     // Current objects are listed as in any other bucket.
-    let latest = |seen: &[(&str, u32)]| {
+    let history_with_latest_listing = |entries: &[(&str, u32)]| {
         let listing = Record {
             action: Action::ListLatest,
-            ..list(seen, (80, 90))
+            ..list(entries, (80, 90))
         };
-        [&stored[..], &[listing]].concat()
+        [&base_history[..], &[listing]].concat()
     };
-    assert_accepted(&latest(&[("version/0", 3)]));
-    assert_caught(&latest(&[]), "is missing");
-    assert_caught(&latest(&[("version/0", 1)]), "had been removed");
+    assert_accepted(&history_with_latest_listing(&[("version/0", 3)]));
+    assert_caught(&history_with_latest_listing(&[]), "is missing");
+    assert_caught(
+        &history_with_latest_listing(&[("version/0", 1)]),
+        "had been removed",
+    );
 }
 
 #[test]
 fn only_eligible_objects_may_expire() {
-    let expires =
-        |number, from| record("k", (from, from), Action::Expire(value(number)), unknown());
-    let replaced = [
+    let expiration = |number, earliest_time| {
+        record(
+            "k",
+            (earliest_time, earliest_time),
+            Action::Expire(value(number)),
+            unknown_outcome(),
+        )
+    };
+    let base_history = [
         put(1, (0, 10)),
         put(2, (90, 95)),
-        expires(1, 100),
-        expires(2, 190),
+        expiration(1, 100),
+        expiration(2, 190),
     ];
-    let history_then = |seen, interval| [&replaced[..], &[get(seen, interval)]].concat();
-    assert_accepted(&history_then(Some(2), (110, 120)));
-    assert_caught(&history_then(None, (110, 120)), "not linearizable at GET");
-    assert_accepted(&history_then(None, (200, 210)));
+    let history_with_get = |observed_version, interval| {
+        [&base_history[..], &[get(observed_version, interval)]].concat()
+    };
+    assert_accepted(&history_with_get(Some(2), (110, 120)));
     assert_caught(
-        &[&replaced[..], &[list(&[], (110, 120))]].concat(),
+        &history_with_get(None, (110, 120)),
+        "not linearizable at GET",
+    );
+    assert_accepted(&history_with_get(None, (200, 210)));
+    assert_caught(
+        &[&base_history[..], &[list(&[], (110, 120))]].concat(),
         "k: is missing",
     );
-    assert_accepted(&[&replaced[..], &[list(&[], (200, 210))]].concat());
+    assert_accepted(&[&base_history[..], &[list(&[], (200, 210))]].concat());
 }
 
 #[test]
 fn guest_is_served_only_while_allowed() {
-    let change = |action, interval, outcome| record("guest-1", interval, action, outcome);
+    let permission_change =
+        |action, interval, outcome| record("guest-1", interval, action, outcome);
     let history = [
-        change(Action::Allow, (0, 10), Outcome::Done),
-        change(Action::Forbid, (100, 110), Outcome::Done),
-        change(Action::Allow, (200, 210), unknown()),
+        permission_change(Action::Allow, (0, 10), Outcome::Done),
+        permission_change(Action::Forbid, (100, 110), Outcome::Done),
+        permission_change(Action::Allow, (200, 210), unknown_outcome()),
     ];
-    let history_then = |interval, outcome| {
+    let history_with_request = |interval, outcome| {
         [
             &history[..],
             &[record("guest-1", interval, Action::Use, outcome)],
         ]
         .concat()
     };
-    assert_accepted(&history_then((20, 30), Outcome::Done));
+    assert_accepted(&history_with_request((20, 30), Outcome::Done));
     assert_caught(
-        &history_then((20, 30), Outcome::Refused),
+        &history_with_request((20, 30), Outcome::Refused),
         "I12 guest-1: GET by guest through test was denied",
     );
-    assert_accepted(&history_then((120, 130), Outcome::Refused));
+    assert_accepted(&history_with_request((120, 130), Outcome::Refused));
     assert_caught(
-        &history_then((120, 130), Outcome::Done),
+        &history_with_request((120, 130), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
     // Either outcome is legal for a request that overlaps a permission change, or follows a change
     // with an unknown outcome.
     for interval in [(95, 120), (105, 130), (190, 205), (300, 310)] {
-        assert_accepted(&history_then(interval, Outcome::Done));
-        assert_accepted(&history_then(interval, Outcome::Refused));
+        assert_accepted(&history_with_request(interval, Outcome::Done));
+        assert_accepted(&history_with_request(interval, Outcome::Refused));
     }
-    assert_accepted(&history_then(
+    assert_accepted(&history_with_request(
         (120, 130),
         Outcome::Failed("away".to_owned()),
     ));
@@ -665,7 +714,7 @@ fn guest_is_served_only_while_allowed() {
 
 #[test]
 fn visitor_access_follows_bucket_policy() {
-    let share = |allowed: &[VisitorOperation], interval, outcome| {
+    let policy_change = |allowed: &[VisitorOperation], interval, outcome| {
         record(
             "shared-1",
             interval,
@@ -675,11 +724,11 @@ fn visitor_access_follows_bucket_policy() {
     };
     let (read, write) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
     let history = [
-        share(&[read], (0, 10), Outcome::Done),
-        share(&[read, write], (100, 110), Outcome::Done),
-        share(&[], (200, 210), unknown()),
+        policy_change(&[read], (0, 10), Outcome::Done),
+        policy_change(&[read, write], (100, 110), Outcome::Done),
+        policy_change(&[], (200, 210), unknown_outcome()),
     ];
-    let history_then = |operation, interval, outcome| {
+    let history_with_request = |operation, interval, outcome| {
         [
             &history[..],
             &[record(
@@ -691,36 +740,36 @@ fn visitor_access_follows_bucket_policy() {
         ]
         .concat()
     };
-    assert_accepted(&history_then(read, (20, 30), Outcome::Done));
-    assert_accepted(&history_then(write, (20, 30), Outcome::Refused));
+    assert_accepted(&history_with_request(read, (20, 30), Outcome::Done));
+    assert_accepted(&history_with_request(write, (20, 30), Outcome::Refused));
     assert_caught(
-        &history_then(write, (20, 30), Outcome::Done),
+        &history_with_request(write, (20, 30), Outcome::Done),
         "PUT by visitor through test succeeded",
     );
     assert_caught(
-        &history_then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
+        &history_with_request(VisitorOperation::Read(1), (20, 30), Outcome::Done),
         "GET by visitor through test succeeded",
     );
     assert_caught(
-        &history_then(read, (20, 30), Outcome::Refused),
+        &history_with_request(read, (20, 30), Outcome::Refused),
         "was denied, although it had been allowed",
     );
     // A request that overlaps a change is still checked if the old and new policies agree on it.
     assert_caught(
-        &history_then(read, (95, 105), Outcome::Refused),
+        &history_with_request(read, (95, 105), Outcome::Refused),
         "was denied, although it had been allowed",
     );
     assert_caught(
-        &history_then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
+        &history_with_request(VisitorOperation::Write(0), (95, 205), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
-    assert_accepted(&history_then(write, (95, 105), Outcome::Done));
-    assert_accepted(&history_then(write, (95, 105), Outcome::Refused));
+    assert_accepted(&history_with_request(write, (95, 105), Outcome::Done));
+    assert_accepted(&history_with_request(write, (95, 105), Outcome::Refused));
     // The last change has an unknown outcome, so it may take effect at any time.
-    assert_accepted(&history_then(read, (300, 310), Outcome::Done));
-    assert_accepted(&history_then(read, (300, 310), Outcome::Refused));
+    assert_accepted(&history_with_request(read, (300, 310), Outcome::Done));
+    assert_accepted(&history_with_request(read, (300, 310), Outcome::Refused));
     assert_caught(
-        &history_then(VisitorOperation::Write(0), (300, 310), Outcome::Done),
+        &history_with_request(VisitorOperation::Write(0), (300, 310), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
 }
@@ -746,53 +795,59 @@ type Step = (u8, u64, u64, u64, u8);
 /// Generates the history of a correct register. Each operation takes effect at one instant within
 /// its interval, unless its response is lost, in which case it may do so late or never.
 fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
-    let mut pending = Vec::new();
+    let mut operations = Vec::new();
     let mut number = 0;
     for steps in clients {
         let mut clock = 0;
-        for &(kind, pause, before, after, disposition) in steps {
+        for &(kind, pause, delay_before, delay_after, response_mode) in steps {
             number += 1;
             let started = clock + pause;
-            let (effect_time, ended) = (started + before, started + before + after);
+            let (effect_time, ended) =
+                (started + delay_before, started + delay_before + delay_after);
             clock = ended + 1;
-            let is_lost = disposition < 3 && kind < 5;
+            let is_lost = response_mode < 3 && kind < 5;
             // When a request with a lost response takes effect. 0: never, 1: late, 2: within its
             // interval.
-            let effect_time = match disposition {
+            let effect_time = match response_mode {
                 0 if is_lost => None,
                 1 if is_lost => Some(ended + 100 * u64::from(kind)),
                 _ => Some(effect_time),
             };
-            pending.push((effect_time, number, kind, (started, ended), is_lost));
+            operations.push((effect_time, number, kind, (started, ended), is_lost));
         }
     }
-    pending.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
-    let (mut state, mut last_seen) = (None, 1);
+    operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
+    let (mut register_value, mut last_written_number) = (None, 1);
     let mut history = Vec::new();
-    for (effect_time, number, kind, interval, is_lost) in pending {
+    for (effect_time, number, kind, interval, is_lost) in operations {
         let condition = match kind {
             2 => Condition::Absent,
-            3 => Condition::Is(value(last_seen)),
+            3 => Condition::Is(value(last_written_number)),
             _ => Condition::None,
         };
         let condition_holds = match condition {
             Condition::None => true,
-            Condition::Absent => state.is_none(),
-            Condition::Is(value) => state == Some(value),
+            Condition::Absent => register_value.is_none(),
+            Condition::Is(value) => register_value == Some(value),
         };
         let outcome = match (is_lost, condition_holds) {
-            (true, _) => unknown(),
+            (true, _) => unknown_outcome(),
             (false, true) => Outcome::Done,
             (false, false) => Outcome::Refused,
         };
         match kind {
             0..=3 => history.push(put_if(number, condition, interval, outcome)),
             4 => history.push(delete(interval, outcome)),
-            _ => history.push(record("k", interval, Action::Get, Outcome::Saw(state))),
+            _ => history.push(record(
+                "k",
+                interval,
+                Action::Get,
+                Outcome::Saw(register_value),
+            )),
         }
         if effect_time.is_some() && condition_holds && kind < 5 {
-            state = (kind != 4).then(|| value(number));
-            last_seen = number;
+            register_value = (kind != 4).then(|| value(number));
+            last_written_number = number;
         }
     }
     history
@@ -801,42 +856,43 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
 /// Generates a correct history for a versioned key. Clients remove only versions whose ids were
 /// already acknowledged.
 fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
-    let mut pending = Vec::new();
+    let mut operations = Vec::new();
     let mut number = 0;
     for steps in clients {
         let mut clock = 0;
-        for &(kind, pause, before, after, disposition) in steps {
+        for &(kind, pause, delay_before, delay_after, response_mode) in steps {
             number += 1;
-            let (started, ended) = (clock + pause, clock + pause + before + after);
+            let (started, ended) = (clock + pause, clock + pause + delay_before + delay_after);
             clock = ended + 1;
-            let effect_time = match disposition {
+            let effect_time = match response_mode {
                 0 if kind < 6 => None,
                 1 if kind < 6 => Some(ended + 100 * u64::from(kind)),
-                _ => Some(started + before),
+                _ => Some(started + delay_before),
             };
-            pending.push((
+            operations.push((
                 effect_time,
                 number,
                 kind,
                 (started, ended),
-                if disposition < 3 && kind < 6 {
-                    unknown()
+                if response_mode < 3 && kind < 6 {
+                    unknown_outcome()
                 } else {
                     Outcome::Done
                 },
             ));
         }
     }
-    pending.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
-    let (mut versions, mut acknowledged): (Vec<Value>, Vec<(u64, Value)>) = Default::default();
+    operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
+    let (mut versions, mut acknowledged_versions): (Vec<Value>, Vec<(u64, Value)>) =
+        Default::default();
     let mut history = Vec::new();
-    for (effect_time, number, kind, interval, outcome) in pending {
-        let known: Vec<Value> = acknowledged
+    for (effect_time, number, kind, interval, outcome) in operations {
+        let known_versions: Vec<Value> = acknowledged_versions
             .iter()
-            .filter(|(at, _)| *at < interval.0)
+            .filter(|(acknowledged_at, _)| *acknowledged_at < interval.0)
             .map(|(_, version)| *version)
             .collect();
-        let (added, action) = match kind {
+        let (added_version, action) = match kind {
             0..=1 => (
                 Some(value(number)),
                 Action::Put {
@@ -849,10 +905,11 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
                 Some(Value::marker(1, number)),
                 Action::Mark(Value::marker(1, number)),
             ),
-            3..=5 if !known.is_empty() => {
-                let version = known[known.len() - 1 - number as usize % 3 % known.len()];
+            3..=5 if !known_versions.is_empty() => {
+                let version = known_versions
+                    [known_versions.len() - 1 - number as usize % 3 % known_versions.len()];
                 if effect_time.is_some() {
-                    versions.retain(|existing| *existing != version);
+                    versions.retain(|existing_version| *existing_version != version);
                 }
                 (
                     None,
@@ -865,7 +922,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
             // No version id is known yet, so the removal was never requested.
             3..=5 if outcome != Outcome::Done => continue,
             _ => {
-                let seen = versions
+                let observed_version = versions
                     .last()
                     .copied()
                     .filter(|version| !version.is_marker());
@@ -873,15 +930,15 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
                     "version/0",
                     interval,
                     Action::Get,
-                    Outcome::Saw(seen),
+                    Outcome::Saw(observed_version),
                 ));
                 continue;
             }
         };
-        if let Some(version) = added.filter(|_| effect_time.is_some()) {
+        if let Some(version) = added_version.filter(|_| effect_time.is_some()) {
             versions.push(version);
             if outcome == Outcome::Done {
-                acknowledged.push((interval.1, version));
+                acknowledged_versions.push((interval.1, version));
             }
         }
         history.push(record("version/0", interval, action, outcome));
@@ -889,7 +946,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
     history
 }
 
-fn steps() -> impl Strategy<Value = Vec<Vec<Step>>> {
+fn client_steps_strategy() -> impl Strategy<Value = Vec<Vec<Step>>> {
     let step = (0..9u8, 0..8u64, 0..12u64, 0..12u64, 0..20u8);
     prop::collection::vec(prop::collection::vec(step, 1..16), 1..6)
 }
@@ -898,42 +955,42 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_true_register_is_accepted(clients in steps()) {
+    fn correct_register_history_is_accepted(clients in client_steps_strategy()) {
         let history = simulate_register(&clients);
         let records: Vec<&Record> = history.iter().collect();
         prop_assert_eq!(register::check(&records), Verdict::Linearizable);
     }
 
     #[test]
-    fn true_versions_are_accepted(clients in steps()) {
+    fn correct_versioned_history_is_accepted(clients in client_steps_strategy()) {
         prop_assert_eq!(violations(&simulate_versioned_key(&clients)), [""; 0]);
     }
 
     #[test]
-    fn a_read_of_a_version_from_before_an_acknowledged_write_is_caught(clients in steps(), lie in 0..1000usize) {
+    fn read_of_overwritten_version_is_caught(clients in client_steps_strategy(), write_index in 0..1000usize) {
         let mut history = simulate_register(&clients);
         let end = history.iter().map(|record| record.ended).max().unwrap_or(0) + 10_000;
-        let old = history.iter().filter(|record| record.action.is_write() && record.outcome == Outcome::Done);
-        let Some(old) = old.clone().nth(lie % old.count().max(1)).cloned() else { return Ok(()) };
-        let stale = match old.action {
+        let acknowledged_writes = history.iter().filter(|record| record.action.is_write() && record.outcome == Outcome::Done);
+        let Some(old_write) = acknowledged_writes.clone().nth(write_index % acknowledged_writes.count().max(1)).cloned() else { return Ok(()) };
+        let stale_value = match old_write.action {
             Action::Put { value, .. } => Some(value),
             _ => None,
         };
         // Append an acknowledged write, followed by a read of the old version.
         history.push(put(90_000, (end, end + 1)));
-        let late = history.iter().any(|record| matches!(record.outcome, Outcome::Unknown(_)) && record.action == Action::Delete);
-        history.push(record("k", (end + 2, end + 3), Action::Get, Outcome::Saw(stale)));
+        let has_unknown_delete = history.iter().any(|record| matches!(record.outcome, Outcome::Unknown(_)) && record.action == Action::Delete);
+        history.push(record("k", (end + 2, end + 3), Action::Get, Outcome::Saw(stale_value)));
         let records: Vec<&Record> = history.iter().collect();
         let verdict = register::check(&records);
         // A DELETE with an unknown outcome may take effect now, which would explain an empty read.
-        let may_be_gone = stale.is_none() && late;
+        let may_be_gone = stale_value.is_none() && has_unknown_delete;
         prop_assert!(may_be_gone || matches!(verdict, Verdict::Violation(_)), "{verdict:?}");
     }
 }
 
-const SECOND: u64 = 1_000_000;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
-fn losses(nodes: usize, disks: usize, replicas: usize) -> FailureTolerance {
+fn tolerance(nodes: usize, disks: usize, replicas: usize) -> FailureTolerance {
     FailureTolerance {
         nodes: Some(nodes),
         disks: Some(disks),
@@ -943,17 +1000,17 @@ fn losses(nodes: usize, disks: usize, replicas: usize) -> FailureTolerance {
 
 /// Builds one healthy sample per second, for a cluster that tolerates three node losses.
 fn samples(claims: &[FailureTolerance]) -> Vec<Sample> {
-    let sample = |(second, claimed): (u64, &FailureTolerance)| {
-        let started = second * SECOND;
+    let to_sample = |(second, claim): (u64, &FailureTolerance)| {
+        let started = second * MICROS_PER_SECOND;
         Sample {
-            started,
-            ended: started + 1,
+            started_us: started,
+            ended_us: started + 1,
             is_ok: true,
-            claimed: *claimed,
-            bound: losses(3, 3, 0),
+            claimed_tolerance: *claim,
+            upper_bound: tolerance(3, 3, 0),
         }
     };
-    (0..).zip(claims).map(sample).collect()
+    (0..).zip(claims).map(to_sample).collect()
 }
 
 #[test]
@@ -969,12 +1026,12 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
                 state: NodeState::Up,
             },
         );
-        map.targets.insert(
-            TargetId(id),
-            Target {
+        map.disks.insert(
+            DiskId(id),
+            Disk {
                 node,
                 weight: 1,
-                state: TargetState::Up,
+                state: DiskState::Up,
             },
         );
     }
@@ -984,7 +1041,7 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
         lease: LeaseId(1),
         counter: 1,
     };
-    let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
+    let (digests, group, epoch) = ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
     let row = StripeRow {
         id,
         group,
@@ -994,50 +1051,75 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
         digests,
         overrides: Vec::new(),
     };
-    let bound = |row: &StripeRow, down: &[&str]| {
+    let upper_bound_for = |row: &StripeRow, down_processes: &[&str]| {
         FailureTolerance::upper_bound(
             &map,
             std::iter::once(row),
-            &down.iter().map(|name| (*name).to_owned()).collect(),
+            &down_processes
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect(),
         )
     };
-    assert_eq!(bound(&row, &["gateway-1"]), losses(2, 4, 1));
-    assert_eq!(bound(&row, &["node-03", "meta-2"]), losses(1, 2, 0));
+    assert_eq!(upper_bound_for(&row, &["gateway-1"]), tolerance(2, 4, 1));
     assert_eq!(
-        bound(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]),
+        upper_bound_for(&row, &["node-03", "meta-2"]),
+        tolerance(1, 2, 0)
+    );
+    assert_eq!(
+        upper_bound_for(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]),
         FailureTolerance::NONE
     );
     let overrides = ShardIndex::all()
         .take(5)
         .map(|index| Override {
             index,
-            target: TargetId(1),
+            disk: DiskId(1),
         })
         .collect();
     assert_eq!(
-        bound(
+        upper_bound_for(
             &StripeRow {
                 overrides,
                 ..row.clone()
             },
             &[]
         ),
-        losses(0, 0, 1)
+        tolerance(0, 0, 1)
     );
 }
 
 #[test]
 fn only_persistent_overstated_tolerance_is_a_violation() {
     let check_claims = |claims: &[FailureTolerance]| health::check(&samples(claims), &[], &[]);
-    let truthful = losses(3, 3, 0);
+    let accurate_claim = tolerance(3, 3, 0);
     assert!(
-        check_claims(&[truthful, losses(1, 2, 0), FailureTolerance::NONE, truthful]).is_empty()
+        check_claims(&[
+            accurate_claim,
+            tolerance(1, 2, 0),
+            FailureTolerance::NONE,
+            accurate_claim
+        ])
+        .is_empty()
     );
-    for overstated in [losses(4, 3, 0), losses(3, 4, 0), losses(3, 3, 1)] {
-        assert!(check_claims(&[overstated, overstated, truthful, overstated]).is_empty());
-        let violations = check_claims(&[truthful, overstated, overstated, overstated]);
+    for overstated_claim in [tolerance(4, 3, 0), tolerance(3, 4, 0), tolerance(3, 3, 1)] {
         assert!(
-            matches!(&violations[..], [violation] if (violation.invariant, violation.at) == ("I13", SECOND)),
+            check_claims(&[
+                overstated_claim,
+                overstated_claim,
+                accurate_claim,
+                overstated_claim
+            ])
+            .is_empty()
+        );
+        let violations = check_claims(&[
+            accurate_claim,
+            overstated_claim,
+            overstated_claim,
+            overstated_claim,
+        ]);
+        assert!(
+            matches!(&violations[..], [violation] if (violation.invariant, violation.at) == ("I13", MICROS_PER_SECOND)),
             "{violations:?}"
         );
     }
@@ -1045,30 +1127,37 @@ fn only_persistent_overstated_tolerance_is_a_violation() {
 
 #[test]
 fn healthy_status_during_write_outage_is_a_violation() {
-    let interval = |second: u64| (second * SECOND, second * SECOND + 10);
-    let failures = |seconds: u64| {
+    let interval_at = |second: u64| (second * MICROS_PER_SECOND, second * MICROS_PER_SECOND + 10);
+    let failed_puts = |seconds: u64| {
         (1..=seconds)
-            .map(|second| put_unknown(1, interval(second)))
+            .map(|second| put_unknown(1, interval_at(second)))
             .collect::<Vec<_>>()
     };
-    let ok = samples(&[losses(3, 3, 0); 20]);
-    let count = |samples: &[Sample], history: &[Record], faults: &[InjectedFault]| {
+    let ok_samples = samples(&[tolerance(3, 3, 0); 20]);
+    let violation_count = |samples: &[Sample], history: &[Record], faults: &[InjectedFault]| {
         health::check(samples, history, faults).len()
     };
-    assert_eq!(count(&ok, &failures(15), &[]), 1);
-    assert_eq!(count(&ok, &failures(5), &[]), 0, "a short outage");
+    assert_eq!(violation_count(&ok_samples, &failed_puts(15), &[]), 1);
     assert_eq!(
-        count(
-            &ok,
-            &[failures(15), vec![put(2, interval(8))]].concat(),
+        violation_count(&ok_samples, &failed_puts(5), &[]),
+        0,
+        "a short outage"
+    );
+    assert_eq!(
+        violation_count(
+            &ok_samples,
+            &[failed_puts(15), vec![put(2, interval_at(8))]].concat(),
             &[]
         ),
         0,
         "some writes succeed"
     );
-    let mut with_unhealthy_sample = ok.clone();
+    let mut with_unhealthy_sample = ok_samples.clone();
     with_unhealthy_sample[8].is_ok = false;
-    assert_eq!(count(&with_unhealthy_sample, &failures(15), &[]), 0);
+    assert_eq!(
+        violation_count(&with_unhealthy_sample, &failed_puts(15), &[]),
+        0
+    );
     let fault = |kind, victim: &str| InjectedFault {
         kind,
         victim: victim.to_owned(),
@@ -1078,12 +1167,20 @@ fn healthy_status_during_write_outage_is_a_violation() {
         happened: true,
     };
     assert_eq!(
-        count(&ok, &failures(15), &[fault(FaultKind::KillGateway, "test")]),
+        violation_count(
+            &ok_samples,
+            &failed_puts(15),
+            &[fault(FaultKind::KillGateway, "test")]
+        ),
         0,
         "the gateway was dead"
     );
     assert_eq!(
-        count(&ok, &failures(15), &[fault(FaultKind::KillMany, "node-01")]),
+        violation_count(
+            &ok_samples,
+            &failed_puts(15),
+            &[fault(FaultKind::KillMany, "node-01")]
+        ),
         1,
         "dead nodes do not excuse the failures"
     );

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 use tenfour_chaos::checks::convergence::StripeTable;
-use tenfour_chaos::checks::disks::compare;
+use tenfour_chaos::checks::disks::compare_disks;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, RealDisk};
-use tenfour_node::store::{Target, TargetSettings, Verified};
-use tenfour_placement::{ClusterMap, Node, NodeState, TargetState, plan};
+use tenfour_node::store::{DiskSettings, DiskStore, VerifiedRecord};
+use tenfour_placement::{ClusterMap, DiskState, Node, NodeState, plan};
 use tenfour_types::record::{ShardHeader, TABLE_OFFSET, header_bytes, record_bytes, shard_digest};
 use tenfour_types::{
-    ClusterId, Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId,
-    StripeRow, TargetId,
+    ClusterId, Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, ShardIndex,
+    StripeId, StripeRow,
 };
 
 const PAYLOAD_BYTES: usize = 40_000;
@@ -40,7 +40,7 @@ fn digest(stripe: StripeId, index: ShardIndex) -> Digest {
     )
 }
 
-fn map() -> ClusterMap {
+fn cluster_map() -> ClusterMap {
     let mut map = ClusterMap::default();
     for number in 1..=14 {
         let node = Node {
@@ -49,12 +49,12 @@ fn map() -> ClusterMap {
             state: NodeState::Up,
         };
         map.nodes.insert(NodeId(number), node);
-        let target = tenfour_placement::Target {
+        let disk = tenfour_placement::Disk {
             node: NodeId(number),
             weight: 1,
-            state: TargetState::Up,
+            state: DiskState::Up,
         };
-        map.targets.insert(TargetId(number), target);
+        map.disks.insert(DiskId(number), disk);
     }
     map.groups = plan(&map, 1);
     map
@@ -66,7 +66,7 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
         .collect();
     StripeRow {
         id: stripe(counter),
-        group: GroupId(0),
+        group: PlacementGroupId(0),
         epoch: map.epoch,
         data_bytes: 10 * PAYLOAD_BYTES as u32,
         live_bytes: 1,
@@ -77,38 +77,40 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
 
 /// Stores the stripes' shards on the disks of the only placement group, each in its node's
 /// directory.
-fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
+fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripes: &[StripeId]) {
     for index in ShardIndex::all() {
-        let id = map.groups[0].slot(index).target;
-        let dir = cluster.join(format!("node-{:02}", id.0)).join("target");
+        let disk_id = map.groups[0].slot(index).disk;
+        let dir = cluster_dir
+            .join(format!("node-{:02}", disk_id.0))
+            .join("target");
         std::fs::create_dir_all(&dir).unwrap();
-        let settings = TargetSettings {
+        let settings = DiskSettings {
             cluster: ClusterId([1; 16]),
-            node: NodeId(id.0),
-            target: id,
+            node: NodeId(disk_id.0),
+            disk_id,
             capacity_bytes: 4 * u64::from(SEGMENT_BYTES),
             segment_bytes: SEGMENT_BYTES,
         };
-        let disk = RealDisk::open_plain(&dir).unwrap();
-        let target = Target::create(disk, settings, Arc::new(|_| {})).unwrap();
+        let disk = RealDisk::open_buffered(&dir).unwrap();
+        let disk_store = DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
         for stripe in stripes {
-            let (payload, start) = (payload(index), header_bytes(PAYLOAD_BYTES));
+            let (payload, payload_start) = (payload(index), header_bytes(PAYLOAD_BYTES));
             let mut memory = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
             let header = ShardHeader {
                 stripe: *stripe,
                 index,
                 payload_bytes: PAYLOAD_BYTES as u32,
                 epoch: Epoch(1),
-                target: id,
+                disk: disk_id,
                 digest: digest(*stripe, index),
             };
-            assert!(header.write(&block_sums(&payload), crc64, &mut memory[..start]));
-            memory[start..start + PAYLOAD_BYTES].copy_from_slice(&payload);
-            let record = Verified::verify(memory, start + PAYLOAD_BYTES)
+            assert!(header.write(&block_sums(&payload), crc64, &mut memory[..payload_start]));
+            memory[payload_start..payload_start + PAYLOAD_BYTES].copy_from_slice(&payload);
+            let record = VerifiedRecord::verify(memory, payload_start + PAYLOAD_BYTES)
                 .ok()
                 .unwrap();
             let (sender, receiver) = channel();
-            target.store(
+            disk_store.store(
                 record,
                 Box::new(move |outcome| sender.send(outcome.result.map(drop)).unwrap()),
             );
@@ -122,31 +124,35 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
 
 #[test]
 fn reports_intact_damaged_missing_and_orphaned_shards() {
-    let (dir, map) = (tempfile::tempdir().unwrap(), map());
-    store(dir.path(), &map, &[stripe(1), stripe(2)]);
-    let table = |rows| StripeTable {
+    let (dir, map) = (tempfile::tempdir().unwrap(), cluster_map());
+    store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
+    let table_with = |rows| StripeTable {
         map: map.clone(),
         rows,
     };
-    let full_table = table(vec![row(&map, 1), row(&map, 2)]);
-    let report = compare(dir.path(), &full_table).unwrap();
+    let full_table = table_with(vec![row(&map, 1), row(&map, 2)]);
+    let report = compare_disks(dir.path(), &full_table).unwrap();
     assert_eq!(
-        (report.stripes, report.intact, report.orphans),
+        (
+            report.stripe_count,
+            report.intact_stripes,
+            report.orphan_count
+        ),
         (2, 2, 0),
         "{report:?}"
     );
     assert!(report.violations(true).is_empty());
 
-    let report = compare(dir.path(), &table(vec![row(&map, 1)])).unwrap();
-    assert_eq!((report.intact, report.orphans), (1, 14));
+    let report = compare_disks(dir.path(), &table_with(vec![row(&map, 1)])).unwrap();
+    assert_eq!((report.intact_stripes, report.orphan_count), (1, 14));
     assert!(report.violations(false).is_empty() && report.violations(true).len() == 1);
 
-    let report = compare(
+    let report = compare_disks(
         dir.path(),
-        &table(vec![row(&map, 1), row(&map, 2), row(&map, 3)]),
+        &table_with(vec![row(&map, 1), row(&map, 2), row(&map, 3)]),
     )
     .unwrap();
-    assert_eq!((report.stripes, report.intact), (3, 2));
+    assert_eq!((report.stripe_count, report.intact_stripes), (3, 2));
     assert_eq!(report.violations(true).len(), 1);
 
     // Flip a bit in the last byte of the first shard on one disk.
@@ -154,23 +160,27 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8192 + header_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
-    let report = compare(dir.path(), &full_table).unwrap();
+    let report = compare_disks(dir.path(), &full_table).unwrap();
     assert_eq!(
-        (report.stripes, report.intact, report.missing.len()),
+        (
+            report.stripe_count,
+            report.intact_stripes,
+            report.shard_problems.len()
+        ),
         (2, 1, 1),
         "{report:?}"
     );
     assert!(
-        report.missing[0].contains("is damaged"),
+        report.shard_problems[0].contains("is damaged"),
         "{:?}",
-        report.missing
+        report.shard_problems
     );
 }
 
 #[test]
-fn damage_is_local_and_lost_disks_have_no_orphans() {
-    let (dir, mut map) = (tempfile::tempdir().unwrap(), map());
-    store(dir.path(), &map, &[stripe(1), stripe(2)]);
+fn damage_affects_only_its_record_and_lost_disks_have_no_orphans() {
+    let (dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
+    store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
     // Copy the second record's header into the first record's payload.
     let segment = dir.path().join("node-05/target/segment-00000000");
     let (mut bytes, second_record_offset) = (
@@ -188,7 +198,7 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
     bytes[8192 + TABLE_OFFSET] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let rows = vec![row(&map, 1), row(&map, 2)];
-    let report = compare(
+    let report = compare_disks(
         dir.path(),
         &StripeTable {
             map: map.clone(),
@@ -196,10 +206,14 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
         },
     )
     .unwrap();
-    assert_eq!((report.intact, report.missing.len()), (1, 2), "{report:?}");
+    assert_eq!(
+        (report.intact_stripes, report.shard_problems.len()),
+        (1, 2),
+        "{report:?}"
+    );
 
-    map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
-    let report = compare(
+    map.disks.get_mut(&DiskId(5)).unwrap().state = DiskState::Poisoned;
+    let report = compare_disks(
         dir.path(),
         &StripeTable {
             map,
@@ -207,5 +221,5 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
         },
     )
     .unwrap();
-    assert_eq!(report.orphans, 25);
+    assert_eq!(report.orphan_count, 25);
 }

@@ -17,9 +17,9 @@ fn group_splits_under_load_and_leader_kills() {
         "--kill-leader",
     ]);
     // Without `--tenfour`, the harness would invoke cargo to build the binary.
-    let tenfour = program.with_file_name("tenfour");
-    if tenfour.is_file() {
-        command.arg("--tenfour").arg(tenfour);
+    let tenfour_binary = program.with_file_name("tenfour");
+    if tenfour_binary.is_file() {
+        command.arg("--tenfour").arg(tenfour_binary);
     }
     let output = command.output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
-use tenfour_report::disks::offline_disks;
+use tenfour_report::disks::describe_offline_disks;
 use tenfour_report::gateways::leases;
 use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::repair;
@@ -14,7 +14,7 @@ use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_types::{NodeId, Scaled};
 
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
-const DEADLINE: Duration = Duration::from_secs(9);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
@@ -44,19 +44,21 @@ pub async fn run(cluster: &ClusterArguments, required: RequiredTolerance) -> Res
 }
 
 async fn collect_health(cluster: &ClusterArguments) -> Result<Health> {
-    let section = cluster.section()?;
-    let deadline = DEADLINE.scaled();
-    let health = async {
-        anyhow::Ok(Health::collect(&connect(&section).await?, TimeBudget::check()).await?)
+    let section = cluster.load_cluster_section()?;
+    let timeout = CHECK_TIMEOUT.scaled();
+    let collect_future = async {
+        anyhow::Ok(Health::collect(&connect(&section).await?, TimeBudget::for_check()).await?)
     };
-    tokio::time::timeout(deadline, health).await.map_err(|_| {
-        let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
-        let seconds = deadline.as_secs_f32();
-        anyhow!(
-            "no majority of the metadata replicas responded within {seconds:.0} s ({})",
-            peers.join(", ")
-        )
-    })?
+    tokio::time::timeout(timeout, collect_future)
+        .await
+        .map_err(|_| {
+            let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
+            let seconds = timeout.as_secs_f32();
+            anyhow!(
+                "no majority of the metadata replicas responded within {seconds:.0} s ({})",
+                peers.join(", ")
+            )
+        })?
 }
 
 /// Returns the summary line to print, or the problems as an error if the check fails.
@@ -87,7 +89,7 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
                 "only {disks} more disks may be lost, but {required_disks} are required"
             ));
         }
-        Some(_) if !health.stripes.complete && health.unavailable_groups.is_empty() => {
+        Some(_) if !health.stripes.is_complete && health.unavailable_groups.is_empty() => {
             problems.push("too many misplaced shards to check in time".to_owned());
         }
         Some(_) => {}
@@ -104,7 +106,9 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
         Some(_) => {}
     }
     let status = &health.status;
-    if SpaceUsage::for_cluster(status).fullest.is_some() && object_bytes_left(status).total == 0 {
+    if SpaceUsage::for_cluster(status).fullest_disk.is_some()
+        && object_bytes_left(status).total_bytes == 0
+    {
         problems.push("disks are full, and PUTs are rejected".to_owned());
     }
     if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
@@ -115,30 +119,34 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
         bail!("{}{failures}", problems.join("; "));
     }
     let Tolerance { nodes, disks } = health.tolerance.unwrap_or_default();
-    let replicas = health.tolerated_replica_failures().unwrap_or(0);
-    let mut line = format!("{nodes} more nodes and {replicas} metadata replicas may be lost");
+    let tolerated_replicas = health.tolerated_replica_failures().unwrap_or(0);
+    let mut summary =
+        format!("{nodes} more nodes and {tolerated_replicas} metadata replicas may be lost");
     if required.disks.is_some() || disks != nodes {
-        line += &format!("; {disks} more disks may be lost");
+        summary += &format!("; {disks} more disks may be lost");
     }
-    Ok(line + &failures)
+    Ok(summary + &failures)
 }
 
 /// Describes the current failures, whether or not the check passes.
 fn describe_failures(health: &Health) -> String {
     let status = &health.status;
-    let down = health
+    let down_nodes = health
         .effective_map
         .nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Down);
-    let (silent, down): (Vec<NodeId>, Vec<NodeId>) = down
+    let (silent_ids, down_ids): (Vec<NodeId>, Vec<NodeId>) = down_nodes
         .map(|(id, _)| *id)
         .partition(|id| health.silent_nodes.contains(id));
     let node_names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let lists = [
-        ("down", node_names(down)),
-        ("no heartbeat since the check started", node_names(silent)),
-        ("disks out of service", offline_disks(status)),
+        ("down", node_names(down_ids)),
+        (
+            "no heartbeat since the check started",
+            node_names(silent_ids),
+        ),
+        ("disks out of service", describe_offline_disks(status)),
     ];
     let mut failures = String::new();
     for (label, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
@@ -158,17 +166,17 @@ mod tests {
     use std::sync::Arc;
     use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
-    use tenfour_placement::{ClusterMap, Node, Target, TargetState, plan};
+    use tenfour_placement::{ClusterMap, Disk, DiskState, Node, plan};
     use tenfour_report::stripes::StripeRedundancy;
-    use tenfour_types::shard_service::TargetStatus;
-    use tenfour_types::{LeaseId, MetaGroupId, TargetId};
+    use tenfour_types::shard_service::DiskStatus;
+    use tenfour_types::{DiskId, LeaseId, MetaGroupId};
 
     /// Assigns disks to nodes round-robin; the first `down_count` nodes are down.
-    fn status(nodes: u32, disks: u32, down: u32) -> ClusterStatus {
+    fn build_status(node_count: u32, disk_count: u32, down_count: u32) -> ClusterStatus {
         let mut map = ClusterMap::default();
-        for id in 1..=disks {
-            let node = NodeId((id - 1) % nodes + 1);
-            let state = if node.0 <= down {
+        for id in 1..=disk_count {
+            let node = NodeId((id - 1) % node_count + 1);
+            let state = if node.0 <= down_count {
                 NodeState::Down
             } else {
                 NodeState::Up
@@ -181,12 +189,12 @@ mod tests {
                     state,
                 },
             );
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node,
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
@@ -197,18 +205,18 @@ mod tests {
         }
     }
 
-    fn replicas(responding: u64, voters: u64) -> MetadataStatus {
+    fn metadata_status(responding_count: u64, voter_count: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
             leader: Some(1),
             term: 1,
-            voters: (1..=voters).collect(),
+            voters: (1..=voter_count).collect(),
             learners: Vec::new(),
             last_log_index: 9,
             applied_index: 9,
             purged_index: 0,
         };
-        let replica = |replica| {
+        let replica_status = |replica| {
             (
                 ([127, 0, 0, 1], 1).into(),
                 ReplicaStatus {
@@ -218,42 +226,53 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: (1..=responding).map(replica).collect(),
+            replicas: (1..=responding_count).map(replica_status).collect(),
             unreachable: Vec::new(),
         }
     }
 
     fn health(status: ClusterStatus) -> Health {
-        Health::new(status, BTreeSet::new(), replicas(3, 3))
+        Health::new(status, BTreeSet::new(), metadata_status(3, 3))
     }
 
-    fn line(health: &Health, nodes: usize, disks: Option<usize>) -> Result<String, String> {
-        evaluate(health, RequiredTolerance { nodes, disks }).map_err(|error| error.to_string())
+    fn check_result(
+        health: &Health,
+        required_nodes: usize,
+        required_disks: Option<usize>,
+    ) -> Result<String, String> {
+        evaluate(
+            health,
+            RequiredTolerance {
+                nodes: required_nodes,
+                disks: required_disks,
+            },
+        )
+        .map_err(|error| error.to_string())
     }
 
-    fn failure_message(health: &Health, nodes: usize) -> String {
-        line(health, nodes, None).unwrap_err()
+    fn failure_message(health: &Health, required_nodes: usize) -> String {
+        check_result(health, required_nodes, None).unwrap_err()
     }
 
     #[test]
     fn tolerance_is_compared_with_the_requirement() {
-        let down = |down| health(status(14, 14, down));
+        let with_nodes_down = |down| health(build_status(14, 14, down));
         assert_eq!(
-            line(&down(0), 4, None).unwrap(),
+            check_result(&with_nodes_down(0), 4, None).unwrap(),
             "4 more nodes and 1 metadata replicas may be lost"
         );
         assert!(
-            line(&down(2), 2, None)
+            check_result(&with_nodes_down(2), 2, None)
                 .unwrap()
                 .ends_with("may be lost; down: n1, n2")
         );
         assert_eq!(
-            failure_message(&down(2), 3),
+            failure_message(&with_nodes_down(2), 3),
             "only 2 more nodes may be lost, but 3 are required; down: n1, n2"
         );
-        assert!(failure_message(&down(5), 0).starts_with("some objects cannot be read"));
-        let mut damaged = down(0);
-        damaged.status.repair.insert(
+        assert!(failure_message(&with_nodes_down(5), 0).starts_with("some objects cannot be read"));
+        let mut with_pending_repair = with_nodes_down(0);
+        with_pending_repair.status.repair.insert(
             NodeId(1),
             RepairProgress {
                 shards_left: 3,
@@ -261,7 +280,7 @@ mod tests {
             },
         );
         assert!(
-            line(&damaged, 4, None)
+            check_result(&with_pending_repair, 4, None)
                 .unwrap()
                 .ends_with("; 3 shards still need to be rebuilt")
         );
@@ -270,18 +289,29 @@ mod tests {
 
     #[test]
     fn single_host_is_checked_by_its_disks() {
-        let host = Health::new(status(1, 4, 0), BTreeSet::new(), replicas(1, 1));
+        let single_host = Health::new(
+            build_status(1, 4, 0),
+            BTreeSet::new(),
+            metadata_status(1, 1),
+        );
         assert!(
-            line(&host, 0, Some(1))
+            check_result(&single_host, 0, Some(1))
                 .unwrap()
                 .ends_with("; 1 more disks may be lost")
         );
         assert_eq!(
-            line(&host, 0, Some(2)).unwrap_err(),
+            check_result(&single_host, 0, Some(2)).unwrap_err(),
             "only 1 more disks may be lost, but 2 are required"
         );
-        assert!(line(&host, 0, None).is_ok() && line(&host, 1, None).is_err());
-        let one_replica = Health::new(status(4, 4, 0), BTreeSet::new(), replicas(1, 1));
+        assert!(
+            check_result(&single_host, 0, None).is_ok()
+                && check_result(&single_host, 1, None).is_err()
+        );
+        let one_replica = Health::new(
+            build_status(4, 4, 0),
+            BTreeSet::new(),
+            metadata_status(1, 1),
+        );
         assert_eq!(
             failure_message(&one_replica, 1),
             "no other metadata replica may be lost"
@@ -290,75 +320,78 @@ mod tests {
 
     #[test]
     fn failures_count_before_the_map_records_them() {
-        let disk = TargetStatus {
-            target: TargetId(3),
+        let disk = DiskStatus {
+            disk: DiskId(3),
             healthy: false,
             shards: 0,
             used_bytes: 0,
             capacity_bytes: 1,
             flushes: 0,
         };
-        let unserved = health(ClusterStatus {
-            targets: [(NodeId(3), vec![disk])].into(),
-            ..status(14, 14, 0)
+        let with_failed_disk = health(ClusterStatus {
+            disks: [(NodeId(3), vec![disk])].into(),
+            ..build_status(14, 14, 0)
         });
         assert_eq!(
-            failure_message(&unserved, 4),
+            failure_message(&with_failed_disk, 4),
             "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
         );
-        let silent = Health::new(
-            status(14, 14, 1),
+        let with_silent_nodes = Health::new(
+            build_status(14, 14, 1),
             [NodeId(2), NodeId(3)].into(),
-            replicas(3, 3),
+            metadata_status(3, 3),
         );
         let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the \
              check started: n2, n3";
-        assert_eq!(failure_message(&silent, 2), expected);
+        assert_eq!(failure_message(&with_silent_nodes, 2), expected);
     }
 
     #[test]
-    fn check_fails_while_writes_fail() {
-        let disk = |id| TargetStatus {
-            target: TargetId(id),
+    fn check_fails_if_disks_are_full_or_no_gateway_responds() {
+        let disk_status = |id| DiskStatus {
+            disk: DiskId(id),
             healthy: true,
             shards: 0,
             used_bytes: if id == 1 { 6400 } else { 0 },
             capacity_bytes: 6400,
             flushes: 0,
         };
-        let targets = [(NodeId(1), (1..=4).map(disk).collect())].into();
-        let full = health(ClusterStatus {
-            targets,
-            ..status(1, 4, 0)
+        let disks = [(NodeId(1), (1..=4).map(disk_status).collect())].into();
+        let with_full_disk = health(ClusterStatus {
+            disks,
+            ..build_status(1, 4, 0)
         });
         assert_eq!(
-            failure_message(&full, 0),
+            failure_message(&with_full_disk, 0),
             "disks are full, and PUTs are rejected"
         );
-        let mut unserved = health(status(14, 14, 0));
-        unserved
+        let mut with_silent_gateway = health(build_status(14, 14, 0));
+        with_silent_gateway
             .status
             .leases
             .push((LeaseId(1), "gateway".to_owned()));
-        unserved
+        with_silent_gateway
             .status
             .holders_silent_ms
             .insert(LeaseId(1), 3_600_000);
-        assert_eq!(failure_message(&unserved, 0), "no gateway is responding");
+        assert_eq!(
+            failure_message(&with_silent_gateway, 0),
+            "no gateway is responding"
+        );
     }
 
     #[test]
     fn check_considers_misplaced_stripes_and_metadata_replicas() {
-        let healthy = || health(status(14, 14, 0));
+        let healthy_cluster = || health(build_status(14, 14, 0));
         let with_stripes = |nodes, unreadable, complete| {
             let worst = Some(Tolerance {
                 nodes,
                 disks: nodes,
             });
-            healthy().with_stripes(StripeRedundancy {
-                worst,
+            healthy_cluster().with_stripes(StripeRedundancy {
+                worst_tolerance: worst,
                 unreadable,
-                complete,
+                is_complete: complete,
                 ..StripeRedundancy::default()
             })
         };
@@ -373,23 +406,26 @@ mod tests {
         assert!(
             failure_message(&with_stripes(3, 0, false), 2).contains("too many misplaced shards")
         );
-        let present = |present| {
+        let failure_with_replicas = |present| {
             failure_message(
                 &Health {
-                    metadata: replicas(present, 3),
-                    ..healthy()
+                    metadata: metadata_status(present, 3),
+                    ..healthy_cluster()
                 },
                 0,
             )
         };
-        assert_eq!(present(2), "no other metadata replica may be lost");
-        assert_eq!(present(1), "a metadata group has no majority");
-        let stalled = Health {
+        assert_eq!(
+            failure_with_replicas(2),
+            "no other metadata replica may be lost"
+        );
+        assert_eq!(failure_with_replicas(1), "a metadata group has no majority");
+        let with_stalled_group = Health {
             unavailable_groups: vec![MetaGroupId(1)],
-            ..healthy()
+            ..healthy_cluster()
         };
         assert_eq!(
-            failure_message(&stalled, 0),
+            failure_message(&with_stalled_group, 0),
             "a metadata group is not responding"
         );
     }

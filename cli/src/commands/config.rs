@@ -10,7 +10,7 @@ use tenfour_daemon::config::{
     self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, SharedConfig,
 };
 use tenfour_daemon::files::{PathContext, write_private_text};
-use tenfour_daemon::local::keys::{access_key, create_master_key, secret_key};
+use tenfour_daemon::local::keys::{create_master_key, generate_access_key, generate_secret_key};
 use tenfour_daemon::log::notice;
 use tenfour_daemon::table;
 use tenfour_placement::Tolerance;
@@ -96,23 +96,35 @@ fn create(arguments: &NewArguments) -> Result<()> {
         gateways,
     } = arguments;
     fs::create_dir_all(dir).with_path(dir)?;
-    let [file, key, master_key, credentials] =
-        ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
-    if let Some(existing) = [&file, &key, &master_key, &credentials]
-        .into_iter()
-        .find(|path| path.exists())
+    let [
+        config_file,
+        cluster_key_file,
+        master_key_file,
+        credentials_file,
+    ] = ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
+    if let Some(existing_path) = [
+        &config_file,
+        &cluster_key_file,
+        &master_key_file,
+        &credentials_file,
+    ]
+    .into_iter()
+    .find(|path| path.exists())
     {
         bail!(
             "{} already exists: choose another directory",
-            existing.display()
+            existing_path.display()
         );
     }
-    let names = config::expand(hosts)?;
-    let (replicas, nodes) = (*replicas as usize, names.len());
-    if replicas > nodes {
-        bail!("{hosts:?} expands to {nodes} hosts, too few for {replicas} metadata replicas");
+    let host_names = config::expand_ranges(hosts)?;
+    let (replica_count, host_count) = (*replicas as usize, host_names.len());
+    if replica_count > host_count {
+        bail!(
+            "{hosts:?} expands to {host_count} hosts, too few for {replica_count} metadata replicas"
+        );
     }
-    let first_gateway = nodes.saturating_sub(gateways.map_or(nodes, |count| count as usize));
+    let first_gateway =
+        host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
     let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
     let mut text = format!(
@@ -125,13 +137,13 @@ fn create(arguments: &NewArguments) -> Result<()> {
         hex::encode(rng.random::<[u8; 16]>()),
         toml_string(disks)
     );
-    for (name, position) in names.iter().zip(0..) {
+    for (name, position) in host_names.iter().zip(0..) {
         text += &format!(
             "\n[[host]]\nname = {}\nid = {}\nnode = true\n",
             toml_string(name),
             position + 1
         );
-        text += if position < replicas {
+        text += if position < replica_count {
             "meta = true\n"
         } else {
             ""
@@ -142,39 +154,39 @@ fn create(arguments: &NewArguments) -> Result<()> {
             ""
         };
     }
-    SharedConfig::read(text.parse()?)?;
-    let disks_per_node = vec![config::expand(disks)?.len(); nodes];
-    create_master_key(&master_key)?;
+    SharedConfig::from_table(text.parse()?)?;
+    let disks_per_node = vec![config::expand_ranges(disks)?.len(); host_count];
+    create_master_key(&master_key_file)?;
     write_private_text(
-        &key,
+        &cluster_key_file,
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
     config::write_private(
-        &credentials,
+        &credentials_file,
         &Credentials {
-            access_key: access_key(),
-            secret_key: secret_key(),
+            access_key: generate_access_key(),
+            secret_key: generate_secret_key(),
         },
     )?;
-    write_private_text(&file, &text)?;
+    write_private_text(&config_file, &text)?;
     notice(&format!(
         "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key \
          and master.key elsewhere. Without cluster.key the backups of the metadata cannot be \
          read; without master.key encrypted objects cannot be read.",
         dir.display()
     ));
-    warn_if_small(&disks_per_node, replicas);
+    warn_if_small(&disks_per_node, replica_count);
     Ok(())
 }
 
-fn warn_if_small(disks_per_node: &[usize], replicas: usize) {
+fn warn_if_small(disks_per_node: &[usize], replica_count: usize) {
     // A file may describe no nodes at all.
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {
         Tolerance::for_layout(disks_per_node)
     };
-    sizing::warnings(tolerance, Some(replicas))
+    sizing::warnings(tolerance, Some(replica_count))
         .iter()
         .for_each(|warning| notice(warning));
 }
@@ -182,21 +194,22 @@ fn warn_if_small(disks_per_node: &[usize], replicas: usize) {
 fn check(file: &Path) -> Result<()> {
     let table = config::read_table(file)?;
     if !SharedConfig::is_shared(&table) {
-        let kind = match () {
+        let role = match () {
             () if table.contains_key("peers") => "meta",
             () if table.contains_key("target") => "node",
             () => "gateway",
         };
-        effective_options(kind, file, None)?;
+        effective_options(role, file, None)?;
         notice(&format!(
-            "{} is a valid configuration for `tenfour {kind}`",
+            "{} is a valid configuration for `tenfour {role}`",
             file.display()
         ));
         return Ok(());
     }
-    let shared = SharedConfig::read(table).with_context(|| file.display().to_string())?;
-    let (mut rows, mut disks_per_node, mut replicas) = (Vec::new(), Vec::new(), 0);
-    for host in &shared.hosts {
+    let shared_config =
+        SharedConfig::from_table(table).with_context(|| file.display().to_string())?;
+    let (mut rows, mut disks_per_node, mut replica_count) = (Vec::new(), Vec::new(), 0);
+    for host in &shared_config.hosts {
         for role in host.roles() {
             let options = effective_options(role, file, Some(&host.name))?;
             let listen = match options.get("listen") {
@@ -208,22 +221,22 @@ fn check(file: &Path) -> Result<()> {
                 Some(address) => address.as_str().unwrap_or_default().to_owned(),
                 None => String::new(),
             };
-            let disks = options
+            let disk_count = options
                 .get("target")
                 .and_then(toml::Value::as_array)
                 .map_or(0, Vec::len);
-            disks_per_node.extend((role == "node").then_some(disks));
-            replicas += usize::from(role == "meta");
-            let disks = if role == "node" {
-                disks.to_string()
+            disks_per_node.extend((role == "node").then_some(disk_count));
+            replica_count += usize::from(role == "meta");
+            let disks_cell = if role == "node" {
+                disk_count.to_string()
             } else {
                 String::new()
             };
-            rows.push(vec![host.name.clone(), role.to_owned(), listen, disks]);
+            rows.push(vec![host.name.clone(), role.to_owned(), listen, disks_cell]);
         }
     }
     table::print(&["host", "process", "listens on", "disks"], &rows);
-    warn_if_small(&disks_per_node, replicas);
+    warn_if_small(&disks_per_node, replica_count);
     Ok(())
 }
 
@@ -258,13 +271,14 @@ fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Tabl
 
 /// Returns the optional settings with their default values.
 fn default_options(role: &str) -> Result<Table> {
-    let required = match role {
+    let required_options = match role {
         "meta" => "id = 1\nlisten = '127.0.0.1:1'\nfolder = ''\npeers = {}",
         "node" => "id = 1\nlisten = []\ntarget = []",
         _ => "listen = '127.0.0.1:1'",
     };
     let minimal_config: Table =
-        format!("{required}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
+        format!("{required_options}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n")
+            .parse()?;
     let mut options = match role {
         "meta" => Table::try_from(minimal_config.clone().try_into::<MetaFile>()?)?,
         "node" => Table::try_from(minimal_config.clone().try_into::<NodeFile>()?)?,
@@ -292,18 +306,25 @@ mod tests {
         create(&arguments).unwrap();
         let file = dir.path().join("cluster.toml");
         check(&file).unwrap();
-        let shared = SharedConfig::read(config::read_table(&file).unwrap()).unwrap();
-        let count = |role| {
-            shared
+        let shared_config = SharedConfig::from_table(config::read_table(&file).unwrap()).unwrap();
+        let count_hosts_with = |role| {
+            shared_config
                 .hosts
                 .iter()
                 .filter(|host| host.roles().any(|host_role| host_role == role))
                 .count()
         };
-        assert_eq!((count("meta"), count("node"), count("gateway")), (3, 5, 2));
-        let node: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
         assert_eq!(
-            (node.targets[1].id, node.targets[1].capacity),
+            (
+                count_hosts_with("meta"),
+                count_hosts_with("node"),
+                count_hosts_with("gateway")
+            ),
+            (3, 5, 2)
+        );
+        let node_config: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
+        assert_eq!(
+            (node_config.targets[1].id, node_config.targets[1].capacity),
             (5002, ByteSize(18 << 40))
         );
         assert!(
@@ -316,15 +337,15 @@ mod tests {
 
     #[test]
     fn defaults_are_shown() {
-        let text = |role| default_options(role).unwrap().to_string();
+        let defaults_for = |role| default_options(role).unwrap().to_string();
         assert!(
-            text("gateway").contains("pool = \"256MiB\""),
+            defaults_for("gateway").contains("pool = \"256MiB\""),
             "{}",
-            text("gateway")
+            defaults_for("gateway")
         );
         assert!(
-            text("node").contains("segment = \"64MiB\"")
-                && text("meta").contains("index_groups = 2")
+            defaults_for("node").contains("segment = \"64MiB\"")
+                && defaults_for("meta").contains("index_groups = 2")
         );
     }
 }

@@ -18,8 +18,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::dates::iso_date;
 use tenfour_placement::{Node, NodeState};
-use tenfour_report::disks::offline_disks;
-use tenfour_report::health::state_of;
+use tenfour_report::disks::describe_offline_disks;
+use tenfour_report::health::state_label;
 use tenfour_report::metadata_groups::{MetadataGroup, groups};
 use tenfour_report::model::Health;
 use tenfour_report::overview::{Overview, ScanDepth};
@@ -28,7 +28,7 @@ use tenfour_report::verdict::Verdict;
 use tenfour_report::{
     backups, garbage, level, locations, repair, scrub, space, splitting, stripes,
 };
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 
 /// Options of `tenfour status`.
 #[derive(clap::Args, Clone, Debug)]
@@ -57,7 +57,7 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
         };
         return check::run(&arguments.which, required).await;
     }
-    let metadata = connect(&arguments.which.section()?).await?;
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
     let report = Report::collect(&metadata, &arguments.which).await?;
     let used_ids = UsedIds::fetch(&metadata).await?;
     if arguments.json {
@@ -89,7 +89,7 @@ impl Report {
             config: metadata.refresh_config().await?,
             counters: match cluster.config {
                 Some(_) => None,
-                None => counters::sums(&counter_sockets(&cluster.data)?).await,
+                None => counters::read_totals(&counter_sockets(&cluster.data)?).await,
             },
         })
     }
@@ -106,7 +106,7 @@ impl Report {
             "cluster {}   epoch {}   {}",
             status.cluster,
             map.epoch.0,
-            level::to_text(&overview.level)
+            level::to_text(&overview.feature_level)
         );
         println!(
             "placement groups at full width: {} of {}",
@@ -152,39 +152,37 @@ impl Report {
             ..
         } = health;
         let map = &status.map;
-        let row = |(id, node): (&NodeId, &Node)| {
-            let reported_disks = status
-                .targets
-                .get(id)
-                .map(Vec::as_slice)
-                .unwrap_or_default();
-            let is_replaced = |target: TargetId| {
-                map.is_lost(target) && !reported_disks.iter().any(|disk| disk.target == target)
+        let format_row = |(id, node): (&NodeId, &Node)| {
+            let reported_disks = status.disks.get(id).map(Vec::as_slice).unwrap_or_default();
+            let is_replaced = |disk_id: DiskId| {
+                map.is_lost(disk_id) && !reported_disks.iter().any(|disk| disk.disk == disk_id)
             };
-            let targets = map
-                .targets
+            let node_disks = map
+                .disks
                 .iter()
-                .filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
-            let (usable, unusable): (Vec<_>, Vec<_>) =
-                targets.partition(|(target, _)| effective_map.is_usable(**target));
+                .filter(|(disk_id, disk_info)| disk_info.node == *id && !is_replaced(**disk_id));
+            let (usable_disks, unusable_disks): (Vec<_>, Vec<_>) =
+                node_disks.partition(|(disk_id, _)| effective_map.is_usable(**disk_id));
             let last_heartbeat = status
                 .silent_ms
                 .get(id)
-                .map_or("-".to_owned(), |last_heartbeat| {
-                    format!("{last_heartbeat} ms")
-                });
+                .map_or("-".to_owned(), |silent_ms| format!("{silent_ms} ms"));
             vec![
                 id.to_string(),
                 if health.is_suspected(*id) {
                     "suspect"
                 } else {
-                    state_of(map, *id)
+                    state_label(map, *id)
                 }
                 .to_owned(),
-                format!("{} of {}", usable.len(), usable.len() + unusable.len()),
+                format!(
+                    "{} of {}",
+                    usable_disks.len(),
+                    usable_disks.len() + unusable_disks.len()
+                ),
                 SpaceUsage::for_node(status, *id)
                     .used_percent()
-                    .map_or("-".to_owned(), |used| format!("{used:.1}")),
+                    .map_or("-".to_owned(), |percent| format!("{percent:.1}")),
                 last_heartbeat,
                 node.rack.clone(),
                 node.endpoints.join(" "),
@@ -200,17 +198,17 @@ impl Report {
                 "rack",
                 "endpoints",
             ],
-            &map.nodes.iter().map(row).collect::<Vec<_>>(),
+            &map.nodes.iter().map(format_row).collect::<Vec<_>>(),
         );
     }
 
     fn print_metadata_groups(&self) {
-        let row = |group: MetadataGroup| {
+        let format_row = |group: MetadataGroup| {
             vec![
                 group.group.to_string(),
                 group.leader_text(),
                 group.term.to_string(),
-                group.applied.to_string(),
+                group.applied_index.to_string(),
                 group.voters_text(),
                 group.tolerated_failures().to_string(),
             ]
@@ -225,7 +223,7 @@ impl Report {
                 "may lose",
             ],
             &groups(&self.overview.health.metadata)
-                .map(row)
+                .map(format_row)
                 .collect::<Vec<_>>(),
         );
         for address in &self.overview.health.metadata.unreachable {
@@ -244,7 +242,7 @@ impl Report {
 fn print_health(health: &Health) {
     let Verdict {
         state,
-        sentence,
+        summary: sentence,
         findings,
         details,
     } = Verdict::new(health);
@@ -253,7 +251,7 @@ fn print_health(health: &Health) {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
         Some(0) => format!("NO further {unit} may be lost"),
-        Some(more) => format!("any {more} more may be lost"),
+        Some(count) => format!("any {count} more may be lost"),
     };
     let nodes_down = health
         .effective_map
@@ -261,18 +259,18 @@ fn print_health(health: &Health) {
         .values()
         .filter(|node| node.state != NodeState::Up)
         .count();
-    let (nodes, disks) = health
+    let (tolerated_nodes, tolerated_disks) = health
         .tolerance
         .map(|tolerance| (tolerance.nodes, tolerance.disks))
         .unzip();
     println!(
         "nodes down: {nodes_down}; {}",
-        describe_tolerance("node", nodes)
+        describe_tolerance("node", tolerated_nodes)
     );
     println!(
         "disks out: {}; {}",
-        offline_disks(&health.status).len(),
-        describe_tolerance("disk", disks)
+        describe_offline_disks(&health.status).len(),
+        describe_tolerance("disk", tolerated_disks)
     );
     println!("health: {}: {sentence}", state.name());
     findings.iter().for_each(|finding| println!("  {finding}"));
@@ -283,23 +281,28 @@ fn print_health(health: &Health) {
 fn print_counters(counters: &Counters) {
     let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
     println!();
-    let transports = ["verbs", "shm", "tcp"].map(|name| {
-        let cell = |suffix: &str| counter(&format!("{name}_{suffix}"));
-        let mib = |suffix: &str| format!("{:.1}", cell(suffix) as f64 / f64::from(1 << 20));
+    let transport_rows = ["verbs", "shm", "tcp"].map(|name| {
+        let transport_counter = |suffix: &str| counter(&format!("{name}_{suffix}"));
+        let format_mib = |suffix: &str| {
+            format!(
+                "{:.1}",
+                transport_counter(suffix) as f64 / f64::from(1 << 20)
+            )
+        };
         vec![
             name.to_owned(),
-            cell("stored_shards").to_string(),
-            mib("stored_bytes"),
-            cell("fetched_shards").to_string(),
-            mib("fetched_bytes"),
+            transport_counter("stored_shards").to_string(),
+            format_mib("stored_bytes"),
+            transport_counter("fetched_shards").to_string(),
+            format_mib("fetched_bytes"),
         ]
     });
     table::print(
         &["transport", "shards stored", "MiB", "shards fetched", "MiB"],
-        &transports,
+        &transport_rows,
     );
     println!();
-    let stages = counters::stages(&Counters::new(), counters)
+    let stage_rows = counters::stage_usage(&Counters::new(), counters)
         .into_iter()
         .map(|stage| {
             let mean_ms = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.count as f64);
@@ -312,7 +315,7 @@ fn print_counters(counters: &Counters) {
         });
     table::print(
         &["stage", "times", "CPU ms each", "ms each"],
-        &stages.collect::<Vec<_>>(),
+        &stage_rows.collect::<Vec<_>>(),
     );
     println!(
         "\nputs {}   gets {}   hedges {} + {}   substitutes {}   reconstructions {}   bad shards \

@@ -9,10 +9,10 @@ use tenfour_daemon::hosts::parse_listen_address;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
-use tenfour_daemon::local::keys::root_credentials;
+use tenfour_daemon::local::keys::validate_root_credentials;
 use tenfour_daemon::local::layout::ClusterOptions;
 use tenfour_daemon::log::notice;
-use tenfour_daemon::process::gateway::lifecycle_day;
+use tenfour_daemon::process::gateway::validate_lifecycle_day;
 use tenfour_daemon::process::{codec, console, shutdown_signal};
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_s3::TlsFiles;
@@ -131,22 +131,25 @@ pub struct UpArguments {
 impl UpArguments {
     fn options(&self) -> Result<ClusterOptions> {
         Ok(ClusterOptions {
-            s3: self.s3,
+            s3_address: self.s3,
             console: self.console_listen.unwrap_or(ConsoleListen::Auto),
-            rdma: self.rdma,
+            rdma_address: self.rdma,
             tls: self.tls_files()?,
-            nodes: self.nodes,
-            gateways: self.gateways,
+            node_count: self.nodes,
+            gateway_count: self.gateways,
             region: self.region.clone(),
             domain: Some(self.domain.clone()).filter(|domain| !domain.is_empty()),
             fabric: self.fabric.clone(),
             etag: self.etag.clone(),
             codec: self.codec.clone(),
             cache: self.cache,
-            credentials: root_credentials(self.access_key.as_deref(), self.secret_key.as_deref())?,
+            credentials: validate_root_credentials(
+                self.access_key.as_deref(),
+                self.secret_key.as_deref(),
+            )?,
             segment: self.segment,
             metadata_backup_every: self.metadata_backup_every,
-            lifecycle_day: Period(lifecycle_day(self.lifecycle_day)?),
+            lifecycle_day: Period(validate_lifecycle_day(self.lifecycle_day)?),
             encrypt: self.encrypt,
             sse_c_without_tls: self.sse_c_without_tls,
             sigv2: self.sigv2.clone(),
@@ -182,7 +185,7 @@ impl UpArguments {
                 .as_deref()
                 .map(std::path::absolute)
                 .transpose()?;
-            target.target()?;
+            target.to_named_target()?;
         }
         Ok(targets)
     }
@@ -208,17 +211,17 @@ fn parse_optional_domain(text: &str) -> Result<String, tenfour_s3::DomainError> 
     if text.trim().is_empty() {
         Ok(String::new())
     } else {
-        tenfour_s3::domain(text)
+        tenfour_s3::validate_domain(text)
     }
 }
 
 /// Starts the cluster and supervises it until shutdown.
 pub async fn run(arguments: UpArguments) -> Result<()> {
-    arguments.fabric.check()?;
+    arguments.fabric.validate_and_apply()?;
     if let Some(level) = arguments.level {
         Level(level).set_process_max();
     }
-    codec::check(&arguments.codec)?;
+    codec::check_available(&arguments.codec)?;
     notice(&format!(
         "starting a cluster in {} …",
         arguments.data.display()
@@ -240,13 +243,13 @@ fn print_welcome(cluster: &LocalCluster) {
     let region = &cluster.layout.plan.region;
     let endpoints = cluster.endpoints();
     let first_endpoint = endpoints.first().map_or("", String::as_str);
-    let rdma = cluster.rdma_endpoints().join("  ");
-    let rdma = if rdma.is_empty() {
-        rdma
+    let rdma_endpoints = cluster.rdma_endpoints().join("  ");
+    let rdma_line = if rdma_endpoints.is_empty() {
+        rdma_endpoints
     } else {
-        format!("  over RDMA   {rdma}\n")
+        format!("  over RDMA   {rdma_endpoints}\n")
     };
-    let console = cluster
+    let console_line = cluster
         .layout
         .console()
         .map_or_else(String::new, |address| {
@@ -259,12 +262,12 @@ fn print_welcome(cluster: &LocalCluster) {
     let _ = writeln!(
         std::io::stdout(),
         "\ntenfour is up: {} metadata replicas, {} nodes, {} gateway{}\n\n  S3          \
-         {}\n{rdma}{console}  region      {region}\n  access key  {}\n  secret key  {}\n  \
+         {}\n{rdma_line}{console_line}  region      {region}\n  access key  {}\n  secret key  {}\n  \
          data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} \
          AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first_endpoint}\n  aws s3 mb \
          s3://photos\n  aws s3 cp README.md s3://photos/\n  aws s3 ls --recursive \
          s3://photos\n\n`tenfour status --data {}` shows how it fares; Ctrl-C stops it.",
-        cluster.metas.len(),
+        cluster.meta_replicas.len(),
         cluster.nodes.len(),
         cluster.gateways.len(),
         if cluster.gateways.len() == 1 { "" } else { "s" },
@@ -284,27 +287,28 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Up {
+    struct UpCommand {
         #[command(flatten)]
         arguments: UpArguments,
     }
 
     #[test]
     fn empty_domain_disables_virtual_hosts() {
-        let domain = |arguments: &[&str]| {
-            let up = Up::try_parse_from(["up"].iter().chain(arguments))
+        let parse_domain = |arguments: &[&str]| {
+            let command = UpCommand::try_parse_from(["up"].iter().chain(arguments))
                 .map_err(|error| error.to_string())?;
-            up.arguments
+            command
+                .arguments
                 .options()
                 .map(|options| options.domain)
                 .map_err(|error| error.to_string())
         };
-        assert_eq!(domain(&[]), Ok(Some("localhost".to_owned())));
-        assert_eq!(domain(&["--domain", ""]), Ok(None));
+        assert_eq!(parse_domain(&[]), Ok(Some("localhost".to_owned())));
+        assert_eq!(parse_domain(&["--domain", ""]), Ok(None));
         assert_eq!(
-            domain(&["--domain", "s3.store.lan"]),
+            parse_domain(&["--domain", "s3.store.lan"]),
             Ok(Some("s3.store.lan".to_owned()))
         );
-        assert!(domain(&["--domain", "a b"]).is_err());
+        assert!(parse_domain(&["--domain", "a b"]).is_err());
     }
 }

@@ -58,7 +58,7 @@ pub enum Content {
 
 impl Content {
     /// Returns the length in bytes.
-    pub fn bytes(&self) -> Result<u64> {
+    pub fn size(&self) -> Result<u64> {
         match self {
             Self::File(path) => Ok(std::fs::metadata(path).with_path(path)?.len()),
             Self::Pattern { len, .. } => Ok(*len),

@@ -36,7 +36,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
             bail!("{} is not a file", file.display());
         }
     }
-    arguments.fabric.check()?;
+    arguments.fabric.validate_and_apply()?;
     let seed = arguments.seed.unwrap_or_else(rand::random);
     let dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
     println!("tenfour demo   seed {seed}   {}", dir.path().display());
@@ -61,7 +61,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
 /// Amount of data to generate.
 struct DataSize {
     large_object_size: ByteSize,
-    small_objects: u64,
+    small_object_count: u64,
 }
 
 impl DataSize {
@@ -69,12 +69,12 @@ impl DataSize {
         if arguments.small {
             Self {
                 large_object_size: ByteSize::mib(8),
-                small_objects: 50,
+                small_object_count: 50,
             }
         } else {
             Self {
                 large_object_size: ByteSize::mib(256),
-                small_objects: 1000,
+                small_object_count: 1000,
             }
         }
     }

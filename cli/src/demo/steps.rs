@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Body, Pattern, S3};
 use tenfour_daemon::config::defaults;
 use tenfour_daemon::files::{PathContext, write_private_text};
-use tenfour_daemon::internal_gateway::internal_gateway;
+use tenfour_daemon::internal_gateway::start_internal_gateway;
 use tenfour_daemon::local::addresses::free_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::layout::ClusterOptions;
-use tenfour_daemon::verify::{WidthSummary, widths};
+use tenfour_daemon::verify::{WidthSummary, verify_widths};
 use tenfour_gateway::Gateway;
 use tenfour_report::stripes::all_stripes;
 use tenfour_report::units::{ByteSize, Period};
@@ -47,28 +47,28 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
     let Demo {
         cluster,
         gateway,
-        results: lines,
+        results: check_results,
         ..
     } = demo;
     gateway.shutdown().await;
     cluster.stop().await;
     println!();
-    for line in &lines {
+    for check in &check_results {
         println!(
             "  {} {:<58} {}",
-            if line.passed { '✔' } else { '✘' },
-            line.label,
-            line.detail
+            if check.passed { '✔' } else { '✘' },
+            check.label,
+            check.detail
         );
     }
-    let failed = lines.iter().filter(|line| !line.passed).count();
+    let failed_count = check_results.iter().filter(|check| !check.passed).count();
     println!(
         "\n{} of {} checks passed in {:.0} s",
-        lines.len() - failed,
-        lines.len(),
+        check_results.len() - failed_count,
+        check_results.len(),
         started.elapsed().as_secs_f64()
     );
-    Ok(failed)
+    Ok(failed_count)
 }
 
 struct CheckResult {
@@ -80,9 +80,9 @@ struct CheckResult {
 struct Demo<'a> {
     cluster: LocalCluster,
     gateway: Gateway,
-    list: ObjectList,
+    object_list: ObjectList,
     dir: &'a Path,
-    random: StdRng,
+    rng: StdRng,
     results: Vec<CheckResult>,
 }
 
@@ -90,12 +90,12 @@ impl<'a> Demo<'a> {
     async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
         let started = Instant::now();
         let options = ClusterOptions {
-            s3: *free_addresses(1, &[])?.first().context("no free port")?,
+            s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
             console: ConsoleListen::Disabled,
-            rdma: None,
+            rdma_address: None,
             tls: None,
-            nodes: None,
-            gateways: 1,
+            node_count: None,
+            gateway_count: 1,
             region: None,
             domain: None,
             fabric: arguments.fabric.clone(),
@@ -115,34 +115,35 @@ impl<'a> Demo<'a> {
             master_key_file: None,
             kms: Vec::new(),
         };
-        let address: SocketAddr = options.s3;
+        let address: SocketAddr = options.s3_address;
         println!("starting 3 metadata, 14 node and 1 gateway processes …");
         let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;
         let gateway =
-            internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
-        let keys = cluster.credentials().clone();
+            start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric)
+                .await?;
+        let credentials = cluster.credentials().clone();
         let list = ObjectList {
             endpoint: format!("http://{address}"),
             region: cluster.layout.plan.region.clone(),
             bucket: BUCKET.to_owned(),
-            access_key: keys.access_key,
-            secret_key: keys.secret_key,
+            access_key: credentials.access_key,
+            secret_key: credentials.secret_key,
             objects: Vec::new(),
         };
         let mut demo = Self {
             cluster,
             gateway,
-            list,
+            object_list: list,
             dir,
-            random: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             results: Vec::new(),
         };
-        let processes = demo.cluster.pids().len();
+        let process_count = demo.cluster.pids().len();
         demo.record(
             "the cluster is running",
-            processes == 18,
+            process_count == 18,
             format!(
-                "{processes} processes, {:.1} s",
+                "{process_count} processes, {:.1} s",
                 started.elapsed().as_secs_f64()
             ),
         );
@@ -153,21 +154,22 @@ impl<'a> Demo<'a> {
         self.cluster
             .wait_for_full_width(STEP_TIMEOUT.scaled())
             .await?;
-        self.list.client()?.create_bucket().await?;
+        self.object_list.client()?.create_bucket().await?;
         let data_size = DataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
             self.generate_objects(
                 "before",
                 data_size.large_object_size.0,
-                data_size.small_objects,
+                data_size.small_object_count,
             )
         } else {
             objects_from_files(&arguments.files)?
         };
-        self.store("objects stored", objects.clone()).await?;
+        self.store_objects("objects stored", objects.clone())
+            .await?;
         self.wait_for_placement().await?;
         let initial_stripes = self
-            .check_widths("every stripe has 14 durable shards", &BTreeSet::new())
+            .check_stripe_widths("every stripe has 14 durable shards", &BTreeSet::new())
             .await?;
 
         let victims = self.kill_nodes().await?;
@@ -177,14 +179,14 @@ impl<'a> Demo<'a> {
         let degraded_objects = self.generate_objects(
             "during",
             data_size.large_object_size.0 / 4,
-            data_size.small_objects / 10,
+            data_size.small_object_count / 10,
         );
-        self.store(
+        self.store_objects(
             "new objects stored with 4 nodes dead",
             degraded_objects.clone(),
         )
         .await?;
-        self.check_widths("each new stripe has 14 durable shards", &initial_stripes)
+        self.check_stripe_widths("each new stripe has 14 durable shards", &initial_stripes)
             .await?;
         self.read_back("the new objects read back", &degraded_objects)
             .await?;
@@ -196,17 +198,17 @@ impl<'a> Demo<'a> {
             }
         }
         let started = Instant::now();
-        let full_width = self
+        let full_width_result = self
             .cluster
             .wait_for_full_width(STEP_TIMEOUT.scaled())
             .await;
         self.record(
             "the nodes restart, all placement groups at full width",
-            full_width.is_ok(),
+            full_width_result.is_ok(),
             format!("{:.1} s", started.elapsed().as_secs_f64()),
         );
         self.wait_for_nodes().await;
-        self.check_widths("every stripe has 14 durable shards again", &BTreeSet::new())
+        self.check_stripe_widths("every stripe has 14 durable shards again", &BTreeSet::new())
             .await?;
         self.read_back(
             "everything read back again",
@@ -220,33 +222,33 @@ impl<'a> Demo<'a> {
         &mut self,
         prefix: &str,
         large_bytes: u64,
-        small_objects: u64,
+        small_object_count: u64,
     ) -> Vec<StoredObject> {
-        let sizes = (0..small_objects)
-            .map(|_| self.random.random_range(1..=SMALL_BYTES_MAX))
+        let sizes = (0..small_object_count)
+            .map(|_| self.rng.random_range(1..=SMALL_BYTES_MAX))
             .collect::<Vec<_>>();
-        let names = (0..small_objects).map(|number| format!("{prefix}/small/{number:04}"));
+        let names = (0..small_object_count).map(|number| format!("{prefix}/small/{number:04}"));
         let keys_and_sizes =
             std::iter::once((format!("{prefix}/large"), large_bytes)).chain(names.zip(sizes));
         keys_and_sizes
             .map(|(key, len)| StoredObject {
                 key,
                 content: Content::Pattern {
-                    seed: self.random.random(),
+                    seed: self.rng.random(),
                     len,
                 },
             })
             .collect()
     }
 
-    async fn store(&mut self, label: &str, objects: Vec<StoredObject>) -> Result<()> {
+    async fn store_objects(&mut self, label: &str, objects: Vec<StoredObject>) -> Result<()> {
         let started = Instant::now();
-        let total = objects
+        let total_bytes = objects
             .iter()
-            .map(|object| object.content.bytes())
+            .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
         let bar = progress_bar("storing", objects.len() as u64);
-        let client = self.list.client()?;
+        let client = self.object_list.client()?;
         let mut in_flight = tokio::task::JoinSet::new();
         for object in objects.clone() {
             if in_flight.len() >= CONCURRENCY {
@@ -269,28 +271,28 @@ impl<'a> Demo<'a> {
         let detail = format!(
             "{} objects, {}, {:.0} MB/s",
             objects.len(),
-            ByteSize(total),
-            total as f64 / 1e6 / seconds
+            ByteSize(total_bytes),
+            total_bytes as f64 / 1e6 / seconds
         );
-        self.list.objects.extend(objects);
+        self.object_list.objects.extend(objects);
         self.record(label, true, detail);
         Ok(())
     }
 
     /// Verifies every shard of the stripes that are not in `skipped_stripes`, and returns the ids
     /// of the verified stripes.
-    async fn check_widths(
+    async fn check_stripe_widths(
         &mut self,
         label: &str,
-        known: &BTreeSet<StripeId>,
+        skipped_stripes: &BTreeSet<StripeId>,
     ) -> Result<BTreeSet<StripeId>> {
         let mut rows = all_stripes(self.cluster.metadata()).await?;
-        rows.retain(|row| !known.contains(&row.id));
+        rows.retain(|row| !skipped_stripes.contains(&row.id));
         let WidthSummary {
             stripes,
-            full,
+            full_width_stripes: full,
             min_intact: min_intact_shards,
-        } = widths(&self.gateway, &rows).await?;
+        } = verify_widths(&self.gateway, &rows).await?;
         let passed = stripes > 0 && full == stripes;
         self.record(
             label,
@@ -306,13 +308,13 @@ impl<'a> Demo<'a> {
         let deadline = Instant::now() + STEP_TIMEOUT.scaled();
         loop {
             let rows = all_stripes(self.cluster.metadata()).await?;
-            let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
-            if misplaced == 0 {
+            let misplaced_count = rows.iter().filter(|row| !row.overrides.is_empty()).count();
+            if misplaced_count == 0 {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 bail!(
-                    "{misplaced} of {} stripes still have two shards on one node",
+                    "{misplaced_count} of {} stripes still have two shards on one node",
                     rows.len()
                 );
             }
@@ -323,7 +325,8 @@ impl<'a> Demo<'a> {
     /// Waits until this process's gateway has reconnected to the restarted nodes.
     async fn wait_for_nodes(&self) {
         let deadline = Instant::now() + STEP_TIMEOUT.scaled();
-        while self.gateway.connected_nodes() < self.cluster.nodes.len() && Instant::now() < deadline
+        while self.gateway.responsive_node_count() < self.cluster.nodes.len()
+            && Instant::now() < deadline
         {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -331,9 +334,9 @@ impl<'a> Demo<'a> {
 
     async fn kill_nodes(&mut self) -> Result<Vec<usize>> {
         let mut victims: Vec<usize> = (0..self.cluster.nodes.len()).collect();
-        victims.shuffle(&mut self.random);
+        victims.shuffle(&mut self.rng);
         victims.truncate(NODES_TO_KILL);
-        let mut dead = Vec::new();
+        let mut killed_nodes = Vec::new();
         for victim in &victims {
             let Some(node) = self.cluster.nodes.get(*victim) else {
                 continue;
@@ -348,12 +351,12 @@ impl<'a> Demo<'a> {
                     node.name
                 );
             }
-            dead.push(format!("{} ({pid})", node.name));
+            killed_nodes.push(format!("{} ({pid})", node.name));
         }
-        let detail = format!("dead: {}", dead.join(", "));
+        let detail = format!("dead: {}", killed_nodes.join(", "));
         self.record(
             "4 of 14 nodes killed by SIGKILL",
-            dead.len() == NODES_TO_KILL,
+            killed_nodes.len() == NODES_TO_KILL,
             detail,
         );
         Ok(victims)
@@ -363,7 +366,7 @@ impl<'a> Demo<'a> {
     async fn read_back(&mut self, label: &str, objects: &[StoredObject]) -> Result<()> {
         let list = ObjectList {
             objects: objects.to_vec(),
-            ..self.list.clone()
+            ..self.object_list.clone()
         };
         let path = self.dir.join("list.json");
         write_private_text(&path, &serde_json::to_string(&list)?)?;
@@ -380,9 +383,9 @@ impl<'a> Demo<'a> {
             .output()
             .await?;
         bar.finish_and_clear();
-        let total = objects
+        let total_bytes = objects
             .iter()
-            .map(|object| object.content.bytes())
+            .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
         let seconds = started.elapsed().as_secs_f64();
         let output_text = if output.status.success() {
@@ -394,8 +397,8 @@ impl<'a> Demo<'a> {
         let detail = format!(
             "{}, {}, {:.0} MB/s, {cache_status}",
             output_text.trim(),
-            ByteSize(total),
-            total as f64 / 1e6 / seconds
+            ByteSize(total_bytes),
+            total_bytes as f64 / 1e6 / seconds
         );
         self.record(label, output.status.success(), detail);
         Ok(())

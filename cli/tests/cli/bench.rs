@@ -1,13 +1,13 @@
 //! Runs the benchmarks as an operator would, and checks that they print their tables and read back
 //! what they stored.
 
-use crate::common::{TestCluster, TestDirectory, free_ports, program};
+use crate::common::{TestCluster, TestDirectory, first_free_port, tenfour_binary};
 use std::path::Path;
 use std::process::{Command, Output};
 use tenfour_daemon::config::Credentials;
 
-fn bench(arguments: &[&str]) -> (String, Output) {
-    let output = Command::new(program())
+fn run_bench(arguments: &[&str]) -> (String, Output) {
+    let output = Command::new(tenfour_binary())
         .arg("bench")
         .args(arguments)
         .output()
@@ -16,7 +16,7 @@ fn bench(arguments: &[&str]) -> (String, Output) {
 }
 
 fn bench_ok(arguments: &[&str]) -> String {
-    let (text, output) = bench(arguments);
+    let (text, output) = run_bench(arguments);
     assert!(
         output.status.success(),
         "{arguments:?}: {}",
@@ -49,10 +49,10 @@ fn fabric_bench_runs_on_shm_and_tcp() {
 #[test]
 fn rdma_bench_compares_with_http() {
     let temp_dir = TestDirectory::new();
-    let rdma = format!("127.0.0.1:{}", free_ports(1));
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
     // Disable the cache, so that every GET reads from the nodes and the breakdown includes their
     // time.
-    let up = [
+    let up_args = [
         "--nodes",
         "3",
         "--cache",
@@ -60,14 +60,14 @@ fn rdma_bench_compares_with_http() {
         "--timeout-scale",
         "2",
         "--rdma",
-        &rdma,
+        &rdma_address,
     ];
-    let up = TestCluster::start(&temp_dir, 1, &up);
-    let (dir, json) = (
-        up.dir.display().to_string(),
+    let cluster = TestCluster::start(&temp_dir, 1, &up_args);
+    let (dir, json_path) = (
+        cluster.dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
-    let json_file = json.display().to_string();
+    let json_file = json_path.display().to_string();
     let options = [
         "--concurrency",
         "2",
@@ -89,8 +89,8 @@ fn rdma_bench_compares_with_http() {
         text.contains("native / http") && text.contains("where the time goes"),
         "{text}"
     );
-    let rows = rows(&json);
-    let rows = rows["rows"].as_array().expect("rows");
+    let results = read_results(&json_path);
+    let rows = results["rows"].as_array().expect("rows");
     for operation in ["PUT", "GET"] {
         for bytes in [4 << 10, 1 << 20] {
             for transport in ["http", "shm", "tcp"] {
@@ -134,48 +134,48 @@ fn rdma_bench_compares_with_http() {
         }
     }
     // Pass the endpoints explicitly, as for a remote gateway.
-    let endpoint = format!("tcp:{rdma}");
-    let keys = [
+    let endpoint = format!("tcp:{rdma_address}");
+    let credential_args = [
         "--access-key",
-        &up.credentials.access_key,
+        &cluster.credentials.access_key,
         "--secret-key",
-        &up.credentials.secret_key,
+        &cluster.credentials.secret_key,
     ];
-    let explicit = [
+    let explicit_endpoint_args = [
         "rdma",
         "--at",
         &endpoint,
         "--endpoint",
-        &up.endpoints[0],
+        &cluster.endpoints[0],
         "--sizes",
         "1B",
     ];
     let text = bench_ok(
         &[
-            &explicit[..],
-            &keys,
+            &explicit_endpoint_args[..],
+            &credential_args,
             &["--concurrency", "1", "--seconds", "1", "--rounds", "1"],
         ]
         .concat(),
     );
     assert!(text.contains("native / http"), "{text}");
-    let output = bench(&["rdma", "--data", &dir, "--fabric", "verbs"]).1;
+    let output = run_bench(&["rdma", "--data", &dir, "--fabric", "verbs"]).1;
     assert!(
         !output.status.success()
             && String::from_utf8_lossy(&output.stderr).contains("--fabric verbs")
     );
-    up.stop();
+    cluster.stop();
 }
 
 #[test]
 fn encryption_bench_compares_with_plaintext_and_openssl() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1", "--timeout-scale", "2"]);
-    let (dir, json) = (
-        up.dir.display().to_string(),
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1", "--timeout-scale", "2"]);
+    let (dir, json_path) = (
+        cluster.dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
-    let json_file = json.display().to_string();
+    let json_file = json_path.display().to_string();
     let options = [
         "encryption",
         "--data",
@@ -192,7 +192,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
         text.contains("added / openssl") && text.contains("One core encrypts"),
         "{text}"
     );
-    let results = rows(&json);
+    let results = read_results(&json_path);
     for (row, operation) in [(&results["rows"][0], "PUT"), (&results["rows"][1], "GET")] {
         assert!(
             row["operation"] == operation && row["over"] == "http",
@@ -205,12 +205,13 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
             );
         }
     }
-    let usage = Command::new(program())
+    let usage_result = Command::new(tenfour_binary())
         .args(["admin", "kms", "usage", "--data", &dir])
         .output();
-    let usage =
-        String::from_utf8_lossy(&usage.expect("failed to run the command").stdout).into_owned();
-    let buckets: Vec<Vec<&str>> = usage
+    let usage_output =
+        String::from_utf8_lossy(&usage_result.expect("failed to run the command").stdout)
+            .into_owned();
+    let buckets: Vec<Vec<&str>> = usage_output
         .lines()
         .skip(1)
         .map(|line| line.split_whitespace().take(2).collect())
@@ -219,7 +220,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
         buckets,
         [["tenfour-bench", "none"], ["tenfour-bench-sse", "SSE-S3"]]
     );
-    let rejected = bench(&[
+    let failed_output = run_bench(&[
         "encryption",
         "--data",
         &dir,
@@ -228,34 +229,41 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
     ])
     .1;
     assert!(
-        !rejected.status.success()
-            && String::from_utf8_lossy(&rejected.stderr)
+        !failed_output.status.success()
+            && String::from_utf8_lossy(&failed_output.stderr)
                 .contains("an unencrypted bucket is needed")
     );
-    up.stop();
+    cluster.stop();
 }
 
-fn rows(json: &Path) -> serde_json::Value {
-    serde_json::from_slice(&std::fs::read(json).expect("the results")).expect("JSON")
+fn read_results(json_path: &Path) -> serde_json::Value {
+    serde_json::from_slice(&std::fs::read(json_path).expect("the results")).expect("JSON")
 }
 
 #[test]
 fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     let temp_dir = TestDirectory::new();
-    let rdma = format!("127.0.0.1:{}", free_ports(1));
-    let up = TestCluster::start(
+    let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
+    let cluster = TestCluster::start(
         &temp_dir,
         1,
-        &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma],
+        &[
+            "--nodes",
+            "3",
+            "--timeout-scale",
+            "2",
+            "--rdma",
+            &rdma_address,
+        ],
     );
-    let (dir, json) = (
-        up.dir.display().to_string(),
+    let (dir, json_path) = (
+        cluster.dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
-    let json_file = json.display().to_string();
+    let json_file = json_path.display().to_string();
     // With these sizes, only some images share stripes, shards need several range requests, and a
     // checkpoint's last part is short.
-    let data = [
+    let data_set_args = [
         "--images",
         "150",
         "--image-size",
@@ -265,7 +273,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         "--seed",
         "7",
     ];
-    let training = [
+    let training_args = [
         "--epochs",
         "2",
         "--workers",
@@ -277,24 +285,28 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         "--json",
         &json_file,
     ];
-    let checkpoint = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
-    let tenants = ["--tenants", "2", "--seconds", "1"];
-    let options = [&data[..], &training, &checkpoint].concat();
-    let text = bench_ok(&[&["train", "--data", &dir][..], &options, &tenants].concat());
-    let results = rows(&json);
+    let checkpoint_args = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
+    let tenant_args = ["--tenants", "2", "--seconds", "1"];
+    let options = [&data_set_args[..], &training_args, &checkpoint_args].concat();
+    let text = bench_ok(&[&["train", "--data", &dir][..], &options, &tenant_args].concat());
+    let results = read_results(&json_path);
     assert_eq!(
         results["stored_objects"], 151,
         "150 images and a shard: {text}"
     );
     for transport in ["http", "shm"] {
-        let row = |load: &str| {
-            let is_line = |line: &str| line.split_whitespace().take(2).eq([load, transport]);
-            assert!(text.lines().any(is_line), "{load} over {transport}: {text}");
+        let find_row = |workload: &str| {
+            let is_workload_line =
+                |line: &str| line.split_whitespace().take(2).eq([workload, transport]);
+            assert!(
+                text.lines().any(is_workload_line),
+                "{workload} over {transport}: {text}"
+            );
             let mut rows = results["rows"].as_array().expect("rows").iter();
-            rows.find(|row| row["load"] == load && row["over"] == transport)
+            rows.find(|row| row["load"] == workload && row["over"] == transport)
                 .expect("a row")
         };
-        let (images, shards) = (row("images"), row("shards"));
+        let (images, shards) = (find_row("images"), find_row("shards"));
         assert_eq!(
             (&images["operations"], &images["requests"]),
             (&300.into(), &300.into())
@@ -310,25 +322,27 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         assert!(
             images["gpu_idle_percent"]
                 .as_f64()
-                .is_some_and(|idle| (0.0..=100.0).contains(&idle))
+                .is_some_and(|idle_percent| (0.0..=100.0).contains(&idle_percent))
         );
-        for load in ["save", "resume"] {
+        for workload in ["save", "resume"] {
             assert_eq!(
-                row(load)["operations"],
+                find_row(workload)["operations"],
                 6,
                 "two ranks with three parts each"
             );
-            assert_eq!(row(load)["bytes"], 24 << 20);
+            assert_eq!(find_row(workload)["bytes"], 24 << 20);
         }
-        let tenants = row("tenants")["tenants"].as_array().expect("tenants");
+        let tenants = find_row("tenants")["tenants"].as_array().expect("tenants");
         assert_eq!(tenants.len(), 2);
         for tenant in tenants {
             assert!(
                 tenant["images"].as_u64() > Some(0) && tenant["other_requests"].as_u64() > Some(0)
             );
         }
-        for load in ["images", "shards", "save", "resume", "tenants"] {
-            let roles = row(load)["cpu_seconds_by_role"].as_object().expect("roles");
+        for workload in ["images", "shards", "save", "resume", "tenants"] {
+            let roles = find_row(workload)["cpu_seconds_by_role"]
+                .as_object()
+                .expect("roles");
             assert!(roles.keys().eq(["gateway", "meta", "node"]), "{roles:?}");
         }
     }
@@ -337,11 +351,11 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     let Credentials {
         access_key,
         secret_key,
-    } = &up.credentials;
+    } = &cluster.credentials;
     let endpoint_args = [
         "train",
         "--endpoint",
-        &up.endpoints[0],
+        &cluster.endpoints[0],
         "--access-key",
         access_key,
         "--secret-key",
@@ -351,13 +365,13 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         &[
             &endpoint_args[..],
             &[secret_key],
-            &data,
-            &training,
+            &data_set_args,
+            &training_args,
             &minimal_args,
         ]
         .concat(),
     );
-    let results = rows(&json);
+    let results = read_results(&json_path);
     assert_eq!(
         (
             &results["stored_objects"],
@@ -365,26 +379,40 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         ),
         (&0.into(), Some(2))
     );
-    let rejected = bench(&[&endpoint_args[..], &["wrong"], &data, &minimal_args].concat()).1;
-    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    let failed_output = run_bench(
+        &[
+            &endpoint_args[..],
+            &["wrong"],
+            &data_set_args,
+            &minimal_args,
+        ]
+        .concat(),
+    )
+    .1;
+    let stderr = String::from_utf8_lossy(&failed_output.stderr).into_owned();
     assert!(
-        !rejected.status.success() && stderr.contains(&up.endpoints[0]) && stderr.contains("403"),
+        !failed_output.status.success()
+            && stderr.contains(&cluster.endpoints[0])
+            && stderr.contains("403"),
         "{stderr}"
     );
-    up.stop();
+    cluster.stop();
 }
 
 #[test]
 fn missing_prerequisites_are_reported() {
-    let stderr = |arguments: &[&str]| {
-        let output = bench(arguments).1;
+    let error_output_of = |arguments: &[&str]| {
+        let output = run_bench(arguments).1;
         assert!(!output.status.success(), "{arguments:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    assert!(stderr(&["rdma"]).contains("--data DIR"));
-    assert!(stderr(&["rdma", "--data", "/nowhere"]).contains("no cluster found"));
-    assert!(stderr(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"]).contains("at most 64MiB"));
-    let short_rounds_error = stderr(&[
+    assert!(error_output_of(&["rdma"]).contains("--data DIR"));
+    assert!(error_output_of(&["rdma", "--data", "/nowhere"]).contains("no cluster found"));
+    assert!(
+        error_output_of(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"])
+            .contains("at most 64MiB")
+    );
+    let short_rounds_error = error_output_of(&[
         "rdma",
         "--data",
         "/nowhere",
@@ -398,8 +426,8 @@ fn missing_prerequisites_are_reported() {
             && short_rounds_error.contains("at least 500 ms"),
         "{short_rounds_error}"
     );
-    assert!(stderr(&["train"]).contains("--data DIR"));
-    assert!(stderr(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));
-    assert!(stderr(&["train", "--image-size", "0"]).contains("--image-size"));
-    assert!(stderr(&["train", "--checkpoint", "0"]).contains("--ranks 0"));
+    assert!(error_output_of(&["train"]).contains("--data DIR"));
+    assert!(error_output_of(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));
+    assert!(error_output_of(&["train", "--image-size", "0"]).contains("--image-size"));
+    assert!(error_output_of(&["train", "--checkpoint", "0"]).contains("--ranks 0"));
 }

@@ -1,7 +1,9 @@
 //! End-to-end tests of whole clusters: S3 clients, two gateways, restarts, the demo and failed
 //! starts.
 
-use crate::common::{TestCluster, TestDirectory, block_on, http_get, program, python_tool, signal};
+use crate::common::{
+    TestCluster, TestDirectory, block_on, http_get, python_tool, send_signal, tenfour_binary,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
@@ -13,14 +15,14 @@ use tenfour_client::{ClientError, Pattern};
 use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::connect::cluster_section_of;
 use tenfour_daemon::internal_gateway::with_internal_gateway;
-use tenfour_daemon::verify::{WidthSummary, widths};
+use tenfour_daemon::verify::{WidthSummary, verify_widths};
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::all_stripes;
 
 #[test]
 fn small_demo_passes() {
     let _guard = TestDirectory::new();
-    let output = Command::new(program())
+    let output = Command::new(tenfour_binary())
         .args(["demo", "--small", "--seed", "104"])
         .output()
         .expect("the demo");
@@ -52,7 +54,7 @@ fn exit_status_reports_error_when_log_is_unwritable() {
         .write(true)
         .open("/dev/full")
         .expect("open /dev/full");
-    let status = Command::new(program())
+    let status = Command::new(tenfour_binary())
         .args(["meta", "--config", "/nowhere"])
         .stderr(dev_full)
         .status();
@@ -74,9 +76,9 @@ fn data_survives_restart() {
     ]
     .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
     .to_vec();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
     block_on(async {
-        let client = up.client(0, "kept");
+        let client = cluster.client(0, "kept");
         client.create_bucket().await.expect("bucket");
         for (key, pattern) in &objects {
             client.put(key, *pattern).await.expect(key);
@@ -95,31 +97,31 @@ fn data_survives_restart() {
             .expect("put");
         client.delete("deleted").await.expect("delete");
     });
-    let keys = up.credentials.clone();
+    let credentials = cluster.credentials.clone();
     assert_eq!(
-        non_private_files(&up.dir),
+        non_private_files(&cluster.dir),
         "",
         "the metadata holds all users' secret keys"
     );
-    let replica = up.dir.join("meta-1");
-    up.stop();
+    let replica_dir = cluster.dir.join("meta-1");
+    cluster.stop();
     // Earlier versions created the directory with these permissions.
-    std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("set permissions");
+    std::fs::set_permissions(&replica_dir, Permissions::from_mode(0o755)).expect("set permissions");
     // Start with a stale secret key in the environment, as after a rotation.
     let stale_env = [
-        ("TENFOUR_ACCESS_KEY", &*keys.access_key),
+        ("TENFOUR_ACCESS_KEY", &*credentials.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
     ];
-    let up = TestCluster::try_start(&temp_dir, 1, &[], &stale_env).expect("failed to start");
-    let output_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
+    let cluster = TestCluster::try_start(&temp_dir, 1, &[], &stale_env).expect("failed to start");
+    let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(
-        output_text.contains("TENFOUR_SECRET_KEY is out of date"),
-        "{output_text}"
+        log_text.contains("TENFOUR_SECRET_KEY is out of date"),
+        "{log_text}"
     );
-    assert_eq!(non_private_files(&up.dir), "");
-    assert_eq!(up.credentials.secret_key, keys.secret_key);
+    assert_eq!(non_private_files(&cluster.dir), "");
+    assert_eq!(cluster.credentials.secret_key, credentials.secret_key);
     block_on(async {
-        let client = up.client(0, "kept");
+        let client = cluster.client(0, "kept");
         for (key, pattern) in &objects {
             client.get_compare(key, pattern).await.expect(key);
         }
@@ -143,11 +145,11 @@ fn data_survives_restart() {
 }
 
 #[test]
-fn two_gateways_read_each_others_writes_at_once() {
+fn two_gateways_see_each_others_writes_immediately() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 2, &[]);
+    let cluster = TestCluster::start(&temp_dir, 2, &[]);
     block_on(async {
-        let clients = [up.client(0, "shared"), up.client(1, "shared")];
+        let clients = [cluster.client(0, "shared"), cluster.client(1, "shared")];
         clients[0].create_bucket().await.expect("bucket");
         for round in 0..100u64 {
             let (writer, reader) = (
@@ -160,8 +162,8 @@ fn two_gateways_read_each_others_writes_at_once() {
                 .get_compare("hot", &pattern)
                 .await
                 .expect("the other gateway should see the acknowledged write");
-            let listed = reader.list("hot", None, None).await.expect("list");
-            assert_eq!(listed.objects, [("hot".to_owned(), pattern.len())]);
+            let listing = reader.list("hot", None, None).await.expect("list");
+            assert_eq!(listing.objects, [("hot".to_owned(), pattern.len())]);
             if round % 10 == 9 {
                 reader.delete("hot").await.expect("delete");
                 assert!(
@@ -174,30 +176,30 @@ fn two_gateways_read_each_others_writes_at_once() {
 }
 
 #[test]
-fn unmodified_s3_clients() {
+fn unmodified_s3_clients_work() {
     let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
-    let keys = &up.credentials;
-    let endpoint = &up.endpoints[0];
-    let checked = Command::new(&python)
+    let credentials = &cluster.credentials;
+    let endpoint = &cluster.endpoints[0];
+    let boto3_output = Command::new(&python)
         .arg(script)
         .args([
             endpoint,
-            &keys.access_key,
-            &keys.secret_key,
+            &credentials.access_key,
+            &credentials.secret_key,
             "--domain",
             "localhost",
         ])
         .output()
         .expect("boto3");
-    assert_success(&checked);
+    assert_success(&boto3_output);
 
-    let files = temp_dir.path().join("files");
-    std::fs::create_dir_all(files.join("deep")).expect("a directory");
+    let files_dir = temp_dir.path().join("files");
+    std::fs::create_dir_all(files_dir.join("deep")).expect("a directory");
     for number in 0..60u64 {
         let name = if number % 2 == 0 {
             format!("{number}.bin")
@@ -205,7 +207,7 @@ fn unmodified_s3_clients() {
             format!("deep/{number}.bin")
         };
         std::fs::write(
-            files.join(name),
+            files_dir.join(name),
             Pattern::new(number, number * 997).to_bytes(),
         )
         .expect("file");
@@ -215,7 +217,7 @@ fn unmodified_s3_clients() {
         Pattern::new(9, 30 << 20).to_bytes(),
     )
     .expect("file");
-    let s3 = |arguments: &[&str]| {
+    let aws_s3 = |arguments: &[&str]| {
         let output = Command::new(&aws)
             .args([
                 "--endpoint-url",
@@ -228,8 +230,8 @@ fn unmodified_s3_clients() {
             ])
             .args(arguments)
             .current_dir(temp_dir.path())
-            .env("AWS_ACCESS_KEY_ID", &keys.access_key)
-            .env("AWS_SECRET_ACCESS_KEY", &keys.secret_key)
+            .env("AWS_ACCESS_KEY_ID", &credentials.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &credentials.secret_key)
             // A retry would hide a response that the client failed to parse.
             .env("AWS_MAX_ATTEMPTS", "1")
             .output()
@@ -237,28 +239,34 @@ fn unmodified_s3_clients() {
         assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    s3(&["mb", "s3://work"]);
-    let libraries = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_libraries.py");
-    let checked = Command::new(python)
-        .arg(libraries)
-        .args([endpoint, &keys.access_key, &keys.secret_key, "work"])
+    aws_s3(&["mb", "s3://work"]);
+    let libraries_script =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_libraries.py");
+    let libraries_output = Command::new(python)
+        .arg(libraries_script)
+        .args([
+            endpoint,
+            &credentials.access_key,
+            &credentials.secret_key,
+            "work",
+        ])
         .output()
         .expect("run the training libraries' checks");
-    assert_success(&checked);
-    s3(&["cp", "large", "s3://work/large"]);
-    s3(&["cp", "s3://work/large", "back"]);
+    assert_success(&libraries_output);
+    aws_s3(&["cp", "large", "s3://work/large"]);
+    aws_s3(&["cp", "s3://work/large", "back"]);
     assert!(
         std::fs::read(temp_dir.path().join("back")).expect("back")
             == Pattern::new(9, 30 << 20).to_bytes()
     );
-    s3(&["sync", "files", "s3://work/files"]);
+    aws_s3(&["sync", "files", "s3://work/files"]);
     assert_eq!(
-        s3(&["ls", "--recursive", "s3://work/files/"])
+        aws_s3(&["ls", "--recursive", "s3://work/files/"])
             .lines()
             .count(),
         60
     );
-    s3(&["sync", "s3://work/files", "again"]);
+    aws_s3(&["sync", "s3://work/files", "again"]);
     assert_success(
         &Command::new("diff")
             .args(["-r", "files", "again"])
@@ -266,9 +274,12 @@ fn unmodified_s3_clients() {
             .output()
             .expect("diff"),
     );
-    s3(&["rm", "--recursive", "s3://work/files/"]);
-    assert_eq!(s3(&["ls", "--recursive", "s3://work/"]).lines().count(), 1);
-    s3(&["rb", "--force", "s3://work"]);
+    aws_s3(&["rm", "--recursive", "s3://work/files/"]);
+    assert_eq!(
+        aws_s3(&["ls", "--recursive", "s3://work/"]).lines().count(),
+        1
+    );
+    aws_s3(&["rb", "--force", "s3://work"]);
 }
 
 #[test]
@@ -292,7 +303,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
     assert_success(&shell.output().expect("openssl"));
     let [certificate, key] =
         ["cert.pem", "key.pem"].map(|name| temp_dir.path().join(name).display().to_string());
-    let up = TestCluster::start(
+    let cluster = TestCluster::start(
         &temp_dir,
         1,
         &[
@@ -304,7 +315,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             &key,
         ],
     );
-    let endpoint = up.endpoints[0].replace("http://", "https://");
+    let endpoint = cluster.endpoints[0].replace("http://", "https://");
     std::fs::write(
         temp_dir.path().join("sent"),
         Pattern::new(1, 20 << 20).to_bytes(),
@@ -327,8 +338,8 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             ])
             .args(arguments.iter().filter(|argument| !argument.is_empty()))
             .current_dir(temp_dir.path())
-            .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
-            .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
+            .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
+            .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
             .output()
             .expect("aws");
         assert_success(&output);
@@ -338,18 +349,18 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             == Pattern::new(1, 20 << 20).to_bytes()
     );
     // obstore uses rustls, which rejects a CA certificate as a server certificate.
-    let read = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
+    let read_script = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
          options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
          endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
          bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
     let mut obstore_command = Command::new(python);
     obstore_command
-        .args(["-c", read, &endpoint])
+        .args(["-c", read_script, &endpoint])
         .current_dir(temp_dir.path());
-    obstore_command.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
-    obstore_command.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
+    obstore_command.env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key);
+    obstore_command.env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key);
     assert_success(&obstore_command.output().expect("obstore"));
-    let bench_output = Command::new(program())
+    let bench_output = Command::new(tenfour_binary())
         .args([
             "bench",
             "s3",
@@ -359,8 +370,8 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             &certificate,
         ])
         .args(["--sizes", "4KiB", "--concurrency", "1", "--seconds", "1"])
-        .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
-        .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
+        .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
+        .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
         .output()
         .expect("bench");
     assert_success(&bench_output);
@@ -369,15 +380,15 @@ fn client_trusting_the_certificate_is_served_over_tls() {
 #[test]
 fn conflicting_cluster_start_is_rejected() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
         panic!("a second cluster started in the same directory")
     };
     assert!(error.contains("is already running in"), "{error}");
-    let port = up.endpoints[0].trim_start_matches("http://");
+    let address = cluster.endpoints[0].trim_start_matches("http://");
     let other_dir = temp_dir.path().join("other");
-    let output = Command::new(program())
-        .args(["up", "--s3", port, "--data"])
+    let output = Command::new(tenfour_binary())
+        .args(["up", "--s3", address, "--data"])
         .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
@@ -386,9 +397,9 @@ fn conflicting_cluster_start_is_rejected() {
         !output.status.success() && output_text.contains("--s3"),
         "{output_text}"
     );
-    let port = "127.0.0.1:1";
-    let output = Command::new(program())
-        .args(["up", "--s3", port, "--rdma", port, "--data"])
+    let address = "127.0.0.1:1";
+    let output = Command::new(tenfour_binary())
+        .args(["up", "--s3", address, "--rdma", address, "--data"])
         .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
@@ -397,8 +408,8 @@ fn conflicting_cluster_start_is_rejected() {
         !output.status.success() && output_text.contains("--s3 and --rdma both use"),
         "{output_text}"
     );
-    up.stop();
-    let output = Command::new(program())
+    cluster.stop();
+    let output = Command::new(tenfour_binary())
         .args(["up", "--nodes", "5", "--data"])
         .arg(temp_dir.path().join("data"))
         .output()
@@ -430,19 +441,19 @@ fn processes_raise_open_file_limit_to_hard_limit() {
         },
     )
     .expect("a lower limit");
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     setrlimit(Resource::Nofile, original_limit).expect("the usual limit");
     for pid in ["meta", "node", "gateway"]
         .into_iter()
-        .flat_map(|role| up.pids(role))
+        .flat_map(|role| cluster.pids(role))
     {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).expect("its limits");
-        let files = limits
+        let limit_line = limits
             .lines()
             .find_map(|line| line.strip_prefix("Max open files"))
             .expect("a limit");
-        let [soft, hard, _] = files.split_whitespace().collect::<Vec<_>>()[..] else {
-            panic!("{files}")
+        let [soft, hard, _] = limit_line.split_whitespace().collect::<Vec<_>>()[..] else {
+            panic!("{limit_line}")
         };
         assert_eq!(soft, hard);
     }
@@ -452,33 +463,33 @@ fn processes_raise_open_file_limit_to_hard_limit() {
 fn objects_deleted_during_verify_are_not_reported_as_damage() {
     let temp_dir = TestDirectory::new();
     // A backup would pin the deleted data.
-    let up = TestCluster::start(
+    let cluster = TestCluster::start(
         &temp_dir,
         1,
         &["--nodes", "3", "--metadata-backup-every", "0"],
     );
-    let section = cluster_section_of(&up.dir).expect("its plan");
-    let client = up.client(0, "verified");
-    let check = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
+    let section = cluster_section_of(&cluster.dir).expect("its plan");
+    let client = cluster.client(0, "verified");
+    let verification = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         client.create_bucket().await?;
         client.put("kept", Pattern::new(1, 1 << 20)).await?;
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
         let rows = all_stripes(gateway.metadata()).await?;
         assert_eq!(
-            widths(gateway, &rows).await?,
+            verify_widths(gateway, &rows).await?,
             WidthSummary {
                 stripes: 2,
-                full: 2,
+                full_width_stripes: 2,
                 min_intact: 14
             }
         );
         client.delete("deleted").await?;
         let started = Instant::now();
         while gateway
-            .verify(&rows)
+            .count_intact_shards(&rows)
             .await
             .iter()
-            .all(|intact| *intact == 14)
+            .all(|intact_shards| *intact_shards == 14)
         {
             assert!(
                 started.elapsed() < Duration::from_secs(120),
@@ -487,36 +498,36 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(
-            widths(gateway, &rows).await?,
+            verify_widths(gateway, &rows).await?,
             WidthSummary {
                 stripes: 1,
-                full: 1,
+                full_width_stripes: 1,
                 min_intact: 14
             }
         );
         Ok(())
     });
-    block_on(check).expect("verification failed");
+    block_on(verification).expect("verification failed");
 }
 
 #[test]
 fn interrupted_command_releases_its_lease() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let section = cluster_section_of(&up.dir).expect("its plan");
-    let interrupted = with_internal_gateway(&section, Fabric::Auto, async |_| {
-        signal(&[std::process::id()], "-INT");
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
+    let section = cluster_section_of(&cluster.dir).expect("its plan");
+    let interrupted_command = with_internal_gateway(&section, Fabric::Auto, async |_| {
+        send_signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
     assert_eq!(
-        block_on(interrupted)
+        block_on(interrupted_command)
             .expect_err("the work never completes")
             .to_string(),
         "interrupted"
     );
-    let status = Command::new(program())
+    let status = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
     let status: serde_json::Value =
         serde_json::from_slice(&status.expect("the status").stdout).expect("JSON");
@@ -531,12 +542,12 @@ fn interrupted_command_releases_its_lease() {
 #[test]
 fn status_exits_silently_on_broken_pipe() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let output = Command::new(program())
+    let output = Command::new(tenfour_binary())
         .args(["status", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdout(writer)
         .output();
     let output = output.expect("status");
@@ -547,8 +558,8 @@ fn status_exits_silently_on_broken_pipe() {
 #[test]
 fn exporter_reports_cluster_state() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let client = up.client(0, "measured");
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
+    let client = cluster.client(0, "measured");
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client
@@ -556,20 +567,16 @@ fn exporter_reports_cluster_state() {
             .await
             .expect("put");
     });
-    let mut exporter = Command::new(program());
+    let mut exporter = Command::new(tenfour_binary());
     exporter
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdout(Stdio::piped());
     let mut exporter = exporter.spawn().expect("failed to start");
-    let mut output_text = BufReader::new(exporter.stdout.take().expect("piped")).lines();
-    let output_text = output_text.next().expect("a line").expect("text");
-    let address = output_text
-        .split('/')
-        .nth(2)
-        .expect("an address")
-        .to_owned();
-    let value = |name: &str| {
+    let mut stdout_lines = BufReader::new(exporter.stdout.take().expect("piped")).lines();
+    let first_line = stdout_lines.next().expect("a line").expect("text");
+    let address = first_line.split('/').nth(2).expect("an address").to_owned();
+    let metric_value = |name: &str| {
         let page = http_get(&address, "/metrics");
         assert!(
             page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"),
@@ -580,28 +587,30 @@ fn exporter_reports_cluster_state() {
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.map(|value| value.parse::<f64>().expect("a number"))
     };
-    assert_eq!(value("tenfour_metadata_answers"), Some(1.0));
-    assert_eq!(value("tenfour_nodes_that_may_be_lost"), Some(0.0));
+    assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
+    assert_eq!(metric_value("tenfour_nodes_that_may_be_lost"), Some(0.0));
     assert_eq!(
-        value("tenfour_metadata_replicas_that_may_be_lost"),
+        metric_value("tenfour_metadata_replicas_that_may_be_lost"),
         Some(1.0)
     );
     assert_eq!(
-        value("tenfour_metadata_flush_wait_seconds{replica=\"3\",group=\"1\"}"),
+        metric_value("tenfour_metadata_flush_wait_seconds{replica=\"3\",group=\"1\"}"),
         Some(0.0)
     );
     assert_eq!(
-        value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"),
+        metric_value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"),
         Some(1.0)
     );
     assert_eq!(
-        value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"),
+        metric_value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"),
         Some(1.0)
     );
     // This node holds four or five of the fourteen 1.1 MiB shards, and reports them with its next
     // heartbeat.
     let started = Instant::now();
-    while value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}") < Some(f64::from(4 << 20)) {
+    while metric_value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}")
+        < Some(f64::from(4 << 20))
+    {
         assert!(
             started.elapsed() < Duration::from_secs(60),
             "{}",
@@ -609,21 +618,21 @@ fn exporter_reports_cluster_state() {
         );
     }
     assert!(http_get(&address, "/").starts_with("HTTP/1.1 404"));
-    up.stop();
+    cluster.stop();
     assert_eq!(
-        value("tenfour_metadata_answers"),
+        metric_value("tenfour_metadata_answers"),
         Some(0.0),
         "the exporter keeps running without the cluster"
     );
-    signal(&[exporter.id()], "-TERM");
+    send_signal(&[exporter.id()], "-TERM");
     assert!(exporter.wait().expect("it should terminate").success());
 }
 
 /// Returns the exit status and standard output of `status --check`, and asserts that standard error
 /// is empty.
-fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(program())
-        .args(["status", "--check", nodes])
+fn run_status_check(required_nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
+    let output = Command::new(tenfour_binary())
+        .args(["status", "--check", required_nodes])
         .args(cluster_args)
         .output();
     let output = output.expect("the check");
@@ -637,43 +646,48 @@ fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
 #[test]
 fn check_exit_status_reflects_tolerance() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
-    let dir = up.dir.to_str().expect("a UTF-8 path").to_owned();
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
+    let dir = cluster.dir.to_str().expect("a UTF-8 path").to_owned();
     let started = Instant::now();
-    let wait_for = |nodes, code, text: &str| {
+    let wait_for_check_result = |required_nodes, exit_code, text: &str| {
         // Retry, since a busy machine may delay a heartbeat.
-        while check(nodes, &["--data", &dir]) != (Some(code), format!("{text}\n")) {
+        while run_status_check(required_nodes, &["--data", &dir])
+            != (Some(exit_code), format!("{text}\n"))
+        {
             assert!(
                 started.elapsed() < Duration::from_secs(120),
                 "{:?}",
-                check(nodes, &["--data", &dir])
+                run_status_check(required_nodes, &["--data", &dir])
             );
         }
     };
-    wait_for(
+    wait_for_check_result(
         "2",
         0,
         "OK: 2 more nodes and 1 metadata replicas may be lost",
     );
-    wait_for(
+    wait_for_check_result(
         "3",
         1,
         "FAILED: only 2 more nodes may be lost, but 3 are required",
     );
-    up.stop();
-    let (config, fast_config) = (
+    cluster.stop();
+    let (config, short_timeout_config) = (
         Path::new(&dir).join("meta-1/config.toml"),
         temp_dir.path().join("hurried.toml"),
     );
     let text = std::fs::read_to_string(config).expect("its configuration");
     std::fs::write(
-        &fast_config,
+        &short_timeout_config,
         text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"),
     )
     .expect("written");
-    let (code, output_text) = check(
+    let (code, output_text) = run_status_check(
         "0",
-        &["--config", fast_config.to_str().expect("a UTF-8 path")],
+        &[
+            "--config",
+            short_timeout_config.to_str().expect("a UTF-8 path"),
+        ],
     );
     assert_eq!(code, Some(1));
     // The message may name either no majority or no replica at all, depending on which timeout
@@ -684,20 +698,20 @@ fn check_exit_status_reflects_tolerance() {
 #[test]
 fn users_own_their_buckets() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 2, &["--nodes", "3"]);
-    let admin = |arguments: &[&str]| {
-        let output = Command::new(program())
+    let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "3"]);
+    let run_admin = |arguments: &[&str]| {
+        let output = Command::new(tenfour_binary())
             .arg("admin")
             .args(arguments)
             .arg("--data")
-            .arg(&up.dir)
+            .arg(&cluster.dir)
             .output()
             .expect("admin");
         assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     for name in ["alice", "bobby"] {
-        admin(&[
+        run_admin(&[
             "user",
             "add",
             name,
@@ -708,12 +722,18 @@ fn users_own_their_buckets() {
         ]);
     }
     block_on(async {
-        let client = |gateway: usize, user: &str, secret: &str| {
-            tenfour_client::S3::new(&up.endpoints[gateway], "us-east-1", "alices", user, secret)
-                .expect("client")
+        let client_for = |gateway: usize, user: &str, secret: &str| {
+            tenfour_client::S3::new(
+                &cluster.endpoints[gateway],
+                "us-east-1",
+                "alices",
+                user,
+                secret,
+            )
+            .expect("client")
         };
         let is_denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
-        let alice = client(0, "alice", "a-secret-of-sixteen");
+        let alice = client_for(0, "alice", "a-secret-of-sixteen");
         alice.create_bucket().await.expect("the user's bucket");
         alice
             .put("key", Pattern::new(1, 10))
@@ -721,7 +741,7 @@ fn users_own_their_buckets() {
             .expect("the user's object");
         assert!(
             is_denied(
-                client(1, "bobby", "a-secret-of-sixteen")
+                client_for(1, "bobby", "a-secret-of-sixteen")
                     .get_bytes("key", None)
                     .await
             ),
@@ -729,7 +749,7 @@ fn users_own_their_buckets() {
         );
         assert!(
             is_denied(
-                client(1, "alice", "a-secret-of-sixteeN")
+                client_for(1, "alice", "a-secret-of-sixteeN")
                     .get_bytes("key", None)
                     .await
             ),
@@ -737,36 +757,37 @@ fn users_own_their_buckets() {
         );
         assert!(
             is_denied(
-                client(1, "nobody", "a-secret-of-sixteen")
+                client_for(1, "nobody", "a-secret-of-sixteen")
                     .get_bytes("key", None)
                     .await
             ),
             "an unknown user"
         );
-        up.client(1, "alices")
+        cluster
+            .client(1, "alices")
             .get_compare("key", &Pattern::new(1, 10))
             .await
             .expect("root");
-        admin(&["user", "disable", "alice"]);
+        run_admin(&["user", "disable", "alice"]);
         for gateway in 0..2 {
             assert!(
                 is_denied(
-                    client(gateway, "alice", "a-secret-of-sixteen")
+                    client_for(gateway, "alice", "a-secret-of-sixteen")
                         .get_bytes("key", None)
                         .await
                 ),
                 "disabled"
             );
         }
-        admin(&["user", "enable", "alice"]);
-        client(1, "alice", "a-secret-of-sixteen")
+        run_admin(&["user", "enable", "alice"]);
+        client_for(1, "alice", "a-secret-of-sixteen")
             .get_compare("key", &Pattern::new(1, 10))
             .await
             .expect("failed to re-enable");
 
-        let old_root_client = up.client(0, "alices");
+        let old_root_client = cluster.client(0, "alices");
         let rotate_secret = |key: &str| {
-            let output_text = admin(&["user", "rotate-secret", key]);
+            let output_text = run_admin(&["user", "rotate-secret", key]);
             output_text
                 .lines()
                 .find_map(|line| line.trim().strip_prefix("secret key  "))
@@ -775,11 +796,14 @@ fn users_own_their_buckets() {
         };
         let secret = rotate_secret("alice");
         for gateway in 0..2 {
-            let rejected = client(gateway, "alice", "a-secret-of-sixteen")
+            let old_secret_result = client_for(gateway, "alice", "a-secret-of-sixteen")
                 .get_bytes("key", None)
                 .await;
-            assert!(is_denied(rejected), "the rotated secret must be rejected");
-            let alice = client(gateway, "alice", &secret);
+            assert!(
+                is_denied(old_secret_result),
+                "the rotated secret must be rejected"
+            );
+            let alice = client_for(gateway, "alice", &secret);
             alice
                 .get_compare("key", &Pattern::new(1, 10))
                 .await
@@ -788,15 +812,15 @@ fn users_own_their_buckets() {
         // Root's new secret is saved even if standard output is closed.
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let exit_status = Command::new(program())
+        let exit_status = Command::new(tenfour_binary())
             .args([
                 "admin",
                 "user",
                 "rotate-secret",
-                &up.credentials.access_key,
+                &cluster.credentials.access_key,
                 "--data",
             ])
-            .arg(&up.dir)
+            .arg(&cluster.dir)
             .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
             .stdout(writer)
             .status();
@@ -805,20 +829,30 @@ fn users_own_their_buckets() {
             is_denied(old_root_client.get_bytes("key", None).await),
             "root's old secret must be rejected"
         );
-        let saved: Credentials = config::read(&up.dir.join("credentials")).expect("root's keys");
-        assert_eq!(saved.access_key, up.credentials.access_key);
-        assert_eq!(saved.secret_key, "another-secret-of-root");
-        let root = client(0, &saved.access_key, &saved.secret_key);
-        root.get_compare("key", &Pattern::new(1, 10))
+        let saved_credentials: Credentials =
+            config::read(&cluster.dir.join("credentials")).expect("root's keys");
+        assert_eq!(saved_credentials.access_key, cluster.credentials.access_key);
+        assert_eq!(saved_credentials.secret_key, "another-secret-of-root");
+        let root_client = client_for(
+            0,
+            &saved_credentials.access_key,
+            &saved_credentials.secret_key,
+        );
+        root_client
+            .get_compare("key", &Pattern::new(1, 10))
             .await
             .expect("root");
     });
 }
 
 fn assert_success(output: &Output) {
-    let (out, err) = (
+    let (stdout, stderr) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
-    assert!(output.status.success(), "{}\n{out}\n{err}", output.status);
+    assert!(
+        output.status.success(),
+        "{}\n{stdout}\n{stderr}",
+        output.status
+    );
 }

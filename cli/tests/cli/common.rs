@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// The binary under test.
-pub fn program() -> &'static str {
+pub fn tenfour_binary() -> &'static str {
     env!("CARGO_BIN_EXE_tenfour")
 }
 
@@ -54,31 +54,31 @@ impl TestDirectory {
 
 impl TestCluster {
     /// Starts a cluster in the test directory, or restarts the one that is already there.
-    pub fn start(test_dir: &TestDirectory, gateways: u16, extra_args: &[&str]) -> Self {
-        Self::try_start(test_dir, gateways, extra_args, &[])
+    pub fn start(test_dir: &TestDirectory, gateway_count: u16, extra_args: &[&str]) -> Self {
+        Self::try_start(test_dir, gateway_count, extra_args, &[])
             .unwrap_or_else(|text| panic!("the cluster did not start: {text}"))
     }
 
     /// Starts a cluster with extra environment variables, which its processes inherit.
     pub fn try_start(
         test_dir: &TestDirectory,
-        gateways: u16,
+        gateway_count: u16,
         extra_args: &[&str],
-        variables: &[(&str, &str)],
+        env_vars: &[(&str, &str)],
     ) -> Result<Self, String> {
         let dir = test_dir.path().join("data");
-        let first_port = free_ports(gateways);
-        let mut child = Command::new(program())
+        let first_port = first_free_port(gateway_count);
+        let mut child = Command::new(tenfour_binary())
             .args(["up", "--end-with-stdin", "--segment", "8MiB", "--data"])
             .arg(&dir)
             .args([
                 "--s3",
                 &format!("127.0.0.1:{first_port}"),
                 "--gateways",
-                &gateways.to_string(),
+                &gateway_count.to_string(),
             ])
             .args(extra_args)
-            .envs(variables.iter().copied())
+            .envs(env_vars.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(
@@ -100,7 +100,7 @@ impl TestCluster {
         }
         let credentials =
             config::read(&dir.join("credentials")).map_err(|error| error.to_string())?;
-        let endpoints = (0..gateways)
+        let endpoints = (0..gateway_count)
             .map(|offset| format!("http://127.0.0.1:{}", first_port + offset))
             .collect();
         Ok(Self {
@@ -113,13 +113,13 @@ impl TestCluster {
     }
 
     pub fn client(&self, gateway: usize, bucket: &str) -> S3 {
-        let keys = &self.credentials;
+        let credentials = &self.credentials;
         S3::new(
             &self.endpoints[gateway],
             "us-east-1",
             bucket,
-            &keys.access_key,
-            &keys.secret_key,
+            &credentials.access_key,
+            &credentials.secret_key,
         )
         .expect("a client")
     }
@@ -158,7 +158,7 @@ impl TestCluster {
 
     /// Returns the pid and configuration file of each process with this role.
     fn processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
-        let mut matching = Vec::new();
+        let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
             let Some(pid) = entry
                 .file_name()
@@ -172,10 +172,10 @@ impl TestCluster {
             let words: Vec<&str> = command.split('\0').collect();
             let config = words.get(3).map(PathBuf::from).unwrap_or_default();
             if words.get(1) == Some(&role) && config.starts_with(&self.dir) {
-                matching.push((pid, config));
+                processes.push((pid, config));
             }
         }
-        matching
+        processes
     }
 
     /// Returns a process's log.
@@ -218,9 +218,9 @@ impl Drop for TestCluster {
 }
 
 /// A child process that is killed on drop.
-pub struct Process(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Process {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -228,7 +228,7 @@ impl Drop for Process {
 }
 
 /// Sends a signal, given as an argument of `kill` such as `-TERM`.
-pub fn signal(pids: &[u32], name: &str) {
+pub fn send_signal(pids: &[u32], name: &str) {
     let pids = pids.iter().map(u32::to_string);
     let status = Command::new("kill")
         .arg(name)
@@ -240,14 +240,14 @@ pub fn signal(pids: &[u32], name: &str) {
 
 /// Removes the directory of a running process, which may still be creating files in it.
 pub fn wipe(dir: &Path) {
-    let renamed = dir.with_extension("wiped");
-    std::fs::rename(dir, &renamed).expect("failed to rename the directory");
+    let renamed_dir = dir.with_extension("wiped");
+    std::fs::rename(dir, &renamed_dir).expect("failed to rename the directory");
     let started = Instant::now();
-    while let Err(error) = std::fs::remove_dir_all(&renamed) {
+    while let Err(error) = std::fs::remove_dir_all(&renamed_dir) {
         assert!(
             started.elapsed() < TIMEOUT,
             "{}: {error}",
-            renamed.display()
+            renamed_dir.display()
         );
     }
 }
@@ -277,11 +277,11 @@ pub fn http_get(address: &str, path: &str) -> String {
 }
 
 /// Returns the first of `count` consecutive free ports.
-pub fn free_ports(count: u16) -> u16 {
+pub fn first_free_port(count: u16) -> u16 {
     (0..1000)
         .map(|_| rand::random_range(10_000..19_000u16))
-        .find(|first| {
-            (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok())
+        .find(|first_port| {
+            (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
         })
         .expect("free ports")
 }

@@ -1,11 +1,11 @@
 //! Tests how the transport is chosen, and how it is reported to operators and clients.
 
-use crate::common::{TestCluster, TestDirectory, block_on, program, python_tool};
+use crate::common::{TestCluster, TestDirectory, block_on, python_tool, tenfour_binary};
 use std::process::Command;
 use tenfour_client::Pattern;
 
-fn transport_header(up: &TestCluster, key: &str) -> String {
-    let client = up.client(0, "moved");
+fn transport_header(cluster: &TestCluster, key: &str) -> String {
+    let client = cluster.client(0, "moved");
     let response = block_on(async move { client.get(key, None).await.expect("get") });
     response.headers()["x-tenfour-transport"]
         .to_str()
@@ -13,8 +13,8 @@ fn transport_header(up: &TestCluster, key: &str) -> String {
         .to_owned()
 }
 
-fn store(up: &TestCluster, key: &str) {
-    let client = up.client(0, "moved");
+fn put_and_verify(cluster: &TestCluster, key: &str) {
+    let client = cluster.client(0, "moved");
     block_on(async {
         // The bucket already exists after a restart.
         let _ = client.create_bucket().await;
@@ -29,10 +29,10 @@ fn store(up: &TestCluster, key: &str) {
     });
 }
 
-fn status(up: &TestCluster) -> serde_json::Value {
-    let output = Command::new(program())
+fn status(cluster: &TestCluster) -> serde_json::Value {
+    let output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
     serde_json::from_slice(&output.expect("status").stdout).expect("JSON")
 }
@@ -43,49 +43,52 @@ fn transport_used_is_reported() {
     let temp_dir = TestDirectory::new();
     for (fabric, unused_transport) in [("auto", "tcp"), ("tcp", "shm")] {
         let expected_transport = if fabric == "auto" { "shm" } else { fabric };
-        let up = TestCluster::start(
+        let cluster = TestCluster::start(
             &temp_dir,
             1,
             &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"],
         );
-        store(&up, "object");
+        put_and_verify(&cluster, "object");
         assert_eq!(
-            transport_header(&up, "object"),
+            transport_header(&cluster, "object"),
             format!("http; fabric={expected_transport}")
         );
-        let counters = &status(&up)["gateways"];
-        let count = |name: String| counters[name].as_u64().expect("a counter");
+        let counters = &status(&cluster)["gateways"];
+        let counter = |name: String| counters[name].as_u64().expect("a counter");
         assert!(
-            count(format!("{expected_transport}_stored_shards")) >= 14,
+            counter(format!("{expected_transport}_stored_shards")) >= 14,
             "{counters}"
         );
         assert!(
-            count(format!("{expected_transport}_fetched_bytes")) > 0
-                && count("encode_times".to_owned()) > 0,
+            counter(format!("{expected_transport}_fetched_bytes")) > 0
+                && counter("encode_times".to_owned()) > 0,
             "{counters}"
         );
-        assert_eq!(count(format!("{unused_transport}_stored_shards")), 0);
-        up.stop();
+        assert_eq!(counter(format!("{unused_transport}_stored_shards")), 0);
+        cluster.stop();
     }
 }
 
 #[test]
 fn unavailable_fabric_is_reported_before_startup() {
     let temp_dir = TestDirectory::new();
-    let up = |arguments: &[&str]| {
-        let data = temp_dir.path().join("never");
-        let output = Command::new(program())
+    let startup_error = |arguments: &[&str]| {
+        let data_dir = temp_dir.path().join("never");
+        let output = Command::new(tenfour_binary())
             .args(["up", "--data"])
-            .arg(&data)
+            .arg(&data_dir)
             .args(arguments)
             .output()
             .expect("failed to run tenfour up");
-        assert!(!output.status.success() && !data.exists(), "{arguments:?}");
+        assert!(
+            !output.status.success() && !data_dir.exists(),
+            "{arguments:?}"
+        );
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    assert!(up(&["--fabric", "infiniband"]).contains("must be auto, verbs, shm or tcp"));
-    assert!(up(&["--timeout-scale", "0"]).contains("between 0.1 and 1000"));
-    let stderr = up(&["--fabric", "verbs"]);
+    assert!(startup_error(&["--fabric", "infiniband"]).contains("must be auto, verbs, shm or tcp"));
+    assert!(startup_error(&["--timeout-scale", "0"]).contains("between 0.1 and 1000"));
+    let stderr = startup_error(&["--fabric", "verbs"]);
     assert!(
         stderr.contains("fabric = verbs is unavailable: ") || stderr.contains("--node-addresses"),
         "{stderr}"
@@ -111,7 +114,7 @@ fn plaintext_is_absent_from_network_disks_logs_and_memory() {
         ])
         .arg(python);
     let output = command
-        .args([script, program()])
+        .args([script, tenfour_binary()])
         .output()
         .expect("unshare (util-linux)");
     let output_text =

@@ -1,7 +1,7 @@
 //! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before it
 //! is acknowledged.
 
-use crate::common::{TestCluster, TestDirectory, block_on, program};
+use crate::common::{TestCluster, TestDirectory, block_on, tenfour_binary};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -21,13 +21,18 @@ struct CrashingGateway {
 }
 
 impl CrashingGateway {
-    fn start(up: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
-        Self::start_as("armed", up, test_dir, failpoint)
+    fn start(cluster: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
+        Self::start_as("armed", cluster, test_dir, failpoint)
     }
 
-    fn start_as(name: &str, up: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
+    fn start_as(
+        name: &str,
+        cluster: &TestCluster,
+        test_dir: &TestDirectory,
+        failpoint: &str,
+    ) -> Self {
         let mut config: GatewayFile =
-            config::read(&up.dir.join("gateway-1/config.toml")).expect("a configuration");
+            config::read(&cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
         config.name = Some(name.to_owned());
         config.listen = std::net::TcpListener::bind("127.0.0.1:0")
             .and_then(|socket| socket.local_addr())
@@ -35,7 +40,7 @@ impl CrashingGateway {
             .into();
         let file = test_dir.path().join("armed.toml");
         config::write_private(&file, &config).expect("written");
-        let mut child = Command::new(program())
+        let mut child = Command::new(tenfour_binary())
             .args(["gateway", "--end-with-stdin", "--config"])
             .arg(&file)
             .env("TENFOUR_STOP_AT", failpoint)
@@ -44,11 +49,11 @@ impl CrashingGateway {
             .stderr(Stdio::null())
             .spawn()
             .expect("a gateway");
-        let mut ready = String::new();
+        let mut first_line = String::new();
         BufReader::new(child.stdout.take().expect("piped"))
-            .read_line(&mut ready)
+            .read_line(&mut first_line)
             .expect("a line");
-        assert_eq!(ready.trim(), "tenfour: ready");
+        assert_eq!(first_line.trim(), "tenfour: ready");
         Self {
             child,
             endpoint: format!("http://{}", config.listen),
@@ -82,28 +87,28 @@ impl Drop for CrashingGateway {
 #[test]
 fn duplicate_gateway_name_is_reported() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &["--nodes", "3"]);
-    let client = up.client(0, "shared");
-    let other = CrashingGateway::start_as("gateway-1", &up, &test_dir, "nowhere");
-    let keys = &up.credentials;
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3"]);
+    let client = cluster.client(0, "shared");
+    let duplicate_gateway = CrashingGateway::start_as("gateway-1", &cluster, &test_dir, "nowhere");
+    let credentials = &cluster.credentials;
     let other_client = S3::new(
-        &other.endpoint,
+        &duplicate_gateway.endpoint,
         "us-east-1",
         "shared",
-        &keys.access_key,
-        &keys.secret_key,
+        &credentials.access_key,
+        &credentials.secret_key,
     );
     let other_client = other_client.expect("client");
     block_on(async {
         let started = Instant::now();
-        while !up
+        while !cluster
             .log("gateway-1")
             .contains("another gateway runs under the same name")
         {
             assert!(
                 started.elapsed() < Duration::from_secs(120),
                 "{}",
-                up.log("gateway-1")
+                cluster.log("gateway-1")
             );
             // Either request may fail, because the two gateways conflict.
             let _ = client.create_bucket().await;
@@ -145,27 +150,33 @@ enum ExpectedVersion {
 #[test]
 fn put_is_atomic_at_every_gateway_crash_point() {
     let test_dir = TestDirectory::new();
-    let up = TestCluster::start(&test_dir, 1, &[]);
+    let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
-        let client = up.client(0, "crash");
+        let client = cluster.client(0, "crash");
         client.create_bucket().await.expect("bucket");
-        for (number, (failpoint, expected_version)) in crash_points().into_iter().enumerate() {
-            let (replaced, created) = (format!("replaced-{number}"), format!("created-{number}"));
-            let old = Pattern::new(number as u64, 70_000);
-            let new = Pattern::new(1000 + number as u64, OBJECT_BYTES);
-            client.put(&replaced, old).await.expect("the first version");
-            for (key, old) in [(&replaced, Some(&old)), (&created, None)] {
-                let gateway = CrashingGateway::start(&up, &test_dir, &failpoint);
-                let keys = &up.credentials;
+        for (index, (failpoint, expected_version)) in crash_points().into_iter().enumerate() {
+            let (replaced_key, created_key) =
+                (format!("replaced-{index}"), format!("created-{index}"));
+            let old_content = Pattern::new(index as u64, 70_000);
+            let new_content = Pattern::new(1000 + index as u64, OBJECT_BYTES);
+            client
+                .put(&replaced_key, old_content)
+                .await
+                .expect("the first version");
+            for (key, previous_content) in
+                [(&replaced_key, Some(&old_content)), (&created_key, None)]
+            {
+                let gateway = CrashingGateway::start(&cluster, &test_dir, &failpoint);
+                let credentials = &cluster.credentials;
                 let crashing_client = S3::new(
                     &gateway.endpoint,
                     "us-east-1",
                     "crash",
-                    &keys.access_key,
-                    &keys.secret_key,
+                    &credentials.access_key,
+                    &credentials.secret_key,
                 )
                 .expect("client");
-                let response = crashing_client.put(key, new).await;
+                let response = crashing_client.put(key, new_content).await;
                 assert!(
                     response.is_err(),
                     "{failpoint}: the PUT was acknowledged although the gateway should have \
@@ -175,7 +186,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     gateway.wait_for_exit(),
                     "{failpoint}: the gateway did not reach the failpoint"
                 );
-                let is_new = read_is_new_version(&client, key, old, &new)
+                let is_new = read_is_new_version(&client, key, previous_content, &new_content)
                     .await
                     .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
                 assert!(
@@ -184,31 +195,39 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     "{failpoint}: {key}: is_new is {is_new}, but the expected version is \
                      {expected_version:?}"
                 );
-                let listed = client.list(key, None, None).await.expect("list").objects;
-                let entries = |size: Option<u64>| -> Vec<(String, u64)> {
+                let listing = client.list(key, None, None).await.expect("list").objects;
+                let expected_listing = |size: Option<u64>| -> Vec<(String, u64)> {
                     size.map(|size| (key.clone(), size)).into_iter().collect()
                 };
-                let (replaced, kept) = (entries(Some(new.len())), entries(old.map(Pattern::len)));
+                let (new_listing, old_listing) = (
+                    expected_listing(Some(new_content.len())),
+                    expected_listing(previous_content.map(Pattern::len)),
+                );
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
                 let may_still_commit = expected_version == ExpectedVersion::Either && !is_new;
                 assert!(
-                    listed == if is_new { replaced.clone() } else { kept }
-                        || may_still_commit && listed == replaced,
-                    "{failpoint}: is_new is {is_new}, but the listing is {listed:?}"
+                    listing
+                        == if is_new {
+                            new_listing.clone()
+                        } else {
+                            old_listing
+                        }
+                        || may_still_commit && listing == new_listing,
+                    "{failpoint}: is_new is {is_new}, but the listing is {listing:?}"
                 );
             }
         }
     });
-    let verify = Command::new(program())
+    let verify_output = Command::new(tenfour_binary())
         .args(["admin", "verify", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output()
         .expect("verify");
     assert!(
-        verify.status.success(),
+        verify_output.status.success(),
         "{}",
-        String::from_utf8_lossy(&verify.stderr)
+        String::from_utf8_lossy(&verify_output.stderr)
     );
 }
 
@@ -216,18 +235,18 @@ fn put_is_atomic_at_every_gateway_crash_point() {
 async fn read_is_new_version(
     client: &S3,
     key: &str,
-    old: Option<&Pattern>,
-    new: &Pattern,
+    old_content: Option<&Pattern>,
+    new_content: &Pattern,
 ) -> Result<bool, String> {
     let bytes = match client.get_bytes(key, None).await {
-        Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => {
+        Err(ClientError::Status { status, .. }) if old_content.is_none() && status == 404 => {
             return Ok(false);
         }
         result => result.map_err(|error| error.to_string())?,
     };
     let matches =
         |pattern: &Pattern| pattern.len() == bytes.len() as u64 && pattern.matches(0, &bytes);
-    match (matches(new), old.is_some_and(matches)) {
+    match (matches(new_content), old_content.is_some_and(matches)) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),
         (false, false) => Err(format!("{} bytes that match neither version", bytes.len())),
@@ -247,41 +266,41 @@ fn fourteen_flushes_precede_the_response() {
     }
     let test_dir = TestDirectory::new();
     // Traced nodes are slow. Raise the timeouts, so that no shard is hedged to another node.
-    let up = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
-    let client = up.client(0, "flushed");
+    let cluster = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
+    let client = cluster.client(0, "flushed");
     block_on(client.create_bucket()).expect("bucket");
     block_on(client.put("warm", Pattern::new(1, 5000))).expect("put");
-    let nodes = up.pids("node");
-    assert_eq!(nodes.len(), 14);
+    let node_pids = cluster.pids("node");
+    assert_eq!(node_pids.len(), 14);
     for bytes in [1, 5000, 3 << 20] {
-        let log = test_dir.path().join("strace.log");
+        let log_path = test_dir.path().join("strace.log");
         let mut strace = Command::new("strace");
         strace
             .args(["-f", "-ttt", "-q", "-e", "trace=fdatasync", "-o"])
-            .arg(&log);
-        for pid in &nodes {
+            .arg(&log_path);
+        for pid in &node_pids {
             strace.args(["-p", &pid.to_string()]);
         }
         let mut strace = strace.stderr(Stdio::null()).spawn().expect("strace");
-        wait_until_traced(&nodes);
-        let started = now();
+        wait_until_traced(&node_pids);
+        let started = unix_time_seconds();
         block_on(client.put("traced", Pattern::new(2, bytes))).expect("put");
-        let responded_at = now();
+        let responded_at = unix_time_seconds();
         Command::new("kill")
             .args(["-INT", &strace.id().to_string()])
             .status()
             .expect("kill");
         strace.wait().expect("strace");
-        let trace = std::fs::read_to_string(&log).expect("its log");
-        let flushed = flushed_nodes(&trace, &nodes, started, responded_at);
+        let trace = std::fs::read_to_string(&log_path).expect("its log");
+        let flushed_count = count_flushed_nodes(&trace, &node_pids, started, responded_at);
         assert_eq!(
-            flushed, 14,
+            flushed_count, 14,
             "{bytes} bytes: nodes that flushed between {started} and {responded_at}:\n{trace}"
         );
     }
 }
 
-fn now() -> f64 {
+fn unix_time_seconds() -> f64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("after 1970")
@@ -289,14 +308,14 @@ fn now() -> f64 {
 }
 
 fn wait_until_traced(pids: &[u32]) {
-    let traced = |pid: &u32| {
+    let is_traced = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         status
             .lines()
             .any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
     };
     let started = Instant::now();
-    while !pids.iter().all(traced) {
+    while !pids.iter().all(is_traced) {
         assert!(
             started.elapsed() < Duration::from_secs(10),
             "strace did not attach"
@@ -308,7 +327,7 @@ fn wait_until_traced(pids: &[u32]) {
 
 /// Counts the processes with a successful fdatasync in the interval. Each log line is
 /// `thread time fdatasync(fd) = 0`.
-fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded_at: f64) -> usize {
+fn count_flushed_nodes(log: &str, pids: &[u32], started: f64, responded_at: f64) -> usize {
     let flushing_threads: Vec<u32> = log
         .lines()
         .filter(|line| line.contains("fdatasync") && line.trim_end().ends_with("= 0"))

@@ -1,7 +1,9 @@
 //! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes,
 //! and all status outputs must agree.
 
-use crate::common::{Process, TestCluster, TestDirectory, block_on, http_get, program, signal};
+use crate::common::{
+    ChildGuard, TestCluster, TestDirectory, block_on, http_get, send_signal, tenfour_binary,
+};
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +18,7 @@ const CLIENTS: u64 = 3;
 /// Maximum number of objects per client, which is more than the disks can hold.
 const OBJECTS_MAX: u64 = 400;
 /// The disks count as full once each client has been rejected this many times.
-const REJECTIONS: usize = 3;
+const REJECTIONS_UNTIL_FULL: usize = 3;
 /// Delay after a rejection; longer than the time for which a gateway remembers that a disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -43,20 +45,20 @@ fn object(number: u64) -> (String, Pattern) {
 }
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
-async fn fill(client: S3, first: u64) -> Vec<u64> {
-    let (mut stored, mut rejections) = (Vec::new(), 0);
-    for number in (0..OBJECTS_MAX).map(|round| first + round * CLIENTS) {
+async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
+    let (mut stored_numbers, mut rejections) = (Vec::new(), 0);
+    for number in (0..OBJECTS_MAX).map(|round| first_number + round * CLIENTS) {
         let (key, body) = object(number);
         match client.put(&key, body).await {
-            Ok(_) => stored.push(number),
+            Ok(_) => stored_numbers.push(number),
             Err(ClientError::Status { status, text }) if status.as_u16() == 507 => {
                 assert!(
                     text.contains("InsufficientStorage") && text.contains("these disks are full"),
                     "{text}"
                 );
                 rejections += 1;
-                if rejections == REJECTIONS {
-                    return stored;
+                if rejections == REJECTIONS_UNTIL_FULL {
+                    return stored_numbers;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -70,12 +72,12 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
     panic!("the disks never filled up");
 }
 
-fn run_status(up: &TestCluster, arguments: &[&str]) -> String {
-    let output = Command::new(program())
+fn run_status(cluster: &TestCluster, arguments: &[&str]) -> String {
+    let output = Command::new(tenfour_binary())
         .arg("status")
         .args(arguments)
         .arg("--data")
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
     String::from_utf8_lossy(&output.expect("the status").stdout).into_owned()
 }
@@ -87,38 +89,41 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     std::fs::write(&launcher, LAUNCHER).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
-    let up = TestCluster::try_start(
+    let cluster = TestCluster::try_start(
         &temp_dir,
         1,
         &["--cache", "0"],
         &[("TENFOUR_LAUNCHER", launcher)],
     )
     .expect("failed to start");
-    let client = up.client(0, "brim");
+    let client = cluster.client(0, "brim");
     let started = Instant::now();
-    let stored: Vec<u64> = block_on(async {
+    let stored_numbers: Vec<u64> = block_on(async {
         client.create_bucket().await.expect("bucket");
-        let fill_task: Vec<_> = (0..CLIENTS)
-            .map(|first| tokio::spawn(fill(up.client(0, "brim"), first)))
+        let fill_tasks: Vec<_> = (0..CLIENTS)
+            .map(|first_number| tokio::spawn(fill_cluster(cluster.client(0, "brim"), first_number)))
             .collect();
-        let mut stored = Vec::new();
-        for fill_task in fill_task {
-            stored.extend(fill_task.await.expect("it should terminate"));
+        let mut stored_numbers = Vec::new();
+        for fill_task in fill_tasks {
+            stored_numbers.extend(fill_task.await.expect("it should terminate"));
         }
-        stored
+        stored_numbers
     });
-    let bytes: u64 = stored.iter().map(|number| object(*number).1.len()).sum();
+    let stored_bytes: u64 = stored_numbers
+        .iter()
+        .map(|number| object(*number).1.len())
+        .sum();
     println!(
         "{} objects of {} MiB in {:?}",
-        stored.len(),
-        bytes >> 20,
+        stored_numbers.len(),
+        stored_bytes >> 20,
         started.elapsed()
     );
     // The small disks are full after 280 MiB, and the others accept some more.
-    assert!(bytes > 290 << 20, "{bytes}");
+    assert!(stored_bytes > 290 << 20, "{stored_bytes}");
 
     let status: serde_json::Value =
-        serde_json::from_str(&run_status(&up, &["--json"])).expect("JSON");
+        serde_json::from_str(&run_status(&cluster, &["--json"])).expect("JSON");
     assert!(
         status["nodes_that_may_be_lost"].as_u64() >= Some(2),
         "{status:#}"
@@ -127,58 +132,58 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         status["worst_stripe_survives"].as_u64() >= Some(2),
         "{status:#}"
     );
-    let check = run_status(&up, &["--check", "2"]);
+    let check_output = run_status(&cluster, &["--check", "2"]);
     // Garbage collection may have freed a little space since the last rejection.
     assert!(
-        check.starts_with("FAILED: disks are full") || check.starts_with("OK: "),
-        "{check}"
+        check_output.starts_with("FAILED: disks are full") || check_output.starts_with("OK: "),
+        "{check_output}"
     );
-    let free = status["space"]["capacity_bytes"]
+    let capacity_and_used = status["space"]["capacity_bytes"]
         .as_u64()
         .zip(status["space"]["used_bytes"].as_u64());
-    let free = free
+    let free_bytes = capacity_and_used
         .map(|(capacity, used)| capacity - used)
         .expect("numbers");
     let usable_bytes = status["space"]["object_bytes_left"]
         .as_u64()
         .expect("a number");
     assert!(
-        free > 100 << 20 && usable_bytes < free / 3,
+        free_bytes > 100 << 20 && usable_bytes < free_bytes / 3,
         "free space on only three large disks is not usable capacity: {status:#}"
     );
 
     // The large nodes hold the most shards.
     for lost_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
-        let pids = up.node_pids(lost_nodes);
+        let pids = cluster.node_pids(lost_nodes);
         assert_eq!(pids.len(), lost_nodes.len());
-        signal(&pids, "-STOP");
+        send_signal(&pids, "-STOP");
         block_on(async {
-            for (key, body) in stored.iter().map(|number| object(*number)) {
+            for (key, body) in stored_numbers.iter().map(|number| object(*number)) {
                 client
                     .get_compare(&key, &body)
                     .await
                     .unwrap_or_else(|error| panic!("{key} without {lost_nodes:?}: {error}"));
             }
         });
-        signal(&pids, "-CONT");
+        send_signal(&pids, "-CONT");
     }
-    assert_all_outputs_report_unreadable(&up, &[12, 13, 14]);
+    assert_all_outputs_report_unreadable(&cluster, &[12, 13, 14]);
 }
 
 /// Stops nodes that together hold more shards of some objects than can be lost, and checks that all
 /// outputs report it.
-fn assert_all_outputs_report_unreadable(up: &TestCluster, stopped_nodes: &[u32]) {
-    let mut exporter = Command::new(program());
+fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[u32]) {
+    let mut exporter = Command::new(tenfour_binary());
     exporter
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdout(Stdio::piped());
-    let mut exporter = Process(exporter.spawn().expect("failed to start"));
+    let mut exporter = ChildGuard(exporter.spawn().expect("failed to start"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let address = lines.next().expect("a line").expect("text");
-    let address = address.split('/').nth(2).expect("an address");
-    let pids = up.node_pids(stopped_nodes);
-    signal(&pids, "-STOP");
+    let first_line = lines.next().expect("a line").expect("text");
+    let address = first_line.split('/').nth(2).expect("an address");
+    let pids = cluster.node_pids(stopped_nodes);
+    send_signal(&pids, "-STOP");
     let started = Instant::now();
     loop {
         let page = http_get(address, "/metrics");
@@ -191,13 +196,13 @@ fn assert_all_outputs_report_unreadable(up: &TestCluster, stopped_nodes: &[u32])
         assert!(started.elapsed() < TIMEOUT, "{page}");
         std::thread::sleep(Duration::from_millis(200));
     }
-    let check = run_status(up, &["--check", "0"]);
+    let check_output = run_status(cluster, &["--check", "0"]);
     assert!(
-        check.starts_with("FAILED: some objects cannot be read until nodes return"),
-        "{check}"
+        check_output.starts_with("FAILED: some objects cannot be read until nodes return"),
+        "{check_output}"
     );
     let status: serde_json::Value =
-        serde_json::from_str(&run_status(up, &["--json"])).expect("JSON");
+        serde_json::from_str(&run_status(cluster, &["--json"])).expect("JSON");
     assert!(status["nodes_that_may_be_lost"].is_null(), "{status:#}");
-    signal(&pids, "-CONT");
+    send_signal(&pids, "-CONT");
 }

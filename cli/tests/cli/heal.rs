@@ -4,7 +4,8 @@
 mod health;
 
 use crate::common::{
-    Process, TestCluster, TestDirectory, block_on, eventually, free_ports, program, signal, wipe,
+    ChildGuard, TestCluster, TestDirectory, block_on, eventually, first_free_port, send_signal,
+    tenfour_binary, wipe,
 };
 use std::fs::Permissions;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -12,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tenfour_client::Pattern;
-use tenfour_daemon::config::{self, NodeFile, TargetSection};
+use tenfour_daemon::config::{self, DiskSection, NodeFile};
 use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_daemon::process::READY_LINE;
 use tenfour_metadata_client::api::ClusterCommand;
@@ -23,11 +24,11 @@ use tenfour_types::{Level, NodeId};
 
 /// Time allowed for a 14-node cluster to return to full width after one node is wiped.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
-const OBJECTS: u64 = 24;
+const OBJECT_COUNT: u64 = 24;
 
 /// Objects from empty to several stripes in size.
 fn objects() -> Vec<(String, Pattern)> {
-    (0..OBJECTS)
+    (0..OBJECT_COUNT)
         .map(|number| {
             let bytes =
                 [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20][(number % 7) as usize] + number;
@@ -36,10 +37,10 @@ fn objects() -> Vec<(String, Pattern)> {
         .collect()
 }
 
-fn status(up: &TestCluster) -> serde_json::Value {
-    let output = Command::new(program())
+fn status(cluster: &TestCluster) -> serde_json::Value {
+    let output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output()
         .expect("the status");
     assert!(
@@ -55,13 +56,13 @@ fn is_full_width(status: &serde_json::Value) -> bool {
 }
 
 fn wait_until(
-    up: &TestCluster,
+    cluster: &TestCluster,
     description: &str,
     condition: impl Fn(&serde_json::Value) -> bool,
 ) -> serde_json::Value {
     let started = Instant::now();
     loop {
-        let status = status(up);
+        let status = status(cluster);
         if condition(&status) {
             return status;
         }
@@ -76,87 +77,94 @@ fn wait_until(
 #[test]
 fn wiped_node_is_repaired_and_four_more_can_fail() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
-    let client = up.client(0, "healed");
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let client = cluster.client(0, "healed");
     block_on(async {
         client.create_bucket().await.expect("bucket");
         for (key, pattern) in objects() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let before = wait_until(&up, "at first", is_full_width);
-    wipe(&up.dir.join("node-05"));
-    wait_until(&up, "the loss is noticed", |status| {
+    let status_before = wait_until(&cluster, "at first", is_full_width);
+    wipe(&cluster.dir.join("node-05"));
+    wait_until(&cluster, "the loss is noticed", |status| {
         status["stripes_below_full_width"].as_u64() > Some(0)
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     // Rebuilt shards are reported with the next heartbeat.
-    let after = wait_until(&up, "repair has finished", |status| {
+    let status_after = wait_until(&cluster, "repair has finished", |status| {
         is_full_width(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    assert!(after["epoch"].as_u64() > before["epoch"].as_u64());
-    let verify = Command::new(program())
+    assert!(status_after["epoch"].as_u64() > status_before["epoch"].as_u64());
+    let verify_result = Command::new(tenfour_binary())
         .args(["admin", "verify", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
-    let verify = verify.expect("verify");
+    let verify_output = verify_result.expect("verify");
     assert!(
-        verify.status.success(),
+        verify_output.status.success(),
         "{}",
-        String::from_utf8_lossy(&verify.stderr)
+        String::from_utf8_lossy(&verify_output.stderr)
     );
 
     // With four more nodes stopped, only ten shards are left, so reads need the rebuilt ones.
-    let stopped: Vec<u32> = up.node_pids(&[1, 2, 3, 4]);
-    assert_eq!(stopped.len(), 4);
-    signal(&stopped, "-STOP");
+    let stopped_pids: Vec<u32> = cluster.node_pids(&[1, 2, 3, 4]);
+    assert_eq!(stopped_pids.len(), 4);
+    send_signal(&stopped_pids, "-STOP");
     block_on(async {
         for (key, pattern) in objects() {
             client.get_compare(&key, &pattern).await.expect(&key);
         }
     });
-    signal(&stopped, "-CONT");
+    send_signal(&stopped_pids, "-CONT");
 }
 
 #[test]
 fn cluster_starts_despite_damaged_disk_and_failing_node() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
-    let (body, node) = (Pattern::new(5, 3 << 20), up.dir.join("node-05"));
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let (body, node_dir) = (Pattern::new(5, 3 << 20), cluster.dir.join("node-05"));
     block_on(async {
-        let client = up.client(0, "damaged");
+        let client = cluster.client(0, "damaged");
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
     });
-    up.stop();
-    std::fs::write(node.join("target/superblock"), [0; 8192]).expect("failed to overwrite the superblock");
+    cluster.stop();
+    std::fs::write(node_dir.join("target/superblock"), [0; 8192])
+        .expect("failed to overwrite the superblock");
     let launcher = temp_dir.path().join("launcher");
     let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
     std::fs::write(&launcher, script).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
-    let up = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)])
+    let cluster = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)])
         .expect("failed to start");
     let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
     assert!(
         log_text.contains("without one of its nodes: node-06"),
         "{log_text}"
     );
-    wait_until(&up, "node-05 is up, and its damaged directory was moved aside", |status| {
-        status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
-    });
+    wait_until(
+        &cluster,
+        "node-05 is up, and its damaged directory was moved aside",
+        |status| {
+            status["nodes"][4]["state"] == "up" && node_dir.join("target.lost/superblock").exists()
+        },
+    );
     block_on(async {
-        up.client(0, "damaged")
+        cluster
+            .client(0, "damaged")
             .get_compare("before", &body)
             .await
             .expect("get");
-        up.client(0, "damaged")
+        cluster
+            .client(0, "damaged")
             .put("after", body)
             .await
             .expect("put");
     });
-    wait_until(&up, "rebuilt", |status| {
+    wait_until(&cluster, "rebuilt", |status| {
         status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
 }
@@ -164,16 +172,16 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
 #[test]
 fn out_node_idles_until_returned_to_service() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
-    let client = up.client(0, "outside");
-    let (body, pid) = (Pattern::new(1, 3 << 20), up.node_pids(&[7]));
-    let wait_for_log = |what| {
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let client = cluster.client(0, "outside");
+    let (body, original_pids) = (Pattern::new(1, 3 << 20), cluster.node_pids(&[7]));
+    let wait_for_log = |expected_text| {
         let started = Instant::now();
-        while !up.log("node-07").contains(what) {
+        while !cluster.log("node-07").contains(expected_text) {
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,
-                "{what}: {}",
-                up.log("node-07")
+                "{expected_text}: {}",
+                cluster.log("node-07")
             );
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -181,7 +189,7 @@ fn out_node_idles_until_returned_to_service() {
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
         let command = ClusterCommand::SetNodeState {
@@ -189,7 +197,7 @@ fn out_node_idles_until_returned_to_service() {
             state: NodeState::Out,
         };
         metadata
-            .cluster(command)
+            .cluster_command(command)
             .await
             .expect("metadata")
             .expect("the node should be marked out");
@@ -197,16 +205,20 @@ fn out_node_idles_until_returned_to_service() {
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
     });
-    let mut readmit = Command::new(program());
-    readmit
+    let mut return_command = Command::new(tenfour_binary());
+    return_command
         .args(["admin", "node", "return", "7", "--data"])
-        .arg(&up.dir);
-    assert!(readmit.status().expect("the command").success());
+        .arg(&cluster.dir);
+    assert!(return_command.status().expect("the command").success());
     wait_for_log("was returned to service");
-    wait_until(&up, "full width again", |status| {
+    wait_until(&cluster, "full width again", |status| {
         is_full_width(status) && status["nodes"][6]["state"] == "up"
     });
-    assert_eq!(up.node_pids(&[7]), pid, "the process was not restarted");
+    assert_eq!(
+        cluster.node_pids(&[7]),
+        original_pids,
+        "the process was not restarted"
+    );
     block_on(async {
         client.get_compare("meanwhile", &body).await.expect("get");
     });
@@ -215,54 +227,58 @@ fn out_node_idles_until_returned_to_service() {
 #[test]
 fn node_handles_missing_unmounted_and_renumbered_disks() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    let [config_file, log, mounted, moved_dir, unmounted] =
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
+    let [config_file, log_path, mounted_dir, moved_dir, unmounted_dir] =
         ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
             .map(|name| temp_dir.path().join(name));
-    let mut file: NodeFile =
-        config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");
-    (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
-    file.targets = vec![
-        target(21, &mounted, 128 << 20),
-        target(22, &unmounted, 1 << 60),
+    let mut node_config: NodeFile =
+        config::read(&cluster.dir.join("node-01/config.toml")).expect("a node configuration file");
+    (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
+    node_config.targets = vec![
+        disk_section(21, &mounted_dir, 128 << 20),
+        disk_section(22, &unmounted_dir, 1 << 60),
     ];
-    let start = |file: &NodeFile, expected_log: &str| {
-        config::write_private(&config_file, file).expect("its file");
-        let log_text = std::fs::File::create(&log).expect("its log");
-        let mut node = Command::new(program());
-        node.arg("node")
+    let start_node = |node_config: &NodeFile, expected_log: &str| {
+        config::write_private(&config_file, node_config).expect("its file");
+        let log_file = std::fs::File::create(&log_path).expect("its log");
+        let mut node_command = Command::new(tenfour_binary());
+        node_command
+            .arg("node")
             .arg("--config")
             .arg(&config_file)
-            .stdout(log_text.try_clone().expect("a file"))
-            .stderr(log_text);
-        let node = Process(node.spawn().expect("failed to start"));
-        (node, wait_for_log_text(&log, expected_log))
+            .stdout(log_file.try_clone().expect("a file"))
+            .stderr(log_file);
+        let node = ChildGuard(node_command.spawn().expect("failed to start"));
+        (node, wait_for_log_text(&log_path, expected_log))
     };
-    let stop = |mut node: Process| {
-        signal(&[node.0.id()], "-TERM");
+    let stop_node = |mut node: ChildGuard| {
+        send_signal(&[node.0.id()], "-TERM");
         assert!(node.0.wait().expect("it should terminate").success());
     };
-    let (node, log_text) = start(&file, READY_LINE);
+    let (node, log_text) = start_node(&node_config, READY_LINE);
     assert!(
-        log_text.contains("mount its disk") && !unmounted.exists(),
+        log_text.contains("mount its disk") && !unmounted_dir.exists(),
         "{log_text}"
     );
-    stop(node);
+    stop_node(node);
 
-    std::fs::rename(&mounted, &moved_dir).expect("failed to move the disk directory away");
-    stop(start(&file, "none of the node's disks was found").0);
-    let (node, _) = start(&file, "none of the node's disks was found");
-    std::fs::rename(&moved_dir, &mounted).expect("failed to move the disk directory back");
-    wait_for_log_text(&log, READY_LINE);
-    stop(node);
+    std::fs::rename(&mounted_dir, &moved_dir).expect("failed to move the disk directory away");
+    stop_node(start_node(&node_config, "none of the node's disks was found").0);
+    let (node, _) = start_node(&node_config, "none of the node's disks was found");
+    std::fs::rename(&moved_dir, &mounted_dir).expect("failed to move the disk directory back");
+    wait_for_log_text(&log_path, READY_LINE);
+    stop_node(node);
 
-    let new_listen = vec![file.listen[0].replace("127.0.0.1", "127.0.0.2")];
-    let original_listen = std::mem::replace(&mut file.listen, new_listen.clone());
-    stop(start(&file, READY_LINE).0);
+    let new_listen = vec![node_config.listen[0].replace("127.0.0.1", "127.0.0.2")];
+    let original_listen = std::mem::replace(&mut node_config.listen, new_listen.clone());
+    stop_node(start_node(&node_config, READY_LINE).0);
 
     let new_disk_dir = temp_dir.path().join("disk-31");
-    (file.targets, file.listen) = (vec![target(31, &new_disk_dir, 128 << 20)], original_listen);
-    let (mut duplicate_node, _) = start(&file, "id = 2 is already in use");
+    (node_config.targets, node_config.listen) = (
+        vec![disk_section(31, &new_disk_dir, 128 << 20)],
+        original_listen,
+    );
+    let (mut duplicate_node, _) = start_node(&node_config, "id = 2 is already in use");
     assert!(
         !duplicate_node
             .0
@@ -271,16 +287,16 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
             .success()
             && !new_disk_dir.exists()
     );
-    file.listen = new_listen;
-    let (node, _) = start(&file, READY_LINE);
-    let log_text = wait_for_log_text(&log, "configuration does not list it");
+    node_config.listen = new_listen;
+    let (node, _) = start_node(&node_config, READY_LINE);
+    let log_text = wait_for_log_text(&log_path, "configuration does not list it");
     assert!(log_text.contains("target_id=t21"), "{log_text}");
-    stop(node);
+    stop_node(node);
 }
 
-fn target(id: u32, dir: &Path, capacity: u64) -> TargetSection {
+fn disk_section(id: u32, dir: &Path, capacity: u64) -> DiskSection {
     let (dir, capacity) = (dir.join("tenfour"), ByteSize(capacity));
-    TargetSection {
+    DiskSection {
         id,
         folder: dir,
         capacity,
@@ -299,69 +315,73 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         return;
     }
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    let [config_file, log, fast, slow] =
+    let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
+    let [config_file, log_path, fast_disk_dir, slow_disk_dir] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
-    let mut file: NodeFile =
-        config::read(&up.dir.join("node-01/config.toml")).expect("a node configuration file");
-    (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
-    file.targets = vec![target(21, &fast, 128 << 20), target(22, &slow, 128 << 20)];
-    config::write_private(&config_file, &file).expect("its file");
-    let start = |mut command: Command| {
-        let log_text = std::fs::File::create(&log).expect("its log");
+    let mut node_config: NodeFile =
+        config::read(&cluster.dir.join("node-01/config.toml")).expect("a node configuration file");
+    (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
+    node_config.targets = vec![
+        disk_section(21, &fast_disk_dir, 128 << 20),
+        disk_section(22, &slow_disk_dir, 128 << 20),
+    ];
+    config::write_private(&config_file, &node_config).expect("its file");
+    let start_node = |mut command: Command| {
+        let log_file = std::fs::File::create(&log_path).expect("its log");
         command.arg("node").arg("--config").arg(&config_file);
         command
-            .stdout(log_text.try_clone().expect("a file"))
-            .stderr(log_text);
-        let node = Process(command.spawn().expect("failed to start"));
-        wait_for_log_text(&log, READY_LINE);
+            .stdout(log_file.try_clone().expect("a file"))
+            .stderr(log_file);
+        let node = ChildGuard(command.spawn().expect("failed to start"));
+        wait_for_log_text(&log_path, READY_LINE);
         node
     };
-    let mut node = start(Command::new(program()));
-    let add = Command::new(program())
+    let mut node = start_node(Command::new(tenfour_binary()));
+    let add_result = Command::new(tenfour_binary())
         .args(["admin", "node", "add", "2", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .output();
-    let add = add.expect("the command");
+    let add_output = add_result.expect("the command");
     assert!(
-        add.status.success(),
+        add_output.status.success(),
         "{}",
-        String::from_utf8_lossy(&add.stderr)
+        String::from_utf8_lossy(&add_output.stderr)
     );
-    signal(&[node.0.id()], "-TERM");
+    send_signal(&[node.0.id()], "-TERM");
     assert!(node.0.wait().expect("it should terminate").success());
 
     // Delay any open of the second disk's segment by half an hour.
     let mut strace_command = Command::new("strace");
     strace_command
         .args(["-f", "-q", "-o", "/dev/null", "-P"])
-        .arg(slow.join("tenfour/segment-00000000"));
+        .arg(slow_disk_dir.join("tenfour/segment-00000000"));
     strace_command.args([
         "-e",
         "trace=open,openat",
         "-e",
         "inject=open,openat:delay_enter=1800000000",
-        program(),
+        tenfour_binary(),
     ]);
-    let strace = start(strace_command);
-    let status = wait_until(&up, "one disk is late", |status| {
+    let strace = start_node(strace_command);
+    let status = wait_until(&cluster, "one disk is late", |status| {
         status["nodes"][1]["state"] == "up"
             && status["disks_out"]
                 .as_array()
-                .is_some_and(|out| !out.is_empty())
+                .is_some_and(|offline_disks| !offline_disks.is_empty())
     });
-    let log_text = status["disks_out"][0].as_str().expect("a string");
+    let offline_disk = status["disks_out"][0].as_str().expect("a string");
     assert!(
-        log_text.starts_with("t22 of n2 in ") && log_text.contains("disk-22/tenfour (late: "),
-        "{log_text}"
+        offline_disk.starts_with("t22 of n2 in ")
+            && offline_disk.contains("disk-22/tenfour (late: "),
+        "{offline_disk}"
     );
-    let children = format!("/proc/{0}/task/{0}/children", strace.0.id());
-    let children = std::fs::read_to_string(children).expect("the node");
-    let traced: Vec<u32> = children
+    let children_path = format!("/proc/{0}/task/{0}/children", strace.0.id());
+    let children = std::fs::read_to_string(children_path).expect("the node");
+    let traced_pids: Vec<u32> = children
         .split_whitespace()
         .map(|pid| pid.parse().expect("a number"))
         .collect();
-    signal(&traced, "-KILL");
+    send_signal(&traced_pids, "-KILL");
 }
 
 /// Waits until the log contains the expected text, and returns the log.
@@ -383,44 +403,51 @@ fn wait_for_log_text(log: &Path, expected_text: &str) -> String {
 #[test]
 fn wiped_replica_rejoins_and_another_can_fail() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
-    let client = up.client(0, "metadata");
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let client = cluster.client(0, "metadata");
     let body = Pattern::new(3, 70_000);
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
     });
-    wipe(&up.dir.join("meta-2"));
+    wipe(&cluster.dir.join("meta-2"));
     let started = Instant::now();
-    while !up
+    while !cluster
         .log("meta-2")
         .contains("this replica has rejoined all groups id=4")
     {
-        assert!(started.elapsed() < REPAIR_TIMEOUT, "{}", up.log("meta-2"));
+        assert!(
+            started.elapsed() < REPAIR_TIMEOUT,
+            "{}",
+            cluster.log("meta-2")
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
     println!("three replicas vote again after {:?}", started.elapsed());
-    let all_vote = |status: &serde_json::Value| {
+    let has_all_voters = |status: &serde_json::Value| {
         let groups = status["metadata_groups"].as_array().expect("groups");
         groups.iter().all(|group| group["voters"] == "3 of 3")
     };
-    wait_until(&up, "three voters", all_vote);
+    wait_until(&cluster, "three voters", has_all_voters);
     // Stop an intact replica, so that a majority requires the new one.
-    let stopped_pids = up.pids_by_name("meta-3");
-    signal(&stopped_pids, "-STOP");
+    let stopped_pids = cluster.pids_by_name("meta-3");
+    send_signal(&stopped_pids, "-STOP");
     block_on(async {
         eventually(async || client.get_compare("before", &body).await).await;
         eventually(async || client.put("after", body).await).await;
         client.get_compare("after", &body).await.expect("get");
     });
-    signal(&stopped_pids, "-CONT");
+    send_signal(&stopped_pids, "-CONT");
 }
 
 /// Simulates bit rot by flipping a bit in every third block of a disk's segments. Returns the
 /// number of flips.
-fn corrupt(dir: &Path) -> usize {
-    let mut flipped = 0;
-    for entry in std::fs::read_dir(dir).expect("the disk directory").flatten() {
+fn corrupt_segments(dir: &Path) -> usize {
+    let mut flip_count = 0;
+    for entry in std::fs::read_dir(dir)
+        .expect("the disk directory")
+        .flatten()
+    {
         if !entry.file_name().to_string_lossy().starts_with("segment-") {
             continue;
         }
@@ -437,10 +464,10 @@ fn corrupt(dir: &Path) -> usize {
                 (number * 4096 + offset) as u64,
             )
             .expect("failed to flip a bit");
-            flipped += 1;
+            flip_count += 1;
         }
     }
-    flipped
+    flip_count
 }
 
 /// Depending on the cluster feature level, either the node or the gateway verifies fetched data.
@@ -448,19 +475,20 @@ fn corrupt(dir: &Path) -> usize {
 fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
     for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {
         let temp_dir = TestDirectory::new();
-        let up = TestCluster::start(&temp_dir, 1, &["--level", &level.to_string()]);
-        let (client, body) = (up.client(0, "rotten"), Pattern::new(1, 35 << 20));
+        let cluster = TestCluster::start(&temp_dir, 1, &["--level", &level.to_string()]);
+        let (client, body) = (cluster.client(0, "rotten"), Pattern::new(1, 35 << 20));
         block_on(async {
             client.create_bucket().await.expect("bucket");
             client.put("object", body).await.expect("put");
         });
         for node in 2..=5 {
-            assert!(corrupt(&up.dir.join(format!("node-{node:02}/target"))) > 20);
+            assert!(corrupt_segments(&cluster.dir.join(format!("node-{node:02}/target"))) > 20);
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
-        wait_until(&up, "repaired", |status| {
+        wait_until(&cluster, "repaired", |status| {
             let is_detected = (2..=5).any(|node| {
-                up.log(&format!("node-{node:02}"))
+                cluster
+                    .log(&format!("node-{node:02}"))
                     .contains("found a bad shard")
             });
             is_detected
@@ -473,28 +501,31 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
 #[test]
 fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
-    let client = up.client(0, "scrubbed");
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let client = cluster.client(0, "scrubbed");
     block_on(async {
         client.create_bucket().await.expect("bucket");
         for (key, pattern) in objects() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let rebuilt = |status: &serde_json::Value| {
+    let shards_rebuilt = |status: &serde_json::Value| {
         status["repair"]["shards_rebuilt"]
             .as_u64()
             .expect("a number")
     };
-    let before = rebuilt(&wait_until(&up, "at first", is_full_width));
-    let flipped: Vec<usize> = (2..=5)
-        .map(|node| corrupt(&up.dir.join(format!("node-{node:02}/target"))))
+    let rebuilt_before = shards_rebuilt(&wait_until(&cluster, "at first", is_full_width));
+    let flip_counts: Vec<usize> = (2..=5)
+        .map(|node| corrupt_segments(&cluster.dir.join(format!("node-{node:02}/target"))))
         .collect();
-    assert!(flipped.iter().all(|count| *count > 20), "{flipped:?}");
-    let admin = |command: &str| {
-        let output = Command::new(program())
+    assert!(
+        flip_counts.iter().all(|count| *count > 20),
+        "{flip_counts:?}"
+    );
+    let run_admin = |command: &str| {
+        let output = Command::new(tenfour_binary())
             .args(["admin", command, "--data"])
-            .arg(&up.dir)
+            .arg(&cluster.dir)
             .output();
         let output = output.expect(command);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -505,8 +536,8 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         );
         stdout
     };
-    println!("{}", admin("scrub"));
-    let status = status(&up);
+    println!("{}", run_admin("scrub"));
+    let status = status(&cluster);
     let scrub = &status["scrub"];
     assert!(
         is_full_width(&status) && scrub["shards_damaged"].as_u64() > Some(20),
@@ -518,17 +549,17 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         "{status:#}"
     );
     assert!(scrub["ended_seconds_ago"].is_u64(), "{status:#}");
-    let verify_output = admin("verify");
-    let stripes: u64 = verify_output
+    let verify_output = run_admin("verify");
+    let stripe_count: u64 = verify_output
         .split_whitespace()
         .next()
         .and_then(|word| word.parse().ok())
         .expect("a number");
     // More shards may be repaired than the scrub found, because repair reads from other nodes and
     // detects damage there too.
-    let repaired = rebuilt(&status) - before;
+    let repaired_count = shards_rebuilt(&status) - rebuilt_before;
     assert!(
-        (21..=4 * stripes).contains(&repaired),
-        "only damaged shards are rebuilt: {repaired}, {verify_output}"
+        (21..=4 * stripe_count).contains(&repaired_count),
+        "only damaged shards are rebuilt: {repaired_count}, {verify_output}"
     );
 }

@@ -3,7 +3,9 @@
 //! Each process gets the test's own file mounted over `/etc/hosts`, and uses no other resolver.
 //! This requires root.
 
-use crate::common::{Process, TestDirectory, block_on, eventually, free_ports, program, signal};
+use crate::common::{
+    ChildGuard, TestDirectory, block_on, eventually, first_free_port, send_signal, tenfour_binary,
+};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -51,21 +53,21 @@ impl HostFiles {
         ]);
         command
             .args([self.path("hosts"), self.path("nsswitch")])
-            .arg(program())
+            .arg(tenfour_binary())
             .args(arguments);
         command.stdin(Stdio::null());
         command
     }
 
     /// Starts the process with this role.
-    fn start(&self, role: &str) -> Process {
+    fn start(&self, role: &str) -> ChildGuard {
         let log = File::create(self.path(&format!("{role}.log"))).expect("its log");
         let config = self.path(role).display().to_string();
         let mut command = self.command(&[role, "--config", &config]);
         command
             .stdout(log.try_clone().expect("its log"))
             .stderr(log);
-        Process(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start"))
     }
 
     fn log(&self, role: &str) -> String {
@@ -99,17 +101,17 @@ impl HostFiles {
 }
 
 /// Stops a process gracefully.
-fn stop(mut process: Process) {
-    signal(&[process.0.id()], "-TERM");
+fn stop_process(mut process: ChildGuard) {
+    send_signal(&[process.0.id()], "-TERM");
     assert!(process.0.wait().expect("it should terminate").success());
 }
 
 fn write_cluster_files() -> HostFiles {
     let files = HostFiles {
         dir: TestDirectory::new(),
-        first_port: free_ports(3),
+        first_port: first_free_port(3),
     };
-    let (root, meta, node, gateway) = (
+    let (root, meta_port, node_port, gateway_port) = (
         files.dir.path().display(),
         files.first_port,
         files.first_port + 1,
@@ -121,24 +123,24 @@ fn write_cluster_files() -> HostFiles {
         "credentials",
         "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n",
     );
-    let common = format!(
+    let cluster_section = format!(
         "[cluster]\nid = '000000000000000000000000000000f1'\nkey_file = '{root}/key'\nmetadata = \
-         ['Meta-1.localhost:{meta}']\n"
+         ['Meta-1.localhost:{meta_port}']\n"
     );
-    let replica = format!(
-        "id = 1\nlisten = 'meta-1.localhost:{meta}'\nfolder = '{root}/replica'\nbootstrap = \
+    let replica_config = format!(
+        "id = 1\nlisten = 'meta-1.localhost:{meta_port}'\nfolder = '{root}/replica'\nbootstrap = \
          true\nindex_groups = 1\ncredentials_file = '{root}/credentials'\npeers = {{ 1 = \
-         'meta-1.localhost:{meta}' }}\n{common}"
+         'meta-1.localhost:{meta_port}' }}\n{cluster_section}"
     );
-    let storage = format!(
-        "id = 1\nlisten = ['node-1.localhost:{node}']\n[[target]]\nid = 1\nfolder = \
-         '{root}/target'\ncapacity = '512MiB'\n{common}"
+    let node_config = format!(
+        "id = 1\nlisten = ['node-1.localhost:{node_port}']\n[[target]]\nid = 1\nfolder = \
+         '{root}/target'\ncapacity = '512MiB'\n{cluster_section}"
     );
-    files.write("meta", &replica);
-    files.write("node", &storage);
+    files.write("meta", &replica_config);
+    files.write("node", &node_config);
     files.write(
         "gateway",
-        &format!("listen = 'localhost:{gateway}'\ncache = 0\ndrain = 0\n{common}"),
+        &format!("listen = 'localhost:{gateway_port}'\ncache = 0\ndrain = 0\n{cluster_section}"),
     );
     files
 }
@@ -184,11 +186,11 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     files.wait_until_ready("meta");
     files.wait_until_ready("node");
     let config = files.path("node").display().to_string();
-    let groups_created = files
+    let lay_groups_output = files
         .command(&["admin", "lay-groups", "--config", &config])
         .output()
         .expect("failed to run the command");
-    assert!(groups_created.status.success(), "{groups_created:?}");
+    assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
     files.wait_for("it is ready", || {
         files.readiness().starts_with("HTTP/1.1 200")
     });
@@ -199,29 +201,29 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
         "names-root",
         "names-secret-key",
     );
-    let (client, object) = (client.expect("a client"), Pattern::new(1, 300_000));
+    let (client, content) = (client.expect("a client"), Pattern::new(1, 300_000));
     block_on(async {
         eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", object).await).await;
+        eventually(async || client.put("object", content).await).await;
     });
 
-    stop(node);
+    stop_process(node);
     files.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
     let node = files.start("node");
     files.wait_until_ready("node");
     block_on(eventually(async || {
-        client.get_compare("object", &object).await
+        client.get_compare("object", &content).await
     }));
 
-    stop(meta);
+    stop_process(meta);
     files.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
     let meta = files.start("meta");
     files.wait_until_ready("meta");
     block_on(async {
-        eventually(async || client.put("after", object).await).await;
-        eventually(async || client.get_compare("after", &object).await).await;
+        eventually(async || client.put("after", content).await).await;
+        eventually(async || client.get_compare("after", &content).await).await;
     });
     for process in [gateway, node, meta] {
-        stop(process);
+        stop_process(process);
     }
 }

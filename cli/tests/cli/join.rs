@@ -2,7 +2,7 @@
 //! configuration files. A single command replaces each with a machine at a new address, without
 //! editing any file.
 
-use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
+use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -51,12 +51,13 @@ impl Hosts {
     fn new() -> Self {
         let hosts = Self(TestDirectory::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
-            let etc = hosts.etc(host);
-            fs::create_dir(&etc).expect("its directory");
-            let write = |name: &str, text: &str| fs::write(etc.join(name), text).expect("a file");
+            let config_dir = hosts.config_dir(host);
+            fs::create_dir(&config_dir).expect("its directory");
+            let write =
+                |name: &str, text: &str| fs::write(config_dir.join(name), text).expect("a file");
             write(
                 "cluster.toml",
-                &CONFIG_TEMPLATE.replace("ETC", &etc.display().to_string()),
+                &CONFIG_TEMPLATE.replace("ETC", &config_dir.display().to_string()),
             );
             write("cluster.key", &"5e".repeat(32));
             write(
@@ -67,28 +68,31 @@ impl Hosts {
         hosts
     }
 
-    fn etc(&self, host: &str) -> PathBuf {
+    fn config_dir(&self, host: &str) -> PathBuf {
         self.0.path().join(host)
     }
 
     fn config_file(&self, host: &str) -> String {
-        self.etc(host).join("cluster.toml").display().to_string()
+        self.config_dir(host)
+            .join("cluster.toml")
+            .display()
+            .to_string()
     }
 
-    fn start(&self, host: &str, role: &str) -> Process {
-        let log = File::create(self.etc(host).join(format!("{role}.log"))).expect("its log");
-        let mut command = Command::new(program());
+    fn start(&self, host: &str, role: &str) -> ChildGuard {
+        let log = File::create(self.config_dir(host).join(format!("{role}.log"))).expect("its log");
+        let mut command = Command::new(tenfour_binary());
         command
             .args([role, "--host", host, "--config", &self.config_file(host)])
             .stdin(Stdio::null());
         command
             .stdout(log.try_clone().expect("its log"))
             .stderr(log);
-        Process(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start"))
     }
 
     fn wait_until_ready(&self, host: &str, role: &str) {
-        let log = self.etc(host).join(format!("{role}.log"));
+        let log = self.config_dir(host).join(format!("{role}.log"));
         wait_until(
             || fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")),
             &log,
@@ -99,16 +103,16 @@ impl Hosts {
     fn join(
         &self,
         host: &str,
-        number: u32,
+        last_octet: u32,
         seed_address: &str,
         token: &str,
         extra_args: &[&str],
     ) -> Output {
         let (config_dir, address) = (
-            self.etc(host).display().to_string(),
-            format!("127.78.0.{number}"),
+            self.config_dir(host).display().to_string(),
+            format!("127.78.0.{last_octet}"),
         );
-        let mut command = Command::new(program());
+        let mut command = Command::new(tenfour_binary());
         command
             .args([
                 "join",
@@ -130,7 +134,7 @@ impl Hosts {
     /// Waits until exactly these replicas are voters, as seen with the original configuration of
     /// the host `store`.
     fn wait_for_voters(&self, voters: &[u64]) {
-        let file = self.etc("store").join("cluster.toml");
+        let file = self.config_dir("store").join("cluster.toml");
         let condition = || {
             block_on(async {
                 let mut section = read_cluster_section(&file).expect("its file");
@@ -139,7 +143,7 @@ impl Hosts {
                 let has_expected_voters = |group| {
                     status
                         .group(MetaGroupId(group))
-                        .is_some_and(|view| view.voters == voters)
+                        .is_some_and(|group_status| group_status.voters == voters)
                 };
                 Some(
                     has_expected_voters(0)
@@ -150,21 +154,21 @@ impl Hosts {
         };
         wait_until(
             || condition() == Some(true),
-            &self.etc("store").join("node.log"),
+            &self.config_dir("store").join("node.log"),
         );
     }
 
     /// Waits until the host `store` has saved exactly these replica addresses.
-    fn wait_for_cached_replicas(&self, last_octet: &[u32]) {
-        let cache_file = self.etc("store").join("metadata-replicas");
-        let expected: BTreeSet<String> = last_octet
+    fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
+        let cache_file = self.config_dir("store").join("metadata-replicas");
+        let expected: BTreeSet<String> = last_octets
             .iter()
             .map(|last_octet| format!("127.78.0.{last_octet}:9101"))
             .collect();
-        let cached = || fs::read_to_string(&cache_file).unwrap_or_default();
+        let read_cache = || fs::read_to_string(&cache_file).unwrap_or_default();
         wait_until(
             || {
-                cached()
+                read_cache()
                     .lines()
                     .skip(1)
                     .map(str::to_owned)
@@ -188,11 +192,11 @@ fn wait_until(condition: impl Fn() -> bool, diagnostic_file: &Path) {
     }
 }
 
-fn admin(arguments: &[&str], file: &str) -> String {
-    let output = Command::new(program())
+fn run_admin(arguments: &[&str], config_file: &str) -> String {
+    let output = Command::new(tenfour_binary())
         .arg("admin")
         .args(arguments)
-        .args(["--config", file])
+        .args(["--config", config_file])
         .output();
     let output = output.expect("failed to run the command");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
@@ -210,13 +214,14 @@ fn output_text(output: &Output) -> String {
 fn all_replicas_are_replaced_without_editing_files() {
     let hosts = Hosts::new();
     let names = ["meta-1", "meta-2", "meta-3"];
-    let [first, second, third] = names.map(|host| hosts.start(host, "meta"));
+    let [first_replica, second_replica, third_replica] =
+        names.map(|host| hosts.start(host, "meta"));
     names
         .iter()
         .for_each(|host| hosts.wait_until_ready(host, "meta"));
     let mut node = hosts.start("store", "node");
     hosts.wait_until_ready("store", "node");
-    admin(&["lay-groups"], &hosts.config_file("store"));
+    run_admin(&["lay-groups"], &hosts.config_file("store"));
     let mut gateway = hosts.start("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     let client = S3::new(
@@ -233,15 +238,16 @@ fn all_replicas_are_replaced_without_editing_files() {
     });
 
     // A host without a valid token receives nothing.
-    let revoked_token = admin(&["token", "create"], &hosts.config_file("meta-1"));
-    admin(
+    let revoked_token = run_admin(&["token", "create"], &hosts.config_file("meta-1"));
+    run_admin(
         &["token", "revoke", &revoked_token],
         &hosts.config_file("meta-2"),
     );
-    let rejected = hosts.join("new-node", 5, "127.78.0.3", &revoked_token, &[]);
+    let revoked_token_output = hosts.join("new-node", 5, "127.78.0.3", &revoked_token, &[]);
     assert!(
-        !rejected.status.success() && output_text(&rejected).contains("revoked"),
-        "{rejected:?}"
+        !revoked_token_output.status.success()
+            && output_text(&revoked_token_output).contains("revoked"),
+        "{revoked_token_output:?}"
     );
     let unknown_token_output = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
@@ -249,16 +255,16 @@ fn all_replicas_are_replaced_without_editing_files() {
             && output_text(&unknown_token_output).contains("does not recognise this token"),
         "{unknown_token_output:?}"
     );
-    assert!(!hosts.etc("new-node").exists());
+    assert!(!hosts.config_dir("new-node").exists());
 
-    let token = admin(
+    let token = run_admin(
         &["token", "create", "--for", "30min", "--roles", "meta,node"],
         &hosts.config_file("meta-1"),
     );
-    let listed = admin(&["token", "list"], &hosts.config_file("meta-1"));
+    let list_output = run_admin(&["token", "list"], &hosts.config_file("meta-1"));
     assert!(
-        listed.contains(&token[..16]) && !listed.contains(&token[16..]),
-        "{listed}"
+        list_output.contains(&token[..16]) && !list_output.contains(&token[16..]),
+        "{list_output}"
     );
     let gateway_role_output = hosts.join(
         "new-node",
@@ -271,7 +277,11 @@ fn all_replicas_are_replaced_without_editing_files() {
         output_text(&gateway_role_output).contains("not for gateway"),
         "{gateway_role_output:?}"
     );
-    let disk = hosts.etc("new-node").join("disk-7").display().to_string();
+    let disk = hosts
+        .config_dir("new-node")
+        .join("disk-7")
+        .display()
+        .to_string();
     let join_output = hosts.join(
         "new-node",
         5,
@@ -285,19 +295,27 @@ fn all_replicas_are_replaced_without_editing_files() {
     );
     let new_node = hosts.start("new-node", "node");
     hosts.wait_until_ready("new-node", "node");
-    admin(&["node", "add", "5"], &hosts.config_file("new-node"));
+    run_admin(&["node", "add", "5"], &hosts.config_file("new-node"));
 
     // Each new replica gets a new id, and needs no further command.
     let mut replicas = Vec::new();
-    let losses = [
-        (first, "meta-1", "127.78.0.2", [2, 3, 6]),
-        (second, "meta-2", "127.78.0.3", [3, 6, 7]),
-        (third, "3", "127.78.0.6", [6, 7, 8]),
+    let replacements = [
+        (first_replica, "meta-1", "127.78.0.2", [2, 3, 6]),
+        (second_replica, "meta-2", "127.78.0.3", [3, 6, 7]),
+        (third_replica, "3", "127.78.0.6", [6, 7, 8]),
     ];
-    for ((old, lost, seed_address, voters), number) in losses.into_iter().zip(6..) {
-        drop(old);
+    for ((old_replica, lost_host, seed_address, voters), number) in
+        replacements.into_iter().zip(6..)
+    {
+        drop(old_replica);
         let host = format!("new-meta-{number}");
-        let join_output = hosts.join(&host, number, seed_address, &token, &["--replace", lost]);
+        let join_output = hosts.join(
+            &host,
+            number,
+            seed_address,
+            &token,
+            &["--replace", lost_host],
+        );
         assert!(join_output.status.success(), "{join_output:?}");
         replicas.push(hosts.start(&host, "meta"));
         hosts.wait_for_voters(&voters);
@@ -312,7 +330,7 @@ fn all_replicas_are_replaced_without_editing_files() {
 
     // No replica is left at the addresses in the original configuration file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
-        signal(&[process.0.id()], "-TERM");
+        send_signal(&[process.0.id()], "-TERM");
         assert!(
             process.0.wait().expect("it should terminate").success(),
             "{role}"

@@ -1,6 +1,6 @@
 //! Tests error messages and exit statuses that need no cluster.
 
-use crate::common::program;
+use crate::common::tenfour_binary;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +12,7 @@ const CLUSTER: &str =
 
 /// Runs a command that must fail, and returns its standard error.
 fn run_expecting_failure(arguments: &[&str]) -> String {
-    let output = Command::new(program())
+    let output = Command::new(tenfour_binary())
         .args(arguments)
         .stdin(Stdio::null())
         .output()
@@ -24,40 +24,45 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
 #[test]
 fn io_errors_name_the_path() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let path = |name: &str| temp_dir.path().join(name).display().to_string();
-    let (key, file) = (path("cluster.key"), path("a-file"));
-    std::fs::write(&key, "5e".repeat(32)).expect("the key");
+    let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
+    let (key_file, file) = (temp_path("cluster.key"), temp_path("a-file"));
+    std::fs::write(&key_file, "5e".repeat(32)).expect("the key");
     std::fs::write(&file, "").expect("a file");
     // A path below a regular file fails even for root, who bypasses permissions.
     let invalid_path = format!("{file}/below");
-    let write_config = |name: &str, options: &str, key: &str| {
-        let config = path(name);
-        std::fs::write(&config, format!("{options}\n{CLUSTER}key_file = '{key}'\n"))
-            .expect("a configuration");
+    let write_config = |name: &str, options: &str, key_file: &str| {
+        let config = temp_path(name);
+        std::fs::write(
+            &config,
+            format!("{options}\n{CLUSTER}key_file = '{key_file}'\n"),
+        )
+        .expect("a configuration");
         config
     };
-    let target = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
-    let node = write_config(
+    let disk_section = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
+    let node_config = write_config(
         "node",
-        &format!("id = 1\nlisten = ['127.0.0.1:0']\n{target}"),
+        &format!("id = 1\nlisten = ['127.0.0.1:0']\n{disk_section}"),
         &invalid_path,
     );
-    let meta = |dir: &str| {
+    let meta_options = |dir: &str| {
         format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
-    let replica = write_config("meta", &meta(&invalid_path), &key);
-    let bootstrap = format!(
+    let replica_config = write_config("meta", &meta_options(&invalid_path), &key_file);
+    let bootstrap_options = format!(
         "bootstrap = true\ncredentials_file = '{invalid_path}'\n{}",
-        meta(&path("replica"))
+        meta_options(&temp_path("replica"))
     );
-    let bootstrap = write_config("founder", &bootstrap, &key);
-    let gateway = "listen = '127.0.0.1:0'";
-    let tls = format!("{gateway}\ntls = {{ certificate = '{invalid_path}', key = '{key}' }}");
-    let tls = write_config("tls", &tls, &key);
-    let counters = write_config(
+    let bootstrap_config = write_config("founder", &bootstrap_options, &key_file);
+    let gateway_options = "listen = '127.0.0.1:0'";
+    let tls_options = format!(
+        "{gateway_options}\ntls = {{ certificate = '{invalid_path}', key = '{key_file}' }}"
+    );
+    let tls_config = write_config("tls", &tls_options, &key_file);
+    let counters_config = write_config(
         "counters",
-        &format!("{gateway}\ncounters = '{invalid_path}'"),
-        &key,
+        &format!("{gateway_options}\ncounters = '{invalid_path}'"),
+        &key_file,
     );
     for arguments in [
         &["status", "--data", &invalid_path][..],
@@ -65,11 +70,11 @@ fn io_errors_name_the_path() {
         &["up", "--data", &invalid_path],
         &["exporter", "--data", &invalid_path],
         &["admin", "restore-metadata", "--data", &invalid_path],
-        &["admin", "user", "list", "--config", &node],
-        &["meta", "--config", &replica],
-        &["meta", "--config", &bootstrap],
-        &["gateway", "--config", &tls],
-        &["gateway", "--config", &counters],
+        &["admin", "user", "list", "--config", &node_config],
+        &["meta", "--config", &replica_config],
+        &["meta", "--config", &bootstrap_config],
+        &["gateway", "--config", &tls_config],
+        &["gateway", "--config", &counters_config],
     ] {
         let stderr = run_expecting_failure(arguments);
         assert!(stderr.contains(&invalid_path), "{arguments:?}: {stderr}");
@@ -87,12 +92,12 @@ fn invalid_address_error_names_its_option() {
 
 /// Runs a failing command with standard error redirected to `log` and `JOURNAL_STREAM` set to
 /// `journal_stream`. Returns the log.
-fn stderr_with_journal(log: &Path, journal: &str) -> String {
+fn stderr_with_journal(log: &Path, journal_stream: &str) -> String {
     let stderr = File::create(log).expect("the log");
-    let mut command = Command::new(program());
+    let mut command = Command::new(tenfour_binary());
     command
         .args(["node", "--config", "/no/such/file"])
-        .env("JOURNAL_STREAM", journal)
+        .env("JOURNAL_STREAM", journal_stream)
         .stderr(stderr);
     assert!(
         !command
@@ -137,7 +142,7 @@ fn broken_pipe_gives_conventional_exit_status() {
         "1",
     ];
     let (mut stderr, stderr_writer) = std::io::pipe().expect("a pipe");
-    let mut command = Command::new(program());
+    let mut command = Command::new(tenfour_binary());
     command
         .args(arguments)
         .stdin(Stdio::null())
@@ -159,24 +164,25 @@ fn broken_pipe_gives_conventional_exit_status() {
 #[test]
 fn doctor_fails_on_fatal_findings() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let (host, config) = (
+    let (host_root, config) = (
         temp_dir.path().join("host"),
         temp_dir.path().join("node.toml"),
     );
-    std::fs::create_dir_all(host.join("etc")).expect("the mock host's root directory");
-    let mounts = host.join("proc/self/mountinfo");
+    std::fs::create_dir_all(host_root.join("etc")).expect("the mock host's root directory");
+    let mounts = host_root.join("proc/self/mountinfo");
     std::fs::create_dir_all(mounts.parent().expect("its directory")).expect("a directory");
     std::fs::write(mounts, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");
-    let target = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
-    let text =
-        format!("id = 1\nlisten = ['127.0.0.1:9201']\n{target}\n{CLUSTER}key_file = 'none'\n");
+    let disk_section = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
+    let text = format!(
+        "id = 1\nlisten = ['127.0.0.1:9201']\n{disk_section}\n{CLUSTER}key_file = 'none'\n"
+    );
     std::fs::write(&config, text).expect("a configuration");
-    let doctor = |extra_args: &[&str]| {
-        let mut command = Command::new(program());
+    let run_doctor = |extra_args: &[&str]| {
+        let mut command = Command::new(tenfour_binary());
         command
             .arg("doctor")
             .arg("--root")
-            .arg(&host)
+            .arg(&host_root)
             .arg("--config")
             .arg(&config)
             .args(extra_args);
@@ -189,25 +195,25 @@ fn doctor_fails_on_fatal_findings() {
             String::from_utf8_lossy(&output.stdout).into_owned(),
         )
     };
-    let (status, stdout) = doctor(&[]);
-    assert_eq!(status, Some(0), "{stdout}");
+    let (exit_code, stdout) = run_doctor(&[]);
+    assert_eq!(exit_code, Some(0), "{stdout}");
     assert_eq!(
-        doctor(&["--strict"]).0,
+        run_doctor(&["--strict"]).0,
         Some(1),
         "there are warnings: {stdout}"
     );
     std::fs::write(
-        host.join("etc/fstab"),
+        host_root.join("etc/fstab"),
         "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n",
     )
     .expect("a table");
-    let (status, stdout) = doctor(&["--fix"]);
-    assert_eq!(status, Some(1), "{stdout}");
+    let (exit_code, stdout) = run_doctor(&["--fix"]);
+    assert_eq!(exit_code, Some(1), "{stdout}");
     assert!(
         stdout.lines().any(|line| line == "mount /mnt/disk-1"),
         "{stdout}"
     );
-    let (_, report) = doctor(&["--json"]);
+    let (_, report) = run_doctor(&["--json"]);
     let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
     assert_eq!(report["findings"][0]["about"], "disks", "{report}");
 }

@@ -2,7 +2,8 @@
 //! support bundle.
 
 use crate::common::{
-    Process, TestCluster, TestDirectory, block_on, free_ports, http_get, program, signal,
+    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, http_get, send_signal,
+    tenfour_binary,
 };
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -27,12 +28,12 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
-    let mut command = Command::new(program());
+fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
+    let mut command = Command::new(tenfour_binary());
     let output = command
         .args(arguments)
         .arg("--data")
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdin(Stdio::null())
         .output();
     let output = output.expect("failed to run the command");
@@ -56,21 +57,21 @@ fn slow_disk_is_reported_within_a_minute() {
         return;
     }
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
-    let client = up.client(0, "slow");
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
+    let client = cluster.client(0, "slow");
     block_on(client.create_bucket()).expect("bucket");
     let mut strace = Command::new("strace");
     strace.args(["-f", "-q", "-o", "/dev/null", "-e", "trace=fdatasync"]);
     strace.args(["-e", "inject=fdatasync:delay_exit=300000"]);
     strace
-        .args(["-p", &up.node_pids(&[7])[0].to_string()])
+        .args(["-p", &cluster.node_pids(&[7])[0].to_string()])
         .stderr(Stdio::null());
-    let strace = Process(strace.spawn().expect("strace"));
+    let strace = ChildGuard(strace.spawn().expect("strace"));
     let started = Instant::now();
-    let (stop, stopped) = mpsc::channel::<()>();
-    let load = std::thread::spawn(move || {
+    let (stop_tx, stop_rx) = mpsc::channel::<()>();
+    let load_thread = std::thread::spawn(move || {
         for number in 0.. {
-            if stopped.try_recv().is_ok() {
+            if stop_rx.try_recv().is_ok() {
                 return;
             }
             block_on(client.put(&format!("object {number}"), Pattern::new(number, 100_000)))
@@ -78,11 +79,14 @@ fn slow_disk_is_reported_within_a_minute() {
         }
     });
     loop {
-        let output = tenfour(&up, &["top", "--once", "--json", "--every", "3s"]);
+        let output = run_tenfour(&cluster, &["top", "--once", "--json", "--every", "3s"]);
         let rates: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        let slowest = &rates["disks"][0];
-        if slowest["disk"] == 7 && slowest["is_slow"] == true {
-            assert!(slowest["flush_seconds"].as_f64() > Some(0.1), "{slowest}");
+        let slowest_disk = &rates["disks"][0];
+        if slowest_disk["disk"] == 7 && slowest_disk["is_slow"] == true {
+            assert!(
+                slowest_disk["flush_seconds"].as_f64() > Some(0.1),
+                "{slowest_disk}"
+            );
             assert!(rates["operations"].as_array().is_some_and(|operations| {
                 operations
                     .iter()
@@ -92,15 +96,16 @@ fn slow_disk_is_reported_within_a_minute() {
         }
         assert!(started.elapsed() < TIMEOUT, "{rates}");
     }
-    let top_output = String::from_utf8(tenfour(&up, &["top", "--once"]).stdout).expect("text");
+    let top_output =
+        String::from_utf8(run_tenfour(&cluster, &["top", "--once"]).stdout).expect("text");
     assert!(
         top_output.contains("SLOW compared with the others: t7 of n7")
             && top_output.contains("/slow/object"),
         "{top_output}"
     );
-    stop.send(()).expect("failed to stop the load thread");
-    load.join().expect("the load");
-    signal(&[strace.0.id()], "-INT");
+    stop_tx.send(()).expect("failed to stop the load thread");
+    load_thread.join().expect("the load");
+    send_signal(&[strace.0.id()], "-INT");
 }
 
 /// Starts a mock trace collector. Returns its URL, and a channel with the body of each POST.
@@ -139,13 +144,13 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
 
 /// Returns the metrics that the dashboards and alerts query.
 fn referenced_metrics() -> BTreeSet<String> {
-    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-    let dashboards = std::fs::read_dir(deploy.join("grafana"))
+    let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
+    let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
         .expect("dashboards")
         .flatten()
         .map(|entry| entry.path());
     let mut metrics = BTreeSet::new();
-    for path in dashboards.chain([deploy.join("prometheus/tenfour.rules.yml")]) {
+    for path in dashboards.chain([deploy_dir.join("prometheus/tenfour.rules.yml")]) {
         let text = std::fs::read_to_string(&path).expect("a file");
         let expressions: String = match path
             .extension()
@@ -154,10 +159,10 @@ fn referenced_metrics() -> BTreeSet<String> {
             true => {
                 let dashboard: Value = serde_json::from_str(&text).expect("a dashboard");
                 let panels = dashboard["panels"].as_array().expect("panels").iter();
-                let targets =
+                let queries =
                     panels.flat_map(|panel| panel["targets"].as_array().expect("queries"));
-                targets
-                    .map(|target| format!("{}\n", target["expr"].as_str().expect("a query")))
+                queries
+                    .map(|query| format!("{}\n", query["expr"].as_str().expect("a query")))
                     .collect()
             }
             false => text,
@@ -177,49 +182,59 @@ fn referenced_metrics() -> BTreeSet<String> {
 #[test]
 fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let temp_dir = TestDirectory::new();
-    let up = TestCluster::start(&temp_dir, 1, &[]);
+    let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let (endpoint, traces) = start_mock_collector();
-    let mut file: GatewayFile =
-        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway configuration file");
-    let first_port = free_ports(2);
-    let (listen, metrics) = (
+    let mut gateway_config: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
+        .expect("a gateway configuration file");
+    let first_port = first_free_port(2);
+    let (listen, metrics_listen) = (
         ([127, 0, 0, 1], first_port),
         ([127, 0, 0, 1], first_port + 1),
     );
-    (file.name, file.counters, file.listen) = (Some("another".to_owned()), None, listen.into());
-    (file.metrics, file.metrics_buckets, file.log_format) =
-        (Some(metrics.into()), 10, Some(LogFormat::Json));
-    file.tracing = Some(TracingSection {
+    (
+        gateway_config.name,
+        gateway_config.counters,
+        gateway_config.listen,
+    ) = (Some("another".to_owned()), None, listen.into());
+    (
+        gateway_config.metrics,
+        gateway_config.metrics_buckets,
+        gateway_config.log_format,
+    ) = (Some(metrics_listen.into()), 10, Some(LogFormat::Json));
+    gateway_config.tracing = Some(TracingSection {
         endpoint,
         sample: 1.0,
     });
-    let [path, log] = ["another.toml", "another.log"].map(|name| temp_dir.path().join(name));
-    config::write_private(&path, &file).expect("its file");
-    let mut command = Command::new(program());
+    let [config_path, log_path] =
+        ["another.toml", "another.log"].map(|name| temp_dir.path().join(name));
+    config::write_private(&config_path, &gateway_config).expect("its file");
+    let mut command = Command::new(tenfour_binary());
     command
         .arg("gateway")
         .arg("--config")
-        .arg(&path)
+        .arg(&config_path)
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    command.stderr(std::fs::File::create(&log).expect("its log"));
-    let extra_gateway = Process(command.spawn().expect("failed to start"));
+    command.stderr(std::fs::File::create(&log_path).expect("its log"));
+    let extra_gateway = ChildGuard(command.spawn().expect("failed to start"));
     let metrics_address = format!("127.0.0.1:{}", first_port + 1);
     wait_until("the gateway serves metrics", || {
         std::net::TcpStream::connect(&metrics_address).is_ok()
     });
 
-    let keys = &up.credentials;
+    let credentials = &cluster.credentials;
     let address = format!("http://127.0.0.1:{first_port}");
     let client = tenfour_client::S3::new(
         &address,
         "us-east-1",
         "traced",
-        &keys.access_key,
-        &keys.secret_key,
+        &credentials.access_key,
+        &credentials.secret_key,
     );
     let client = client.expect("a client");
-    wait_until("the gateway serves requests", || block_on(client.create_bucket()).is_ok());
+    wait_until("the gateway serves requests", || {
+        block_on(client.create_bucket()).is_ok()
+    });
     block_on(async {
         client
             .put("large", Pattern::new(1, 3 << 20))
@@ -232,9 +247,9 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     // One PUT stores 14 shards, and each span names its disk.
     let mut disks = BTreeSet::new();
     while disks.len() < 14 {
-        let output: Value =
+        let trace_batch: Value =
             serde_json::from_str(&traces.recv_timeout(TIMEOUT).expect("traces")).expect("JSON");
-        let spans = output["resourceSpans"][0]["scopeSpans"][0]["spans"]
+        let spans = trace_batch["resourceSpans"][0]["scopeSpans"][0]["spans"]
             .as_array()
             .expect("spans")
             .clone();
@@ -253,37 +268,38 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         }
     }
 
-    let mut exporter = Command::new(program());
+    let mut exporter = Command::new(tenfour_binary());
     exporter
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
-        .arg(&up.dir)
+        .arg(&cluster.dir)
         .stdout(Stdio::piped());
-    let mut exporter = Process(exporter.spawn().expect("failed to start"));
-    let mut output = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
-    let output = output.next().expect("a line").expect("text");
-    let exporter_address = output.split('/').nth(2).expect("an address").to_owned();
+    let mut exporter = ChildGuard(exporter.spawn().expect("failed to start"));
+    let mut stdout_lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
+    let first_line = stdout_lines.next().expect("a line").expect("text");
+    let exporter_address = first_line.split('/').nth(2).expect("an address").to_owned();
     // This metric exists only if an event target is configured.
-    let mut missing = referenced_metrics();
-    assert!(missing.remove("tenfour_event_target_failing"));
+    let mut missing_metrics = referenced_metrics();
+    assert!(missing_metrics.remove("tenfour_event_target_failing"));
     wait_until("all metrics are exported", || {
         let pages = [
             http_get(&exporter_address, "/metrics"),
             http_get(&metrics_address, "/metrics"),
         ]
         .concat();
-        let exported: BTreeSet<_> = pages
+        let exported_metrics: BTreeSet<_> = pages
             .lines()
             .filter_map(|line| line.split(['{', ' ']).next())
             .collect();
-        missing.retain(|metric| !exported.contains(metric.as_str()));
-        eprintln!("missing: {missing:?}");
-        missing.is_empty()
+        missing_metrics.retain(|metric| !exported_metrics.contains(metric.as_str()));
+        eprintln!("missing: {missing_metrics:?}");
+        missing_metrics.is_empty()
     });
     let page = http_get(&metrics_address, "/metrics");
-    let put = "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
+    let put_labels_and_count =
+        "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
     assert!(
         page.contains(&format!(
-            "tenfour_gateway_request_duration_seconds_count{put}"
+            "tenfour_gateway_request_duration_seconds_count{put_labels_and_count}"
         )),
         "{page}"
     );
@@ -299,17 +315,17 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     );
 
     // The log is JSON, and the log level is reloaded on SIGHUP.
-    let lines = || {
-        let text = std::fs::read_to_string(&log).expect("its log");
+    let read_log_lines = || {
+        let text = std::fs::read_to_string(&log_path).expect("its log");
         text.lines()
             .map(|line| serde_json::from_str::<Value>(line).expect("JSON"))
             .collect::<Vec<_>>()
     };
-    let has_debug_lines = || lines().iter().any(|line| line["level"] == "DEBUG");
-    assert!(!lines().is_empty() && !has_debug_lines());
-    file.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
-    config::write_private(&path, &file).expect("its file");
-    signal(&[extra_gateway.0.id()], "-HUP");
+    let has_debug_lines = || read_log_lines().iter().any(|line| line["level"] == "DEBUG");
+    assert!(!read_log_lines().is_empty() && !has_debug_lines());
+    gateway_config.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
+    config::write_private(&config_path, &gateway_config).expect("its file");
+    send_signal(&[extra_gateway.0.id()], "-HUP");
     wait_until("the gateway logs requests", || {
         block_on(client.get_bytes("large", Some((0, 1)))).expect("get");
         has_debug_lines()
@@ -317,8 +333,8 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
 
     // The support bundle has the expected files, and no secret key.
     let archive = temp_dir.path().join("support.tar.gz");
-    let output = tenfour(
-        &up,
+    let output = run_tenfour(
+        &cluster,
         &["support", "--output", archive.to_str().expect("text")],
     );
     let contents = String::from_utf8(output.stderr).expect("text");
@@ -339,6 +355,6 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let archive_contents = String::from_utf8_lossy(&archive_contents.stdout);
     assert!(
         archive_contents.contains("nodes_that_may_be_lost")
-            && !archive_contents.contains(&keys.secret_key)
+            && !archive_contents.contains(&credentials.secret_key)
     );
 }

@@ -1,7 +1,7 @@
 //! Sets up a three-host cluster from one configuration file, using the manual's commands. Each host
 //! has its own address and the default ports.
 
-use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
+use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -13,17 +13,17 @@ use tenfour_daemon::config::{self, Credentials};
 const TIMEOUT: Duration = Duration::from_secs(120);
 const HOST_LOSS_WARNING: &str = "does not survive the loss of a host";
 
-fn run(arguments: &[&str]) -> Output {
-    Command::new(program())
+fn run_tenfour(arguments: &[&str]) -> Output {
+    Command::new(tenfour_binary())
         .args(arguments)
         .stdin(Stdio::null())
         .output()
         .expect("failed to run the command")
 }
 
-fn start(dir: &Path, host: &str, role: &str) -> Process {
+fn start_process(dir: &Path, host: &str, role: &str) -> ChildGuard {
     let log = File::create(dir.join(format!("{host}-{role}.log"))).expect("its log");
-    let mut command = Command::new(program());
+    let mut command = Command::new(tenfour_binary());
     command
         .arg(role)
         .arg("--config")
@@ -35,7 +35,7 @@ fn start(dir: &Path, host: &str, role: &str) -> Process {
     command
         .stdout(log.try_clone().expect("its log"))
         .stderr(log);
-    Process(command.spawn().expect("failed to start"))
+    ChildGuard(command.spawn().expect("failed to start"))
 }
 
 fn wait_until_ready(dir: &Path, host: &str, role: &str) {
@@ -59,7 +59,7 @@ fn three_hosts_run_from_one_config_file() {
     let dir = temp_dir.path().join("etc");
     let dir_text = dir.display().to_string();
     let disks = format!("{}/disk-{{1...2}}", temp_dir.path().display());
-    let hosts = [
+    let host_args = [
         "--hosts",
         "storage-{1...3}",
         "--disks",
@@ -69,37 +69,39 @@ fn three_hosts_run_from_one_config_file() {
         "--gateways",
         "1",
     ];
-    let new_output = run(&[&["config", "new", &dir_text][..], &hosts].concat());
-    assert!(new_output.status.success(), "{new_output:?}");
+    let config_new_output = run_tenfour(&[&["config", "new", &dir_text][..], &host_args].concat());
+    assert!(config_new_output.status.success(), "{config_new_output:?}");
 
     // The three hosts share this machine, so give each its own address and directories.
     let file = dir.join("cluster.toml");
     let mut text = std::fs::read_to_string(&file).expect("the file");
     text = text.replace("/etc/tenfour", &dir_text);
     for number in 1..=3 {
-        let host = format!("name = \"storage-{number}\"\n");
+        let name_line = format!("name = \"storage-{number}\"\n");
         let host_dir = format!("{}/host-{number}", temp_dir.path().display());
-        let address = format!("{host}address = \"127.77.0.{number}\"\n");
-        assert!(text.contains(&host));
-        text = text.replace(&host, &address);
-        let (before, after) = text.split_once(&address).expect("its section");
-        let after = after.replacen(
+        let name_and_address_lines = format!("{name_line}address = \"127.77.0.{number}\"\n");
+        assert!(text.contains(&name_line));
+        text = text.replace(&name_line, &name_and_address_lines);
+        let (text_before, text_after) = text
+            .split_once(&name_and_address_lines)
+            .expect("its section");
+        let text_after = text_after.replacen(
             "meta = true",
             &format!("meta = {{ folder = \"{host_dir}/meta\" }}"),
             1,
         );
-        let node = format!(
+        let node_line = format!(
             "node = {{ disks = [\"{host_dir}/disk-{{1...2}}\"], listen = \
              [\"127.77.0.{number}:9201\"] }}"
         );
         text = format!(
-            "{before}{address}{}",
-            after.replacen("node = true", &node, 1)
+            "{text_before}{name_and_address_lines}{}",
+            text_after.replacen("node = true", &node_line, 1)
         );
     }
     std::fs::write(&file, text).expect("the file");
     let config = file.display().to_string();
-    let check_output = run(&["config", "check", &config]);
+    let check_output = run_tenfour(&["config", "check", &config]);
     let stdout = String::from_utf8_lossy(&check_output.stdout);
     assert!(
         check_output.status.success()
@@ -109,39 +111,39 @@ fn three_hosts_run_from_one_config_file() {
     );
 
     let names = ["storage-1", "storage-2", "storage-3"];
-    let mut processes: Vec<Process> = Vec::new();
+    let mut processes: Vec<ChildGuard> = Vec::new();
     for role in ["meta", "node"] {
-        processes.extend(names.map(|host| start(&dir, host, role)));
+        processes.extend(names.map(|host| start_process(&dir, host, role)));
         names
             .iter()
             .for_each(|host| wait_until_ready(&dir, host, role));
     }
-    let groups_created = run(&["admin", "lay-groups", "--config", &config]);
-    assert!(groups_created.status.success(), "{groups_created:?}");
-    for output in [&new_output, &check_output, &groups_created] {
+    let lay_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config]);
+    assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
+    for output in [&config_new_output, &check_output, &lay_groups_output] {
         let warning = String::from_utf8_lossy(&output.stderr);
         assert!(
             warning.contains(HOST_LOSS_WARNING) && warning.contains("any 1 disk"),
             "{output:?}"
         );
     }
-    let wrong_host_output = run(&["gateway", "--config", &config, "--host", "storage-1"]);
+    let wrong_host_output = run_tenfour(&["gateway", "--config", &config, "--host", "storage-1"]);
     assert_eq!(
         wrong_host_output.status.code(),
         Some(77),
         "{wrong_host_output:?}"
     );
-    processes.insert(0, start(&dir, "storage-3", "gateway"));
+    processes.insert(0, start_process(&dir, "storage-3", "gateway"));
     wait_until_ready(&dir, "storage-3", "gateway");
 
-    let keys: Credentials = config::read(&dir.join("credentials")).expect("root's keys");
+    let credentials: Credentials = config::read(&dir.join("credentials")).expect("root's keys");
     let endpoint = "http://127.77.0.3:9000";
     let client = S3::new(
         endpoint,
         "us-east-1",
         "one-file",
-        &keys.access_key,
-        &keys.secret_key,
+        &credentials.access_key,
+        &credentials.secret_key,
     )
     .expect("a client");
     let object = Pattern::new(7, 300_000);
@@ -151,7 +153,7 @@ fn three_hosts_run_from_one_config_file() {
         eventually(async || client.get_compare("object", &object).await).await;
     });
     for mut process in processes {
-        signal(&[process.0.id()], "-TERM");
+        send_signal(&[process.0.id()], "-TERM");
         assert!(
             process
                 .0
@@ -165,17 +167,17 @@ fn three_hosts_run_from_one_config_file() {
 #[test]
 fn config_new_warns_about_insufficient_fault_tolerance() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    for (hosts, replicas, expected) in [
+    for (host_count, replicas, expected_warnings) in [
         (4, "3", [false, false]),
         (4, "1", [false, true]),
         (2, "2", [true, true]),
     ] {
         let dir = temp_dir
             .path()
-            .join(format!("{hosts}-{replicas}"))
+            .join(format!("{host_count}-{replicas}"))
             .display()
             .to_string();
-        let hosts = format!("storage-{{1...{hosts}}}");
+        let hosts = format!("storage-{{1...{host_count}}}");
         let options = [
             "--hosts",
             &hosts,
@@ -186,15 +188,15 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
             "--capacity",
             "1GiB",
         ];
-        let created = run(&[&["config", "new", &dir][..], &options].concat());
-        assert!(created.status.success(), "{created:?}");
-        let text = String::from_utf8_lossy(&created.stderr);
+        let output = run_tenfour(&[&["config", "new", &dir][..], &options].concat());
+        assert!(output.status.success(), "{output:?}");
+        let text = String::from_utf8_lossy(&output.stderr);
         assert_eq!(
             [
                 text.contains(HOST_LOSS_WARNING),
                 text.contains("the metadata does not survive")
             ],
-            expected,
+            expected_warnings,
             "{text}"
         );
     }

@@ -1,7 +1,9 @@
 //! Tests a running cluster as operators and load balancers see it: gateway startup, shutdown and
 //! startup failures, and admin commands.
 
-use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
+use crate::common::{
+    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, send_signal, tenfour_binary,
+};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -14,19 +16,19 @@ use tenfour_daemon::config::{self, Credentials, GatewayFile};
 use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
-use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, Lifecycle, Rule};
 use tenfour_ops::now_ms;
 use tenfour_report::units::Period;
 use tenfour_types::LeaseId;
 
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const SSE: &str = "x-amz-server-side-encryption";
-const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+const SSE_HEADER: &str = "x-amz-server-side-encryption";
+const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
 /// Runs a command with `--data`, and returns its output.
-fn tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
-    let mut command = Command::new(program());
+fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
+    let mut command = Command::new(tenfour_binary());
     command
         .args(arguments)
         .arg("--data")
@@ -85,15 +87,16 @@ struct ExtraGateway<'a> {
 }
 
 impl ExtraGateway<'_> {
-    fn start(&self, change: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
-        let mut file: GatewayFile = config::read(&self.cluster.dir.join("gateway-1/config.toml"))
-            .expect("a gateway configuration file");
-        (file.name, file.counters) = (Some("another".to_owned()), None);
-        change(&mut file);
+    fn start(&self, configure: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
+        let mut gateway_config: GatewayFile =
+            config::read(&self.cluster.dir.join("gateway-1/config.toml"))
+                .expect("a gateway configuration file");
+        (gateway_config.name, gateway_config.counters) = (Some("another".to_owned()), None);
+        configure(&mut gateway_config);
         let [path, log] =
             ["another.toml", "another.log"].map(|name| self.test_dir.path().join(name));
-        config::write_private(&path, &file).expect("its file");
-        let mut command = Command::new(program());
+        config::write_private(&path, &gateway_config).expect("its file");
+        let mut command = Command::new(tenfour_binary());
         command
             .arg("gateway")
             .arg("--config")
@@ -108,8 +111,8 @@ impl ExtraGateway<'_> {
     }
 
     /// Starts a gateway that must fail, and returns its log.
-    fn start_expecting_failure(&self, change: impl FnOnce(&mut GatewayFile)) -> String {
-        let (mut child, log) = self.start(change);
+    fn start_expecting_failure(&self, configure: impl FnOnce(&mut GatewayFile)) -> String {
+        let (mut child, log) = self.start(configure);
         assert!(
             !child
                 .wait()
@@ -123,7 +126,7 @@ impl ExtraGateway<'_> {
 #[test]
 fn console_listens_as_configured_and_s3_is_independent() {
     let test_dir = TestDirectory::new();
-    let base_port = free_ports(2);
+    let base_port = first_free_port(2);
     let cluster = TestCluster::start(
         &test_dir,
         1,
@@ -134,11 +137,13 @@ fn console_listens_as_configured_and_s3_is_independent() {
             &format!("127.0.0.1:{base_port}"),
         ],
     );
-    let serves = |port, path: &str| {
+    let is_served = |port, path: &str| {
         http_get(port, path).is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     };
-    wait_until("the console is served", || serves(base_port, "/-/console/"));
-    let status = tenfour(&cluster, &["status", "--json"]).stdout;
+    wait_until("the console is served", || {
+        is_served(base_port, "/-/console/")
+    });
+    let status = run_tenfour(&cluster, &["status", "--json"]).stdout;
     let status: serde_json::Value = serde_json::from_slice(&status).expect("JSON");
     assert!(
         status["health"]["sentence"]
@@ -154,13 +159,13 @@ fn console_listens_as_configured_and_s3_is_independent() {
     };
     let (child, log) =
         extra_gateway.start(|file| file.listen = ([127, 0, 0, 1], base_port + 1).into());
-    let child = Process(child);
+    let child = ChildGuard(child);
     wait_until("it serves without a console", || {
-        serves(base_port + 1, "/-/ready")
+        is_served(base_port + 1, "/-/ready")
     });
-    let log = || std::fs::read_to_string(&log).expect("its log");
+    let read_log = || std::fs::read_to_string(&log).expect("its log");
     wait_until("the gateway logs the console failure", || {
-        log().contains("failed to serve the console")
+        read_log().contains("failed to serve the console")
     });
     drop(child);
     cluster.stop();
@@ -170,8 +175,8 @@ fn console_listens_as_configured_and_s3_is_independent() {
 fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let names = || leases(&cluster).into_values().collect::<Vec<_>>();
-    let (before, extra_gateway) = (
+    let gateway_names = || leases(&cluster).into_values().collect::<Vec<_>>();
+    let (initial_leases, extra_gateway) = (
         leases(&cluster),
         ExtraGateway {
             cluster: &cluster,
@@ -183,37 +188,39 @@ fn gateways_drain_gracefully_and_release_leases() {
     let log =
         extra_gateway.start_expecting_failure(|file| file.name = Some("gateway-1".to_owned()));
     assert!(log.contains("Another process is using the port"), "{log}");
-    assert_eq!(leases(&cluster), before);
+    assert_eq!(leases(&cluster), initial_leases);
     // This gateway fails only after it has taken its lease.
-    let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = free_ports(1);
+    let blocking_listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = first_free_port(1);
     let log = extra_gateway.start_expecting_failure(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         file.rdma_listen = vec![format!(
             "tcp:{}",
-            occupied.local_addr().expect("its address")
+            blocking_listener.local_addr().expect("its address")
         )];
     });
     assert!(log.contains("is in use"), "{log}");
-    assert_eq!(names(), ["gateway-1"]);
+    assert_eq!(gateway_names(), ["gateway-1"]);
 
     let (child, _) = extra_gateway.start(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         file.drain = Period(Duration::from_secs(3600));
     });
-    let mut child = Process(child);
+    let mut child = ChildGuard(child);
     let has_status = |status: &str, path: &str| {
         http_get(port, path).is_ok_and(|response| response.starts_with(status))
     };
     wait_until("it is ready", || has_status("HTTP/1.1 200", "/-/ready"));
-    assert_eq!(names(), ["gateway-1", "another"]);
-    signal(&[child.0.id()], "-TERM");
-    wait_until("the gateway reports that it is not ready", || has_status("HTTP/1.1 503", "/-/ready"));
+    assert_eq!(gateway_names(), ["gateway-1", "another"]);
+    send_signal(&[child.0.id()], "-TERM");
+    wait_until("the gateway reports that it is not ready", || {
+        has_status("HTTP/1.1 503", "/-/ready")
+    });
     assert!(
         has_status("HTTP/1.1 200", "/-/health") && has_status("HTTP/1.1 403", "/"),
         "the gateway should keep serving while draining"
     );
-    signal(&[child.0.id()], "-TERM");
+    send_signal(&[child.0.id()], "-TERM");
     assert!(
         child
             .0
@@ -222,7 +229,7 @@ fn gateways_drain_gracefully_and_release_leases() {
             .success()
     );
     assert_eq!(
-        names(),
+        gateway_names(),
         ["gateway-1"],
         "the gateway's lease should be released"
     );
@@ -231,10 +238,11 @@ fn gateways_drain_gracefully_and_release_leases() {
 #[test]
 fn short_lifecycle_day_expires_objects_in_seconds() {
     let test_dir = TestDirectory::new();
-    let rejected =
+    let start_error =
         TestCluster::try_start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
     assert!(
-        rejected.is_some_and(|text| text.contains("lifecycle_day = 0: must be between 1s and 24h"))
+        start_error
+            .is_some_and(|text| text.contains("lifecycle_day = 0: must be between 1s and 24h"))
     );
     let cluster = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
     block_on(async {
@@ -249,9 +257,9 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
         let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
-        let command = async |command| {
+        let run_command = async |command| {
             metadata
-                .cluster(command)
+                .cluster_command(command)
                 .await
                 .expect("a response")
                 .expect("the command succeeds");
@@ -276,10 +284,10 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             .to_text(),
         );
         let change = BucketChange::Document {
-            name: DOCUMENT.to_owned(),
+            name: DOCUMENT_NAME.to_owned(),
             text,
         };
-        command(ClusterCommand::ChangeBucket {
+        run_command(ClusterCommand::ChangeBucket {
             bucket: bucket.id,
             change,
         })
@@ -293,11 +301,11 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             .is_empty()
         {
             assert!(started.elapsed() < TIMEOUT, "the objects did not expire");
-            command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
+            run_command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
-    let status = output_text(&tenfour(&cluster, &["status"]));
+    let status = output_text(&run_tenfour(&cluster, &["status"]));
     assert!(
         status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "),
         "{status}"
@@ -308,88 +316,97 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
 fn command_errors_suggest_a_fix() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let add =
-        |arguments: &[&str]| tenfour(&cluster, &[&["admin", "user", "add"], arguments].concat());
-    assert!(add(&["alice"]).status.success());
-    let duplicate = add(&["alice"]);
-    let text = output_text(&duplicate);
+    let add_user = |arguments: &[&str]| {
+        run_tenfour(&cluster, &[&["admin", "user", "add"], arguments].concat())
+    };
+    assert!(add_user(&["alice"]).status.success());
+    let duplicate_output = add_user(&["alice"]);
+    let text = output_text(&duplicate_output);
     assert!(
-        !duplicate.status.success()
+        !duplicate_output.status.success()
             && text.contains("rotate-secret")
             && text.contains("--access-key"),
         "{text}"
     );
     assert!(
-        add(&["alice", "--access-key", "ALICE-2"]).status.success(),
+        add_user(&["alice", "--access-key", "ALICE-2"])
+            .status
+            .success(),
         "an explicit access key allows a duplicate name"
     );
 
-    let bucket = |arguments: &[&str]| {
-        let output = tenfour(&cluster, &[&["admin", "bucket"], arguments].concat());
+    let admin_bucket = |arguments: &[&str]| {
+        let output = run_tenfour(&cluster, &[&["admin", "bucket"], arguments].concat());
         (output.status.success(), output_text(&output))
     };
-    assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
-    let (created, text) = bucket(&["create", "photos"]);
+    assert!(
+        admin_bucket(&["create", "photos"]).0
+            && admin_bucket(&["create", "hers", "--owner", "ALICE-2"]).0
+    );
+    let (created, text) = admin_bucket(&["create", "photos"]);
     assert!(
         !created && text.contains("bucket photos already exists; it is owned by root"),
         "{text}"
     );
-    let (created, text) = bucket(&["create", "other", "--owner", "nobody"]);
+    let (created, text) = admin_bucket(&["create", "other", "--owner", "nobody"]);
     assert!(!created && text.contains("admin user list"), "{text}");
     block_on(cluster.client(0, "photos").put("k", Pattern::new(1, 1)))
         .expect("the client should connect");
-    let (removed, text) = bucket(&["remove", "photos"]);
-    assert!(!removed && text.contains("BucketNotEmpty"), "{text}");
+    let (succeeded, text) = admin_bucket(&["remove", "photos"]);
+    assert!(!succeeded && text.contains("BucketNotEmpty"), "{text}");
     block_on(cluster.client(0, "photos").delete("k")).expect("deleted");
-    let (_, list_output) = bucket(&["list"]);
+    let (_, list_output) = admin_bucket(&["list"]);
     let owners: Vec<_> = list_output
         .lines()
         .filter_map(|line| line.split_whitespace().nth(1))
         .collect();
     assert_eq!(owners, ["owner", "alice", "root"], "{list_output}");
-    assert!(bucket(&["remove", "photos"]).0 && !bucket(&["list"]).1.contains("photos"));
+    assert!(admin_bucket(&["remove", "photos"]).0 && !admin_bucket(&["list"]).1.contains("photos"));
 
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let mut status = Command::new(program());
-    status
+    let mut status_command = Command::new(tenfour_binary());
+    status_command
         .arg("status")
         .arg("--data")
         .arg(&cluster.dir)
         .stdin(Stdio::null())
         .stdout(writer);
-    let status = status.output().expect("failed to run the command");
+    let status_output = status_command.output().expect("failed to run the command");
     assert_eq!(
-        (status.status.code(), output_text(&status).as_str()),
+        (
+            status_output.status.code(),
+            output_text(&status_output).as_str()
+        ),
         (Some(128 + libc::SIGPIPE), "")
     );
 
-    let [config, disk] =
+    let [config_path, disk_dir] =
         ["meta-1/config.toml", "node-01/target"].map(|path| cluster.dir.join(path));
     cluster.stop();
-    let restore = |extra_args: &[&str]| {
-        let mut restore = Command::new(program());
-        restore
+    let run_restore = |extra_args: &[&str]| {
+        let mut command = Command::new(tenfour_binary());
+        command
             .args(["admin", "restore-metadata", "--config"])
-            .arg(&config)
+            .arg(&config_path)
             .arg("--targets")
-            .arg(&disk);
-        restore
+            .arg(&disk_dir);
+        command
             .args(extra_args)
             .output()
             .expect("failed to run the command")
     };
-    let list_output = restore(&["--list"]);
+    let list_output = run_restore(&["--list"]);
     assert!(
         list_output.status.success() && output_text(&list_output).contains("backup"),
         "{}",
         output_text(&list_output)
     );
-    let rejected = restore(&[]);
+    let failed_output = run_restore(&[]);
     assert!(
-        !rejected.status.success() && output_text(&rejected).contains("--into DIR"),
+        !failed_output.status.success() && output_text(&failed_output).contains("--into DIR"),
         "{}",
-        output_text(&rejected)
+        output_text(&failed_output)
     );
 }
 
@@ -398,7 +415,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let master_key_path = cluster.dir.join("master.key");
-    let secret = std::fs::read_to_string(&master_key_path).expect("the master key");
+    let master_key = std::fs::read_to_string(&master_key_path).expect("the master key");
     assert_eq!(
         master_key_path
             .metadata()
@@ -408,23 +425,23 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             & 0o777,
         0o600
     );
-    let gateway = cluster.pids("gateway")[0];
-    let coredump_filter =
-        std::fs::read_to_string(format!("/proc/{gateway}/coredump_filter")).expect("its filter");
+    let gateway_pid = cluster.pids("gateway")[0];
+    let coredump_filter = std::fs::read_to_string(format!("/proc/{gateway_pid}/coredump_filter"))
+        .expect("its filter");
     assert_eq!(coredump_filter.trim(), "00000010", "no memory is dumped");
 
-    let kms = |words: &[&str]| {
-        let output = tenfour(&cluster, &[&["admin", "kms"], words].concat());
+    let run_kms = |arguments: &[&str]| {
+        let output = run_tenfour(&cluster, &[&["admin", "kms"], arguments].concat());
         (output.status.success(), output_text(&output))
     };
-    let run_ok = |words: &[&str]| {
-        let (succeeded, said) = kms(words);
-        assert!(succeeded, "{words:?}: {said}");
-        said
+    let run_ok = |arguments: &[&str]| {
+        let (succeeded, text) = run_kms(arguments);
+        assert!(succeeded, "{arguments:?}: {text}");
+        text
     };
-    let assert_rejected = |words: &[&str], reason: &str| {
-        let (succeeded, said) = kms(words);
-        assert!(!succeeded && said.contains(reason), "{words:?}: {said}");
+    let assert_rejected = |arguments: &[&str], reason: &str| {
+        let (succeeded, text) = run_kms(arguments);
+        assert!(!succeeded && text.contains(reason), "{arguments:?}: {text}");
     };
     assert!(run_ok(&["list"]).contains("no keys yet"));
     run_ok(&["create", "orders", "--description", "of the shop"]);
@@ -433,8 +450,11 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert_rejected(&["rotate", "none"], "the key none does not exist");
     let shop = cluster.client(0, "shop");
     let kms_headers = [
-        (SSE, "aws:kms"),
-        (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders"),
+        (SSE_HEADER, "aws:kms"),
+        (
+            SSE_KEY_ID_HEADER,
+            "arn:aws:kms:us-east-1:000000000000:key/orders",
+        ),
     ];
     block_on(async {
         shop.create_bucket().await.expect("a bucket");
@@ -457,52 +477,52 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .expect("a default");
     });
     // Reads the encrypted object through a gateway, returning its content or the error.
-    let read = |client: &S3| match block_on(client.get_bytes("june", None)) {
+    let read_encrypted_object = |client: &S3| match block_on(client.get_bytes("june", None)) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => error.to_string(),
     };
-    let usage = |words: &[&str]| {
-        let counted = tenfour(
+    let key_usage = |arguments: &[&str]| {
+        let output = run_tenfour(
             &cluster,
-            &[&["admin", "kms", "usage", "--json"], words].concat(),
+            &[&["admin", "kms", "usage", "--json"], arguments].concat(),
         );
-        serde_json::from_slice::<serde_json::Value>(&counted.stdout).expect("JSON")
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("JSON")
     };
-    let row = |encryption: &str, key: Option<&str>, noncurrent: u64, bytes: u64| {
+    let usage_row = |encryption: &str, key: Option<&str>, noncurrent_versions: u64, bytes: u64| {
         serde_json::json!({
-            "bucket": "shop", "encryption": encryption, "key": key, "objects": 1, "noncurrent_versions": noncurrent, "bytes": bytes,
+            "bucket": "shop", "encryption": encryption, "key": key, "objects": 1, "noncurrent_versions": noncurrent_versions, "bytes": bytes,
         })
     };
     assert_eq!(
-        usage(&[]),
+        key_usage(&[]),
         serde_json::json!([
-            row("SSE-KMS", Some("orders"), 0, 6),
-            row("none", None, 0, 9)
+            usage_row("SSE-KMS", Some("orders"), 0, 6),
+            usage_row("none", None, 0, 9)
         ])
     );
     block_on(async {
         shop.enable_versioning().await.expect("versions");
         // Store more than one listing page. A delete marker does not count as an object.
-        let store = |_| shop.put("july", "x".to_owned());
+        let put_version = |_| shop.put("july", "x".to_owned());
         for _ in 0..20 {
-            futures::future::try_join_all((0..51).map(store))
+            futures::future::try_join_all((0..51).map(put_version))
                 .await
                 .expect("stored");
         }
         shop.delete("july").await.expect("a marker");
     });
-    let orders_key_usage = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
+    let orders_key_usage = serde_json::json!([usage_row("SSE-KMS", Some("orders"), 1020, 1026)]);
     assert_eq!(
-        usage(&[kms_headers[1].1, "--bucket", "shop"]),
+        key_usage(&[kms_headers[1].1, "--bucket", "shop"]),
         orders_key_usage
     );
-    let words = |line: &str| {
+    let is_orders_row = |line: &str| {
         line.split_whitespace()
             .take(5)
             .eq(["shop", "SSE-KMS", "orders", "1", "1020"])
     };
     assert!(
-        run_ok(&["usage"]).lines().any(words),
+        run_ok(&["usage"]).lines().any(is_orders_row),
         "{}",
         run_ok(&["usage"])
     );
@@ -510,16 +530,16 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert_rejected(&["usage", "--bucket", "none"], "no such bucket: none");
     run_ok(&["rotate", "orders"]);
     assert_eq!(
-        read(&shop),
+        read_encrypted_object(&shop),
         "secret",
         "data wrapped by older key material is still readable"
     );
     run_ok(&["disable", "orders"]);
     assert_rejected(&["rotate", "orders"], "disabled");
     assert!(
-        read(&shop).contains("KMS.DisabledException"),
+        read_encrypted_object(&shop).contains("KMS.DisabledException"),
         "{}",
-        read(&shop)
+        read_encrypted_object(&shop)
     );
     run_ok(&["enable", "orders"]);
     run_ok(&["restrict", "orders"]);
@@ -528,7 +548,11 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         "{}",
         run_ok(&["list"])
     );
-    assert_eq!(read(&shop), "secret", "root may do everything");
+    assert_eq!(
+        read_encrypted_object(&shop),
+        "secret",
+        "root may do everything"
+    );
     run_ok(&["unrestrict", "orders"]);
     let list_output = run_ok(&["list"]);
     assert!(
@@ -552,40 +576,45 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     run_ok(&["cancel-deletion", "orders"]);
     assert_rejected(&["cancel-deletion", "orders"], "not pending deletion");
     assert!(
-        read(&shop).contains("KMS.DisabledException"),
+        read_encrypted_object(&shop).contains("KMS.DisabledException"),
         "{}",
-        read(&shop)
+        read_encrypted_object(&shop)
     );
     run_ok(&["enable", "orders"]);
     assert!(run_ok(&["status"]).contains("key orders: can be unsealed"));
 
-    let status = || output_text(&tenfour(&cluster, &["status"]));
+    let status_text = || output_text(&run_tenfour(&cluster, &["status"]));
     assert!(
-        status().contains("encryption keys: 1, wrapped by the master key"),
+        status_text().contains("encryption keys: 1, wrapped by the master key"),
         "{}",
-        status()
+        status_text()
     );
-    assert!(!status().contains("wrong master key"), "{}", status());
+    assert!(
+        !status_text().contains("wrong master key"),
+        "{}",
+        status_text()
+    );
     let other_key_path = test_dir.path().join("other.key");
     std::fs::write(&other_key_path, "5e".repeat(32)).expect("written");
     let first_gateway_file: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
         .expect("a gateway configuration file");
-    let counters = first_gateway_file
+    let counters_socket = first_gateway_file
         .counters
         .expect("its socket")
         .with_file_name("another.counters");
-    let port = free_ports(1);
+    let port = first_free_port(1);
     let (child, log) = ExtraGateway {
         cluster: &cluster,
         test_dir: &test_dir,
     }
     .start(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
-        (file.master_key_file, file.counters) = (Some(other_key_path.clone()), Some(counters));
+        (file.master_key_file, file.counters) =
+            (Some(other_key_path.clone()), Some(counters_socket));
     });
-    let _child = Process(child);
+    let _child = ChildGuard(child);
     wait_until("the status reports the wrong master key", || {
-        status().contains("gateways with the wrong master key: 1")
+        status_text().contains("gateways with the wrong master key: 1")
     });
     let log = std::fs::read_to_string(log).expect("its log");
     assert!(log.contains("WRONG MASTER KEY"), "{log}");
@@ -597,9 +626,9 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let other_client =
         S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
     assert!(
-        read(&other_client).contains("does not have the master key"),
+        read_encrypted_object(&other_client).contains("does not have the master key"),
         "{}",
-        read(&other_client)
+        read_encrypted_object(&other_client)
     );
     assert_eq!(
         block_on(other_client.get_bytes("plain", None))
@@ -609,7 +638,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
 
     // Change the master key: first both keys are available, then only the new one.
-    let both_keys = format!("{secret}\n{}\n", "5e".repeat(32));
+    let both_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
     std::fs::write(&other_key_path, both_keys).expect("written");
     let other_key_path = other_key_path.to_str().expect("a path");
     assert_rejected(
@@ -618,18 +647,21 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
     run_ok(&["reseal", "--master-key-file", other_key_path]);
     assert_rejected(&["status"], "does not have the master key");
-    assert_eq!(read(&other_client), "secret");
+    assert_eq!(read_encrypted_object(&other_client), "secret");
     assert!(
-        read(&shop).contains("does not have the master key"),
+        read_encrypted_object(&shop).contains("does not have the master key"),
         "{}",
-        read(&shop)
+        read_encrypted_object(&shop)
     );
-    assert!(!status().contains(secret.trim()) && !cluster.log("gateway-1").contains(secret.trim()));
+    assert!(
+        !status_text().contains(master_key.trim())
+            && !cluster.log("gateway-1").contains(master_key.trim())
+    );
     cluster.stop();
 }
 
 #[test]
-fn retentions_and_lifecycle_days_end_on_time() {
+fn object_retention_and_lifecycle_rules_expire_on_time() {
     let Some(python) = crate::common::python_tool("python") else {
         return;
     };

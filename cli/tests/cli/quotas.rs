@@ -1,7 +1,9 @@
 //! Tests bucket and user quotas: under concurrent writes, a bucket fills up to its quota and never
 //! exceeds it.
 
-use crate::common::{TestCluster, TestDirectory, block_on, eventually, program, python_tool};
+use crate::common::{
+    TestCluster, TestDirectory, block_on, eventually, python_tool, tenfour_binary,
+};
 use futures::future::join_all;
 use std::path::Path;
 use std::process::Command;
@@ -15,8 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
 /// Runs an admin command with `--data`. Returns whether it succeeded, and its output.
-fn admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program())
+fn run_admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(tenfour_binary())
         .arg("admin")
         .args(arguments)
         .arg("--data")
@@ -31,7 +33,7 @@ fn admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
 }
 
 fn admin_ok(cluster: &TestCluster, arguments: &[&str]) -> String {
-    let (succeeded, text) = admin(cluster, arguments);
+    let (succeeded, text) = run_admin(cluster, arguments);
     assert!(succeeded, "{arguments:?}: {text}");
     text
 }
@@ -53,7 +55,7 @@ fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
 }
 
 /// Returns whether the object was stored. Retries all errors except an exceeded quota.
-async fn put(client: &S3, key: &str, bytes: u64) -> bool {
+async fn try_put(client: &S3, key: &str, bytes: u64) -> bool {
     let started = Instant::now();
     loop {
         match client.put(key, Pattern::new(bytes, bytes)).await {
@@ -77,11 +79,11 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
     let clients = [0, 1].map(|gateway| cluster.client(gateway, "full"));
-    let user = admin_ok(
+    let add_user_output = admin_ok(
         &cluster,
         &["user", "add", "ann", "--access-key", "ann-key-1234"],
     );
-    let secret = user
+    let secret = add_user_output
         .lines()
         .find_map(|line| line.trim().strip_prefix("secret key"))
         .expect("a key")
@@ -98,7 +100,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     };
     block_on(async {
         clients[0].create_bucket().await.expect("bucket");
-        let (succeeded, reason) = admin(
+        let (succeeded, reason) = run_admin(
             &cluster,
             &["quota", "set", "--bucket", "none", "--bytes", "1MiB"],
         );
@@ -113,37 +115,37 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         assert!(set_output.contains("0B of 4MiB"), "{set_output}");
 
         // Twice as many objects as fit.
-        let bytes = 100_000;
-        let capacity = 4 * MIB / bytes;
-        let names: Vec<String> = (0..2 * capacity)
+        let object_bytes = 100_000;
+        let max_objects = 4 * MIB / object_bytes;
+        let names: Vec<String> = (0..2 * max_objects)
             .map(|number| format!("object-{number:03}"))
             .collect();
         let puts = names
             .iter()
             .zip(clients.iter().cycle())
-            .map(|(name, client)| put(client, name, bytes));
-        let stored: Vec<bool> = join_all(puts).await;
-        let count = stored.iter().filter(|stored| **stored).count() as u64;
+            .map(|(name, client)| try_put(client, name, object_bytes));
+        let put_results: Vec<bool> = join_all(puts).await;
+        let stored_count = put_results.iter().filter(|is_stored| **is_stored).count() as u64;
         assert_eq!(
-            count, capacity,
+            stored_count, max_objects,
             "every object that fits is accepted, whatever its metadata group"
         );
         assert_eq!(
             bucket_usage(&cluster, "full"),
             Usage {
-                objects: capacity,
-                bytes: capacity * bytes
+                objects: max_objects,
+                bytes: max_objects * object_bytes
             }
         );
-        let remaining_bytes = 4 * MIB - capacity * bytes;
-        assert!(!put(&clients[1], "more", remaining_bytes + 1).await);
+        let remaining_bytes = 4 * MIB - max_objects * object_bytes;
+        assert!(!try_put(&clients[1], "more", remaining_bytes + 1).await);
         assert!(
-            put(&clients[1], "rest", remaining_bytes).await,
+            try_put(&clients[1], "rest", remaining_bytes).await,
             "the quota can be used up to the last byte"
         );
-        assert!(!put(&clients[0], "more", 1).await);
+        assert!(!try_put(&clients[0], "more", 1).await);
         assert!(
-            put(&clients[0], "rest", remaining_bytes).await,
+            try_put(&clients[0], "rest", remaining_bytes).await,
             "an overwrite frees the old version's quota"
         );
 
@@ -151,14 +153,14 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         // group.
         for name in names
             .iter()
-            .zip(&stored)
-            .filter(|(_, stored)| **stored)
+            .zip(&put_results)
+            .filter(|(_, is_stored)| **is_stored)
             .map(|(name, _)| name)
         {
             eventually(async || clients[0].delete(name).await).await;
         }
-        assert!(put(&clients[1], "large", 4 * MIB - remaining_bytes).await);
-        assert!(!put(&clients[0], "more", 1).await);
+        assert!(try_put(&clients[1], "large", 4 * MIB - remaining_bytes).await);
+        assert!(!try_put(&clients[0], "more", 1).await);
         let set_output = admin_ok(
             &cluster,
             &[
@@ -176,13 +178,13 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             set_output.contains("4MiB of any") && set_output.contains("2 of 3"),
             "{set_output}"
         );
-        assert!(put(&clients[0], "more", 1).await);
-        assert!(!put(&clients[0], "too many", 0).await);
+        assert!(try_put(&clients[0], "more", 1).await);
+        assert!(!try_put(&clients[0], "too many", 0).await);
         admin_ok(&cluster, &["quota", "remove", "--bucket", "full"]);
-        assert!(put(&clients[0], "too many", 0).await);
+        assert!(try_put(&clients[0], "too many", 0).await);
 
         // A user's quota covers all of its buckets.
-        let limits = [
+        let quota_args = [
             "quota",
             "set",
             "--user",
@@ -192,22 +194,26 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "--bytes",
             "1MiB",
         ];
-        admin_ok(&cluster, &limits);
-        let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(user_client);
-        first.create_bucket().await.expect("a bucket");
-        second.create_bucket().await.expect("a second bucket");
-        let error = third
+        admin_ok(&cluster, &quota_args);
+        let [first_bucket, second_bucket, third_bucket] =
+            ["ann-1", "ann-2", "ann-3"].map(user_client);
+        first_bucket.create_bucket().await.expect("a bucket");
+        second_bucket
+            .create_bucket()
+            .await
+            .expect("a second bucket");
+        let error = third_bucket
             .create_bucket()
             .await
             .expect_err("too many")
             .to_string();
         assert!(error.contains("TooManyBuckets"), "{error}");
-        assert!(put(&first, "half", MIB / 2).await);
-        assert!(!put(&second, "more", MIB / 2 + 1).await);
-        assert!(put(&second, "half", MIB / 2).await);
-        assert!(!put(&first, "more", 1).await);
-        eventually(async || second.delete("half").await).await;
-        assert!(put(&first, "more", 1).await);
+        assert!(try_put(&first_bucket, "half", MIB / 2).await);
+        assert!(!try_put(&second_bucket, "more", MIB / 2 + 1).await);
+        assert!(try_put(&second_bucket, "half", MIB / 2).await);
+        assert!(!try_put(&first_bucket, "more", 1).await);
+        eventually(async || second_bucket.delete("half").await).await;
+        assert!(try_put(&first_bucket, "more", 1).await);
         let show_output = admin_ok(&cluster, &["quota", "show"]);
         assert!(
             show_output.contains("user ann-key-1234") && show_output.contains("2 of 2"),
@@ -234,11 +240,13 @@ fn released_store_usage() -> Usage {
         10 * MIB + 777,
     ];
     let small_sizes = (0..150).map(|number| 97 * number % 5000);
-    let objects = sizes
+    let object_usage = sizes
         .into_iter()
         .chain(small_sizes)
-        .fold(Usage::default(), |sum, size| sum.plus(Usage::object(size)));
-    objects.plus(Usage::parts(6 * MIB))
+        .fold(Usage::default(), |sum, size| {
+            sum.saturating_add(Usage::object(size))
+        });
+    object_usage.saturating_add(Usage::parts(6 * MIB))
 }
 
 #[test]
@@ -247,26 +255,26 @@ fn usage_counts_data_from_first_release() {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.tar.xz");
-    let mut unpack = Command::new(python);
-    unpack
+    let store_archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.tar.xz");
+    let mut unpack_command = Command::new(python);
+    unpack_command
         .args(["-m", "tarfile", "--extract"])
-        .arg(store)
+        .arg(store_archive)
         .arg(temp_dir.path().join("data"));
-    assert!(unpack.status().expect("python").success());
+    assert!(unpack_command.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     // After a slow start, the cluster feature level may already have been raised.
-    let (succeeded, reason) = admin(&cluster, &["usage"]);
+    let (succeeded, reason) = run_admin(&cluster, &["usage"]);
     assert!(
         succeeded || reason.contains("this requires level 3"),
         "{reason}"
     );
     let started = Instant::now();
-    while !admin(&cluster, &["level", "--raise"]).0 {
+    while !run_admin(&cluster, &["level", "--raise"]).0 {
         assert!(
             started.elapsed() < TIMEOUT,
             "{}",
-            admin(&cluster, &["level"]).1
+            run_admin(&cluster, &["level"]).1
         );
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -287,12 +295,12 @@ fn usage_counts_data_from_first_release() {
             .delete("11M")
             .await
             .expect("deleted");
-        let used = metadata
+        let usages = metadata
             .usage(&[bucket])
             .await
             .expect("a response")
             .expect("counted");
-        assert_eq!(used[0].bytes, released_store_usage().bytes - 11 * MIB);
+        assert_eq!(usages[0].bytes, released_store_usage().bytes - 11 * MIB);
     });
 }
 
@@ -304,10 +312,10 @@ fn user_commands_accept_any_key_and_reject_unprintable_names() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     for name in ["ann\x1b[31m", "ann\nbob", " "] {
-        let (succeeded, reason) = admin(&cluster, &["user", "add", name]);
+        let (succeeded, reason) = run_admin(&cluster, &["user", "add", name]);
         assert!(!succeeded && !reason.contains('\x1b'), "{reason}");
     }
-    let iam = |arguments: &[&str]| {
+    let run_iam = |arguments: &[&str]| {
         let mut command = Command::new(&aws);
         command
             .arg("iam")
@@ -337,23 +345,26 @@ fn user_commands_accept_any_key_and_reject_unprintable_names() {
         &cluster,
         &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"],
     );
-    let second = iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
-    iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
+    let second_key = run_iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
+    run_iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
     assert!(
         admin_ok(
             &cluster,
-            &["quota", "set", "--user", &second, "--buckets", "1"]
+            &["quota", "set", "--user", &second_key, "--buckets", "1"]
         )
         .contains("user FIRSTKEYOFUSERANN")
     );
-    admin_ok(&cluster, &["bucket", "create", "one", "--owner", &second]);
+    admin_ok(
+        &cluster,
+        &["bucket", "create", "one", "--owner", &second_key],
+    );
     assert!(
-        !admin(&cluster, &["bucket", "create", "two", "--owner", "ann"]).0,
+        !run_admin(&cluster, &["bucket", "create", "two", "--owner", "ann"]).0,
         "the quota applies"
     );
     for command in ["enable", "rotate-secret"] {
         assert!(
-            !admin(&cluster, &["user", command, "FIRSTKEYOFUSERANN"]).0,
+            !run_admin(&cluster, &["user", command, "FIRSTKEYOFUSERANN"]).0,
             "a deleted key stays deleted"
         );
     }

@@ -5,14 +5,14 @@
 //! files are frozen: never adapt them to a change. Programs that use the SDKs are in
 //! `client/tests/released`.
 
-use crate::common::{TestCluster, TestDirectory, program, python_tool};
+use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
 use std::path::Path;
 use std::process::Command;
 
 fn run_released_script(mut command: Command) {
     // Allow only one cluster at a time.
     let _temp_dir = TestDirectory::new();
-    assert_succeeds(command.env("TENFOUR", program()));
+    assert_succeeds(command.env("TENFOUR", tenfour_binary()));
 }
 
 /// Runs the command, asserts that it succeeds, and returns its output.
@@ -23,7 +23,7 @@ fn assert_succeeds(command: &mut Command) -> String {
     text
 }
 
-fn released(name: &str) -> String {
+fn released_path(name: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/released")
         .join(name)
@@ -37,21 +37,21 @@ fn released_store_opens_intact() {
         return;
     };
     let mut command = Command::new(python);
-    command.args([&released("store.py"), program()]);
+    command.args([&released_path("store.py"), tenfour_binary()]);
     run_released_script(command);
 }
 
 #[test]
 fn released_config_files_are_accepted() {
     let mut command = Command::new("bash");
-    command.arg(released("config.sh"));
+    command.arg(released_path("config.sh"));
     run_released_script(command);
 }
 
 #[test]
 fn released_scripts_keep_working() {
     let mut command = Command::new("bash");
-    command.args([&released("cli.sh"), "--short"]);
+    command.args([&released_path("cli.sh"), "--short"]);
     run_released_script(command);
 }
 
@@ -63,21 +63,21 @@ fn store_of_be64bb09_opens_intact() {
         return;
     };
     let temp_dir = TestDirectory::new();
-    let data = temp_dir.path().join("data");
-    std::fs::create_dir(&data).expect("the data directory");
+    let data_dir = temp_dir.path().join("data");
+    std::fs::create_dir(&data_dir).expect("the data directory");
     assert_succeeds(
         Command::new("tar")
             .arg("-xf")
-            .arg(released("be64bb09/store.tar.xz"))
+            .arg(released_path("be64bb09/store.tar.xz"))
             .arg("-C")
-            .arg(&data),
+            .arg(&data_dir),
     );
     let cluster = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
     assert_succeeds(
         Command::new(python)
-            .args([&released("be64bb09/data.py"), "check"])
-            .arg(&data)
-            .env("TENFOUR", program())
+            .args([&released_path("be64bb09/data.py"), "check"])
+            .arg(&data_dir)
+            .env("TENFOUR", tenfour_binary())
             .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("AWS_ENDPOINT_URL", &cluster.endpoints[0])
             .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
@@ -87,22 +87,30 @@ fn store_of_be64bb09_opens_intact() {
 
 /// Asserts that every option in `released_value` has the same value in `current`, which may have
 /// more.
-fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml::Value>) {
+fn assert_options_unchanged(
+    path: &str,
+    released_value: &toml::Value,
+    current: Option<&toml::Value>,
+) {
     let current = current.unwrap_or_else(|| panic!("{path} is missing"));
-    match (released, current) {
+    match (released_value, current) {
         (toml::Value::Table(options), _) => {
             for (name, value) in options {
-                assert_options_kept(&format!("{path}.{name}"), value, current.get(name));
+                assert_options_unchanged(&format!("{path}.{name}"), value, current.get(name));
             }
         }
         (toml::Value::Array(items), toml::Value::Array(current_items))
             if items.len() == current_items.len() =>
         {
             for (index, item) in items.iter().enumerate() {
-                assert_options_kept(&format!("{path}[{index}]"), item, current_items.get(index));
+                assert_options_unchanged(
+                    &format!("{path}[{index}]"),
+                    item,
+                    current_items.get(index),
+                );
             }
         }
-        _ => assert_eq!(released, current, "{path}"),
+        _ => assert_eq!(released_value, current, "{path}"),
     }
 }
 
@@ -110,23 +118,25 @@ fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml
 /// file. Ids, addresses and disks must not change.
 #[test]
 fn cluster_files_of_be64bb09_configure_the_same_processes() {
-    let resolved =
-        std::fs::read_to_string(released("be64bb09/resolved.toml")).expect("the expected options");
-    let resolved: toml::Table = resolved.parse().expect("TOML");
-    let processes = resolved["process"].as_array().expect("a list of processes");
+    let resolved_text = std::fs::read_to_string(released_path("be64bb09/resolved.toml"))
+        .expect("the expected options");
+    let resolved_options: toml::Table = resolved_text.parse().expect("TOML");
+    let processes = resolved_options["process"]
+        .as_array()
+        .expect("a list of processes");
     assert!(!processes.is_empty());
     for process in processes {
         let [file, host, role] =
             ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
-        let file = released(&format!("be64bb09/{file}"));
-        assert_succeeds(Command::new(program()).args(["config", "check", &file]));
+        let file = released_path(&format!("be64bb09/{file}"));
+        assert_succeeds(Command::new(tenfour_binary()).args(["config", "check", &file]));
         let actual = assert_succeeds(
-            Command::new(program())
+            Command::new(tenfour_binary())
                 .args(["config", "show", role, "--config", &file, "--host", host]),
         );
         let expected = process["options"].as_str().expect("a string");
         let [expected, actual] =
             [expected, &actual].map(|text| toml::Value::Table(text.parse().expect("TOML")));
-        assert_options_kept(&format!("{file}: {host}: {role}"), &expected, Some(&actual));
+        assert_options_unchanged(&format!("{file}: {host}: {role}"), &expected, Some(&actual));
     }
 }

@@ -3,7 +3,9 @@
 
 mod recovery;
 
-use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, program, signal};
+use crate::common::{
+    ChildGuard, TestCluster, TestDirectory, block_on, eventually, send_signal, tenfour_binary,
+};
 use bytes::Bytes;
 use rustix::process::geteuid;
 use std::fs;
@@ -15,14 +17,14 @@ use std::time::{Duration, Instant};
 use tenfour_client::S3;
 
 /// Returns an object body derived from `seed`.
-fn body(key: usize) -> Bytes {
-    (0..key * 50_021 + 1)
-        .map(|index| (index * 31 + key * 7) as u8)
+fn object_body(seed: usize) -> Bytes {
+    (0..seed * 50_021 + 1)
+        .map(|index| (index * 31 + seed * 7) as u8)
         .collect()
 }
 
-fn admin(dir: &Path, arguments: &[&str]) -> Output {
-    Command::new(program())
+fn run_admin(dir: &Path, arguments: &[&str]) -> Output {
+    Command::new(tenfour_binary())
         .arg("admin")
         .args(arguments)
         .arg("--data")
@@ -38,17 +40,21 @@ fn output_text(output: &Output) -> String {
 }
 
 /// Creates a versioned bucket with two versions of `k` and a delete marker, and returns their ids.
-async fn create_versions_and_delete_marker(bucket: &S3) -> Vec<String> {
-    let enabled =
+async fn create_versions_and_delete_marker(client: &S3) -> Vec<String> {
+    let versioning_config =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
-    bucket.create_bucket().await.expect("a bucket");
-    bucket
-        .ask("PUT", None, &[("versioning", "")], &[], enabled)
+    client.create_bucket().await.expect("a bucket");
+    client
+        .ask("PUT", None, &[("versioning", "")], &[], versioning_config)
         .await
         .expect("enable versioning");
     let mut ids = Vec::new();
-    for (method, body) in [("PUT", body(0)), ("PUT", body(1)), ("DELETE", Bytes::new())] {
-        let response = bucket
+    for (method, body) in [
+        ("PUT", object_body(0)),
+        ("PUT", object_body(1)),
+        ("DELETE", Bytes::new()),
+    ] {
+        let response = client
             .ask(method, Some("k"), &[], &[], body)
             .await
             .expect("done");
@@ -70,21 +76,21 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     block_on(async {
         let client = cluster.client(0, "kept");
         client.create_bucket().await.expect("a bucket");
-        for key in 0..12 {
+        for number in 0..12 {
             client
-                .put(&format!("old/{key}"), body(key))
+                .put(&format!("old/{number}"), object_body(number))
                 .await
                 .expect("stored");
         }
     });
-    let versions = block_on(create_versions_and_delete_marker(
+    let version_ids = block_on(create_versions_and_delete_marker(
         &cluster.client(0, "history"),
     ));
-    let key_created = admin(&dir, &["kms", "create", "orders"]);
+    let create_key_output = run_admin(&dir, &["kms", "create", "orders"]);
     assert!(
-        key_created.status.success(),
+        create_key_output.status.success(),
         "{}",
-        output_text(&key_created)
+        output_text(&create_key_output)
     );
     let kms_headers = [
         ("x-amz-server-side-encryption", "aws:kms"),
@@ -93,23 +99,31 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     let put_future = async {
         cluster
             .client(0, "kept")
-            .ask("PUT", Some("secret"), &[], &kms_headers, body(2))
+            .ask("PUT", Some("secret"), &[], &kms_headers, object_body(2))
             .await
     };
     block_on(put_future).expect("stored");
-    let backup = admin(&dir, &["backup-metadata"]);
-    assert!(backup.status.success(), "{}", output_text(&backup));
+    let backup_output = run_admin(&dir, &["backup-metadata"]);
+    assert!(
+        backup_output.status.success(),
+        "{}",
+        output_text(&backup_output)
+    );
     block_on(async {
         cluster
             .client(0, "kept")
-            .put("new", body(3))
+            .put("new", object_body(3))
             .await
             .expect("stored")
     });
     // Add a node that is missing from the backup but has contacted the current metadata service,
     // and wait for the bootstrap markers.
-    let added = admin(&dir, &["node", "add", "--count", "1", "--hold"]);
-    assert!(added.status.success(), "{}", output_text(&added));
+    let add_node_output = run_admin(&dir, &["node", "add", "--count", "1", "--hold"]);
+    assert!(
+        add_node_output.status.success(),
+        "{}",
+        output_text(&add_node_output)
+    );
     let started = Instant::now();
     let markers = [
         "node-15/target/metadata",
@@ -125,22 +139,23 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         sleep(Duration::from_millis(100));
     }
 
-    let rejected = admin(&dir, &["restore-metadata"]);
+    let failed_output = run_admin(&dir, &["restore-metadata"]);
     assert!(
-        !rejected.status.success() && output_text(&rejected).contains("running"),
+        !failed_output.status.success() && output_text(&failed_output).contains("running"),
         "{}",
-        output_text(&rejected)
+        output_text(&failed_output)
     );
     // Destroy all replicas at once while the supervisor is running; it restarts them.
-    let replicas = cluster.pids("meta");
-    signal(&replicas, "-STOP");
+    let replica_pids = cluster.pids("meta");
+    send_signal(&replica_pids, "-STOP");
     for replica in 1..=3 {
         fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
     }
-    signal(&replicas, "-KILL");
+    send_signal(&replica_pids, "-KILL");
     // A newly bootstrapped, empty cluster would soon respond with NoSuchBucket.
-    let read = async { cluster.client(0, "kept").get_bytes("old/1", None).await };
-    let response = block_on(async { tokio::time::timeout(Duration::from_secs(15), read).await });
+    let read_future = async { cluster.client(0, "kept").get_bytes("old/1", None).await };
+    let response =
+        block_on(async { tokio::time::timeout(Duration::from_secs(15), read_future).await });
     assert!(
         !matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"),
         "{response:?}"
@@ -148,16 +163,16 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     cluster.stop();
     // A restart must not bootstrap either: the new service would reuse the lost one's backup
     // numbers.
-    let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
+    let Err(start_error) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
     assert!(
-        rejected.contains("metadata of this cluster is missing"),
-        "{rejected}"
+        start_error.contains("metadata of this cluster is missing"),
+        "{start_error}"
     );
     assert!(
-        rejected.contains("restore-metadata --replace"),
-        "{rejected}"
+        start_error.contains("restore-metadata --replace"),
+        "{start_error}"
     );
     let first_replica_config =
         fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
@@ -165,11 +180,11 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         first_replica_config.contains("bootstrap = false"),
         "{first_replica_config}"
     );
-    let rejected = admin(&dir, &["restore-metadata"]);
+    let failed_output = run_admin(&dir, &["restore-metadata"]);
     assert!(
-        !rejected.status.success() && output_text(&rejected).contains("--replace"),
+        !failed_output.status.success() && output_text(&failed_output).contains("--replace"),
         "{}",
-        output_text(&rejected)
+        output_text(&failed_output)
     );
 
     for replica in 2..=3 {
@@ -179,11 +194,12 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     if geteuid().is_root() {
         let cluster_file = dir.join("cluster.toml");
         chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
-        let rejected = admin(&dir, &["restore-metadata", "--replace"]);
+        let failed_output = run_admin(&dir, &["restore-metadata", "--replace"]);
         assert!(
-            !rejected.status.success() && output_text(&rejected).contains("as user 65534"),
+            !failed_output.status.success()
+                && output_text(&failed_output).contains("as user 65534"),
             "{}",
-            output_text(&rejected)
+            output_text(&failed_output)
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
@@ -192,21 +208,27 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         fs::rename(dir.join(node).join("target"), dir.join(node).join("away")).expect("moved");
     }
     // The master key is lost too, but a copy exists.
-    let (master_key_path, copy) = (dir.join("master.key"), dir.join("copy-of-master.key"));
-    fs::rename(&master_key_path, &copy).expect("moved");
-    let restored = admin(&dir, &["restore-metadata", "--replace"]);
-    assert!(restored.status.success(), "{}", output_text(&restored));
-    let keys = output_text(&restored);
+    let (master_key_path, master_key_copy) =
+        (dir.join("master.key"), dir.join("copy-of-master.key"));
+    fs::rename(&master_key_path, &master_key_copy).expect("moved");
+    let restore_output = run_admin(&dir, &["restore-metadata", "--replace"]);
     assert!(
-        keys.contains("restored 1 encryption keys, but THE MASTER KEY") && keys.contains("MISSING"),
-        "{keys}"
-    );
-    fs::rename(&copy, &master_key_path).expect("failed to move it back");
-    assert!(
-        output_text(&restored).contains("1 stripes (")
-            && output_text(&restored).contains("written after the backup"),
+        restore_output.status.success(),
         "{}",
-        output_text(&restored)
+        output_text(&restore_output)
+    );
+    let restore_text = output_text(&restore_output);
+    assert!(
+        restore_text.contains("restored 1 encryption keys, but THE MASTER KEY")
+            && restore_text.contains("MISSING"),
+        "{restore_text}"
+    );
+    fs::rename(&master_key_copy, &master_key_path).expect("failed to move it back");
+    assert!(
+        output_text(&restore_output).contains("1 stripes (")
+            && output_text(&restore_output).contains("written after the backup"),
+        "{}",
+        output_text(&restore_output)
     );
     let differences =
         fs::read_to_string(dir.join("restored-metadata.txt")).expect("the list of stripes");
@@ -221,26 +243,26 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("away"), dir.join(node).join("target")).expect("moved");
     }
-    let meta_replicas = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
-    for meta in &meta_replicas {
-        let copied = Command::new("cp")
+    let replica_dirs = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
+    for replica_dir in &replica_dirs {
+        let copy_status = Command::new("cp")
             .arg("-a")
-            .args([meta.join("data"), meta.join("built")])
+            .args([replica_dir.join("data"), replica_dir.join("built")])
             .status();
-        assert!(copied.expect("failed to run the command").success());
+        assert!(copy_status.expect("failed to run the command").success());
     }
 
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
         let client = cluster.client(0, "kept");
-        for key in 0..12 {
+        for number in 0..12 {
             assert_eq!(
                 client
-                    .get_bytes(&format!("old/{key}"), None)
+                    .get_bytes(&format!("old/{number}"), None)
                     .await
                     .expect("the object should exist"),
-                body(key),
-                "old/{key}"
+                object_body(number),
+                "old/{number}"
             );
         }
         assert!(
@@ -252,51 +274,52 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 .get_bytes("secret", None)
                 .await
                 .expect("the encryption key should be restored"),
-            body(2)
+            object_body(2)
         );
-        let history = cluster.client(0, "history");
+        let versioned_client = cluster.client(0, "history");
         assert!(
-            history.get_bytes("k", None).await.is_err(),
+            versioned_client.get_bytes("k", None).await.is_err(),
             "a delete marker should hide the object"
         );
-        for (key, id) in versions.iter().enumerate().take(2) {
-            let version = history
+        for (number, id) in version_ids.iter().enumerate().take(2) {
+            let response = versioned_client
                 .ask("GET", Some("k"), &[("versionId", id)], &[], Bytes::new())
                 .await;
             assert_eq!(
-                version.expect("the object should exist").body,
-                body(key),
-                "version {key}"
+                response.expect("the object should exist").body,
+                object_body(number),
+                "version {number}"
             );
         }
-        let marker = [("versionId", versions[2].as_str())];
-        let removed = history
-            .ask("DELETE", Some("k"), &marker, &[], Bytes::new())
+        let marker_query = [("versionId", version_ids[2].as_str())];
+        let delete_result = versioned_client
+            .ask("DELETE", Some("k"), &marker_query, &[], Bytes::new())
             .await;
-        removed.expect("the marker is removed");
+        delete_result.expect("the marker is removed");
         assert_eq!(
-            history
+            versioned_client
                 .get_bytes("k", None)
                 .await
                 .expect("the object should exist again"),
-            body(1)
+            object_body(1)
         );
-        client.put("after", body(5)).await.expect("stored");
+        client.put("after", object_body(5)).await.expect("stored");
         assert_eq!(
             client
                 .get_bytes("after", None)
                 .await
                 .expect("the object should exist"),
-            body(5)
+            object_body(5)
         );
     });
-    let keys = admin(&dir, &["kms", "status"]);
+    let kms_status_output = run_admin(&dir, &["kms", "status"]);
     assert!(
-        keys.status.success() && output_text(&keys).contains("key orders: can be unsealed"),
+        kms_status_output.status.success()
+            && output_text(&kms_status_output).contains("key orders: can be unsealed"),
         "{}",
-        output_text(&keys)
+        output_text(&kms_status_output)
     );
-    let status = Command::new(program())
+    let status = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
         .arg(&dir)
         .output()
@@ -307,7 +330,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         Some(15),
         "{status:#}"
     );
-    let second_backup = admin(&dir, &["backup-metadata"]);
+    let second_backup = run_admin(&dir, &["backup-metadata"]);
     assert!(
         second_backup.status.success(),
         "{}",
@@ -316,16 +339,24 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     cluster.stop();
     // Simulate an earlier restore that left its staged replicas behind while the cluster kept
     // running.
-    for meta in &meta_replicas {
-        fs::remove_dir_all(meta.join("data")).expect("removed");
-        fs::rename(meta.join("built"), meta.join("data.restoring")).expect("moved");
+    for replica_dir in &replica_dirs {
+        fs::remove_dir_all(replica_dir.join("data")).expect("removed");
+        fs::rename(
+            replica_dir.join("built"),
+            replica_dir.join("data.restoring"),
+        )
+        .expect("moved");
     }
-    let restored = admin(&dir, &["restore-metadata"]);
-    assert!(restored.status.success(), "{}", output_text(&restored));
+    let restore_output = run_admin(&dir, &["restore-metadata"]);
     assert!(
-        output_text(&restored).contains("restored the metadata from backup"),
+        restore_output.status.success(),
         "{}",
-        output_text(&restored)
+        output_text(&restore_output)
+    );
+    assert!(
+        output_text(&restore_output).contains("restored the metadata from backup"),
+        "{}",
+        output_text(&restore_output)
     );
 }
 
@@ -334,12 +365,12 @@ fn bootstrap_requires_empty_nodes() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     let dir = cluster.dir.clone();
-    let wait_until = |what: &str, condition: &dyn Fn() -> bool| {
+    let wait_until = |description: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
             assert!(
                 started.elapsed() < Duration::from_secs(60),
-                "{what}: {}",
+                "{description}: {}",
                 cluster.log("node-01")
             );
             sleep(Duration::from_millis(100));
@@ -348,9 +379,10 @@ fn bootstrap_requires_empty_nodes() {
     let markers = ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
     let has_markers = || markers.iter().all(|marker| marker.exists());
     let node_knows_metadata = || dir.join("node-01/target/metadata").exists();
-    wait_until("the cluster is bootstrapped, and a node has recorded it", &|| {
-        has_markers() && node_knows_metadata()
-    });
+    wait_until(
+        "the cluster is bootstrapped, and a node has recorded it",
+        &|| has_markers() && node_knows_metadata(),
+    );
     let remove_metadata = || {
         for replica in 1..=3 {
             fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
@@ -358,8 +390,8 @@ fn bootstrap_requires_empty_nodes() {
     };
 
     // Force a new bootstrap while the nodes are running.
-    let replicas = cluster.pids("meta");
-    signal(&replicas, "-STOP");
+    let replica_pids = cluster.pids("meta");
+    send_signal(&replica_pids, "-STOP");
     remove_metadata();
     markers
         .iter()
@@ -371,7 +403,7 @@ fn bootstrap_requires_empty_nodes() {
         text.replace("bootstrap = false", "bootstrap = true"),
     )
     .expect("written");
-    signal(&replicas, "-KILL");
+    send_signal(&replica_pids, "-KILL");
     wait_until("the node detects the new metadata", &|| {
         cluster
             .log("node-01")
@@ -406,7 +438,7 @@ impl Hosts {
     fn new() -> Self {
         let test_dir = TestDirectory::new();
         let dir = test_dir.path().display();
-        let host = |number: u32| {
+        let host_section = |number: u32| {
             format!(
                 "[[host]]\nname = \"host-{number}\"\nid = {number}\naddress = \
                  \"127.79.0.{number}\"\ngateway = {}\nmeta = {{ folder = \"{dir}/meta-{number}\" \
@@ -421,19 +453,19 @@ impl Hosts {
              \"256MiB\"\nsegment = \"8MiB\"\n[gateway]\ndrain = \"0\"\nmetadata_backup_every = \
              \"0\"\n{}{}{}",
             "7d".repeat(16),
-            host(1),
-            host(2),
-            host(3)
+            host_section(1),
+            host_section(2),
+            host_section(3)
         );
         fs::write(test_dir.path().join("cluster.toml"), text).expect("written");
         fs::write(test_dir.path().join("cluster.key"), "5e".repeat(32)).expect("written");
-        let keys = "access_key = \"root\"\nsecret_key = \"a-secret-of-root\"\n";
-        fs::write(test_dir.path().join("credentials"), keys).expect("written");
+        let credentials = "access_key = \"root\"\nsecret_key = \"a-secret-of-root\"\n";
+        fs::write(test_dir.path().join("credentials"), credentials).expect("written");
         Self { test_dir }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program());
+        let mut command = Command::new(tenfour_binary());
         command
             .args(arguments)
             .arg("--config")
@@ -448,11 +480,17 @@ impl Hosts {
     }
 
     /// Starts a process without waiting for it to be ready.
-    fn start(&self, role: &str, host: u32, timeout_scale: &str) -> Process {
+    fn start(&self, role: &str, host: u32, timeout_scale: &str) -> ChildGuard {
         self.spawn(self.command(&[role]), role, host, timeout_scale)
     }
 
-    fn spawn(&self, mut command: Command, role: &str, host: u32, timeout_scale: &str) -> Process {
+    fn spawn(
+        &self,
+        mut command: Command,
+        role: &str,
+        host: u32,
+        timeout_scale: &str,
+    ) -> ChildGuard {
         let log = fs::File::create(self.test_dir.path().join(format!("{role}-{host}.log")))
             .expect("its log");
         command
@@ -461,7 +499,7 @@ impl Hosts {
         command
             .stdout(log.try_clone().expect("its log"))
             .stderr(log);
-        Process(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start"))
     }
 
     fn wait_for(&self, role: &str, host: u32, expected_text: &str) {
@@ -476,7 +514,7 @@ impl Hosts {
         }
     }
 
-    fn start_all(&self, role: &str) -> Vec<Process> {
+    fn start_all(&self, role: &str) -> Vec<ChildGuard> {
         let processes = (1..=3).map(|host| self.start(role, host, "1.0")).collect();
         (1..=3).for_each(|host| self.wait_for(role, host, "tenfour: ready"));
         processes
@@ -509,26 +547,26 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         "a-secret-of-root",
     );
     let client = client.expect("a client");
-    let store = async |key: &str, number| {
-        eventually(async || client.put(key, body(number)).await).await;
+    let put_object = async |key: &str, number| {
+        eventually(async || client.put(key, object_body(number)).await).await;
     };
     let assert_readable = async |key: &str, number| {
         assert_eq!(
             eventually(async || client.get_bytes(key, None).await).await,
-            body(number),
+            object_body(number),
             "{key}"
         );
     };
     block_on(async {
         eventually(async || client.create_bucket().await).await;
-        store("old", 3).await;
+        put_object("old", 3).await;
     });
     let (backed_up, text) = hosts.admin(&["backup-metadata"]);
     assert!(backed_up, "{text}");
     // Lose two of three replicas. The survivor has the object stored after the first replica was
     // lost.
     drop(replicas.remove(0));
-    block_on(store("newer", 4));
+    block_on(put_object("newer", 4));
     let survivor_dir = hosts.test_dir.path().join("meta-3").display().to_string();
     let restore_args = [
         "restore-metadata",
@@ -556,7 +594,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     replicas.push(hosts.start("meta", 3, "1.0"));
     block_on(async {
         assert_readable("newer", 4).await;
-        store("newest", 5).await;
+        put_object("newest", 5).await;
         assert_readable("newest", 5).await;
     });
 
@@ -586,7 +624,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
             client.get_bytes("newer", None).await.is_err(),
             "the object was stored after the backup"
         );
-        store("after", 6).await;
+        put_object("after", 6).await;
         assert_readable("after", 6).await;
     });
 }

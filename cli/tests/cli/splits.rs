@@ -1,6 +1,8 @@
 //! Splits and moves metadata groups under client load, while their leaders are killed.
 
-use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
+use crate::common::{
+    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, send_signal, tenfour_binary,
+};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -14,8 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the load retries a request, as a client would.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program())
+fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(tenfour_binary())
         .args(arguments)
         .arg("--data")
         .arg(&cluster.dir)
@@ -32,7 +34,7 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
     let started = Instant::now();
     loop {
         // The status may be unavailable briefly while there is no leader.
-        match tenfour(cluster, &["status", "--json"]) {
+        match run_tenfour(cluster, &["status", "--json"]) {
             (true, text) => return serde_json::from_str(&text).expect("JSON"),
             (false, reason) => assert!(started.elapsed() < TIMEOUT, "{reason}"),
         }
@@ -54,7 +56,7 @@ impl Drop for StopOnDrop {
 }
 
 /// Writes and reads objects until `stop` is set. Returns the number written.
-async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
+async fn run_load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
         let (key, started) = (format!("object-{number:05}"), Instant::now());
@@ -91,31 +93,31 @@ fn kill_leader(cluster: &TestCluster, group: u64) -> bool {
     };
     let pids = cluster.pids_by_name(&format!("meta-{leader}"));
     if !pids.is_empty() {
-        signal(&pids, "-KILL");
+        send_signal(&pids, "-KILL");
     }
     !pids.is_empty()
 }
 
 /// Asserts that every object is listed exactly once and has the expected content.
-fn assert_objects_intact(client: &S3, objects: u64) {
+fn assert_objects_intact(client: &S3, object_count: u64) {
     block_on(async {
-        let (mut listed, mut after) = (Vec::new(), None);
+        let (mut listed_keys, mut continuation_token) = (Vec::new(), None);
         loop {
             let page = client
-                .list("", None, after.as_deref())
+                .list("", None, continuation_token.as_deref())
                 .await
                 .expect("a page");
-            listed.extend(page.objects.into_iter().map(|(key, _)| key));
+            listed_keys.extend(page.objects.into_iter().map(|(key, _)| key));
             match page.next {
-                Some(next) => after = Some(next),
+                Some(next) => continuation_token = Some(next),
                 None => break,
             }
         }
-        let expected: Vec<String> = (0..objects)
+        let expected: Vec<String> = (0..object_count)
             .map(|number| format!("object-{number:05}"))
             .collect();
-        assert_eq!(listed, expected);
-        for number in 0..objects {
+        assert_eq!(listed_keys, expected);
+        for number in 0..object_count {
             client
                 .get_compare(&expected[number as usize], &pattern(number))
                 .await
@@ -125,27 +127,32 @@ fn assert_objects_intact(client: &S3, objects: u64) {
 }
 
 /// Starts a non-voting replica that hosts only the groups moved to it.
-fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Process {
-    let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
-    let mut file: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
+fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> ChildGuard {
+    let listen = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
+    let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
         .expect("a replica configuration file");
-    (file.id, file.listen, file.folder) = (9, listen.into(), test_dir.path().join("meta-9"));
-    file.peers.insert("9".to_owned(), listen.into());
+    (
+        replica_config.id,
+        replica_config.listen,
+        replica_config.folder,
+    ) = (9, listen.into(), test_dir.path().join("meta-9"));
+    replica_config.peers.insert("9".to_owned(), listen.into());
     // The empty directory belongs to a new replica, not to a lost one.
-    file.replace_lost = false;
+    replica_config.replace_lost = false;
     let config_file = test_dir.path().join("meta-9.toml");
-    config::write_private(&config_file, &file).expect("the new replica's configuration file");
+    config::write_private(&config_file, &replica_config)
+        .expect("the new replica's configuration file");
     let log = File::create(test_dir.path().join("meta-9.log")).expect("its log");
-    let mut replica = Command::new(program());
-    replica
+    let mut command = Command::new(tenfour_binary());
+    command
         .arg("meta")
         .arg("--config")
         .arg(&config_file)
         .stdout(log.try_clone().expect("its log"))
         .stderr(log);
-    let replica = Process(replica.spawn().expect("failed to start"));
+    let replica = ChildGuard(command.spawn().expect("failed to start"));
     let started = Instant::now();
-    while let (false, reason) = tenfour(
+    while let (false, reason) = run_tenfour(
         cluster,
         &["admin", "replica", "add", "--learner", &listen.to_string()],
     ) {
@@ -158,9 +165,9 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Pro
 fn group_move_survives_leader_kills() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &[]);
-    let _host = start_learner_replica(&test_dir, &cluster);
+    let _learner = start_learner_replica(&test_dir, &cluster);
     let move_group =
-        |arguments: &[&str]| tenfour(&cluster, &[&["admin", "move-group"], arguments].concat());
+        |arguments: &[&str]| run_tenfour(&cluster, &[&["admin", "move-group"], arguments].concat());
     let (_, output) = move_group(&["--spread", "off"]);
     assert!(
         output.contains("1, 2, 3") && output.contains("groups do not move automatically"),
@@ -175,22 +182,22 @@ fn group_move_survives_leader_kills() {
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![cluster.client(0, "moved"), cluster.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
-    let objects = std::thread::scope(|scope| {
+    let object_count = std::thread::scope(|scope| {
         let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
-        let load_thread = scope.spawn(move || block_on(load(clients, load_stop)));
+        let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
         // Move the group away, and back again.
         for (from, to) in [("1", "9"), ("9", "1")] {
             let (is_started, text) = move_group(&["1", "--from", from, "--to", to]);
             assert!(is_started, "{text}");
-            let (started, mut killed) = (Instant::now(), 0);
+            let (started, mut kill_count) = (Instant::now(), 0);
             loop {
-                let current = status(&cluster)["metadata_move"].clone();
-                if current.is_null() {
+                let current_move = status(&cluster)["metadata_move"].clone();
+                if current_move.is_null() {
                     break;
                 }
-                assert!(started.elapsed() < TIMEOUT, "{current:#}");
-                killed += u64::from(killed < 3 && kill_leader(&cluster, 1));
+                assert!(started.elapsed() < TIMEOUT, "{current_move:#}");
+                kill_count += u64::from(kill_count < 3 && kill_leader(&cluster, 1));
                 std::thread::sleep(Duration::from_millis(300));
             }
             let (_, output) = move_group(&[]);
@@ -204,9 +211,9 @@ fn group_move_survives_leader_kills() {
         drop(stop_guard);
         load_thread.join().expect("no failure after retries")
     });
-    assert!(objects > 20, "{objects}");
-    assert_objects_intact(&cluster.client(1, "moved"), objects);
-    let (is_intact, verify_output) = tenfour(&cluster, &["admin", "verify"]);
+    assert!(object_count > 20, "{object_count}");
+    assert_objects_intact(&cluster.client(1, "moved"), object_count);
+    let (is_intact, verify_output) = run_tenfour(&cluster, &["admin", "verify"]);
     assert!(is_intact, "{verify_output}");
     cluster.stop();
 }
@@ -215,15 +222,18 @@ fn group_move_survives_leader_kills() {
 fn group_split_survives_leader_kills() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &[]);
-    let (_, output) = tenfour(&cluster, &["admin", "split-group"]);
+    let (_, output) = run_tenfour(&cluster, &["admin", "split-group"]);
     assert!(
         output.contains("key slots")
             && output.contains("more than 20000000 objects are split automatically"),
         "{output}"
     );
-    let (_, plan) = tenfour(&cluster, &["admin", "split-group", "1"]);
-    assert!(plan.contains("To start, add --yes"), "{plan}");
-    let (is_done, error) = tenfour(&cluster, &["admin", "split-group", "9", "--yes"]);
+    let (_, dry_run_output) = run_tenfour(&cluster, &["admin", "split-group", "1"]);
+    assert!(
+        dry_run_output.contains("To start, add --yes"),
+        "{dry_run_output}"
+    );
+    let (is_done, error) = run_tenfour(&cluster, &["admin", "split-group", "9", "--yes"]);
     assert!(
         !is_done && error.contains("there is no metadata group 9"),
         "{error}"
@@ -232,24 +242,24 @@ fn group_split_survives_leader_kills() {
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![cluster.client(0, "split"), cluster.client(1, "split")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
-    let objects = std::thread::scope(|scope| {
+    let object_count = std::thread::scope(|scope| {
         let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
-        let load_thread = scope.spawn(move || block_on(load(clients, load_stop)));
+        let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
-        for (group, kills) in [(1, 3), (2, 0)] {
-            let (is_started, text) = tenfour(
+        for (group, max_kills) in [(1, 3), (2, 0)] {
+            let (is_started, text) = run_tenfour(
                 &cluster,
                 &["admin", "split-group", &group.to_string(), "--yes"],
             );
             assert!(is_started, "{text}");
-            let (started, mut killed) = (Instant::now(), 0);
+            let (started, mut kill_count) = (Instant::now(), 0);
             loop {
-                let split = status(&cluster)["metadata_split"]["current"].clone();
-                if split.is_null() {
+                let current_split = status(&cluster)["metadata_split"]["current"].clone();
+                if current_split.is_null() {
                     break;
                 }
-                assert!(started.elapsed() < TIMEOUT, "{split:#}");
-                killed += u64::from(killed < kills && kill_leader(&cluster, group));
+                assert!(started.elapsed() < TIMEOUT, "{current_split:#}");
+                kill_count += u64::from(kill_count < max_kills && kill_leader(&cluster, group));
                 std::thread::sleep(Duration::from_millis(300));
             }
         }
@@ -264,10 +274,10 @@ fn group_split_survives_leader_kills() {
             .len(),
         5
     );
-    assert!(objects > 20, "{objects}");
+    assert!(object_count > 20, "{object_count}");
 
-    assert_objects_intact(&cluster.client(1, "split"), objects);
-    let (is_intact, verify_output) = tenfour(&cluster, &["admin", "verify"]);
+    assert_objects_intact(&cluster.client(1, "split"), object_count);
+    let (is_intact, verify_output) = run_tenfour(&cluster, &["admin", "verify"]);
     assert!(is_intact, "{verify_output}");
     cluster.stop();
 }

@@ -5,7 +5,7 @@
 //! level, and neither sends nor stores anything newer.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, eventually, installed_tool, program, signal,
+    TestCluster, TestDirectory, block_on, eventually, installed_tool, send_signal, tenfour_binary,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, IndexQuery, IndexResponse,
 };
 use tenfour_placement::NodeState;
-use tenfour_types::{GroupId, Level, NodeId};
+use tenfour_types::{Level, NodeId, PlacementGroupId};
 
 /// The cluster feature level of release d270f17.
 const RELEASE_LEVEL: Level = Level(2);
@@ -29,13 +29,13 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Background load: writes and reads objects through all gateways until stopped.
-struct Load {
+struct BackgroundLoad {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<u64>,
     retries: Arc<AtomicU64>,
 }
 
-impl Load {
+impl BackgroundLoad {
     fn start(clients: Vec<S3>) -> Self {
         let (stop, retries) = (
             Arc::new(AtomicBool::new(false)),
@@ -95,7 +95,7 @@ impl Load {
 }
 
 /// Restarts processes pinned to `level`, or unpinned if it is `None`.
-async fn restart(
+async fn restart_with_level(
     cluster: &TestCluster,
     metadata: &Metadata,
     names: &[String],
@@ -108,11 +108,12 @@ async fn restart(
             .lines()
             .filter(|line| !line.starts_with("level = "))
             .collect();
-        let pinned = level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
-        let text = if pinned.is_empty() {
+        let pinned_section =
+            level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
+        let text = if pinned_section.is_empty() {
             other_lines.join("\n")
         } else {
-            other_lines.join("\n").replace("[cluster]", &pinned)
+            other_lines.join("\n").replace("[cluster]", &pinned_section)
         };
         std::fs::write(&file, text).expect("its configuration");
     }
@@ -126,7 +127,7 @@ async fn restart_unchanged(cluster: &TestCluster, metadata: &Metadata, names: &[
         .flat_map(|name| cluster.pids_by_name(name))
         .collect();
     assert_eq!(old_pids.len(), names.len(), "{names:?}");
-    signal(&old_pids, "-TERM");
+    send_signal(&old_pids, "-TERM");
     let started = Instant::now();
     for name in names {
         while cluster
@@ -152,8 +153,8 @@ async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> b
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
                 let node = NodeId(number.parse().expect("a number"));
-                status.silent_ms.get(&node).is_some_and(|silent| {
-                    u128::from(*silent) + 600 < restarted_at.elapsed().as_millis()
+                status.silent_ms.get(&node).is_some_and(|silent_ms| {
+                    u128::from(*silent_ms) + 600 < restarted_at.elapsed().as_millis()
                 })
             }
             _ => false,
@@ -167,7 +168,7 @@ async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> b
 }
 
 fn admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
-    let output = Command::new(program())
+    let output = Command::new(tenfour_binary())
         .args(["admin", "level", "--data"])
         .arg(&cluster.dir)
         .args(extra_args)
@@ -198,46 +199,46 @@ async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
 
 /// Waits until stripes written at level 1 can be listed by placement group after the upgrade.
 async fn assert_stripe_index_is_built(metadata: &Metadata) {
-    let groups: Vec<GroupId> = (0..)
-        .map(GroupId)
+    let placement_groups: Vec<PlacementGroupId> = (0..)
+        .map(PlacementGroupId)
         .zip(&metadata.map().groups)
         .map(|(group, _)| group)
         .collect();
     let (started, limit) = (Instant::now(), 4096);
-    for group in metadata.index_groups() {
+    for meta_group in metadata.index_groups() {
         let run_query = async |query| {
             metadata
-                .query(group, query)
+                .query(meta_group, query)
                 .await
                 .expect("a response")
                 .response
         };
         loop {
-            let listed = IndexQuery::StripeIds {
-                groups: groups.clone(),
+            let ids_query = IndexQuery::StripeIds {
+                groups: placement_groups.clone(),
                 after: None,
                 up_to: None,
                 limit,
             };
-            let (listed, rows) = (
-                run_query(listed).await,
+            let (ids_response, rows) = (
+                run_query(ids_query).await,
                 run_query(IndexQuery::Stripes { after: None, limit }).await,
             );
             // A stripe that is released between the two queries may appear in only one of them.
-            if let (IndexResponse::StripeIds(Some(listed)), IndexResponse::Stripes(rows)) =
-                (listed, rows)
-                && !listed.items.is_empty()
-                && (listed.up_to.is_some() || listed.items.len() == rows.len())
+            if let (IndexResponse::StripeIds(Some(id_page)), IndexResponse::Stripes(rows)) =
+                (ids_response, rows)
+                && !id_page.items.is_empty()
+                && (id_page.up_to.is_some() || id_page.items.len() == rows.len())
                 && rows
                     .iter()
-                    .zip(&listed.items)
+                    .zip(&id_page.items)
                     .all(|(row, (stripe, group))| (row.id, row.group) == (*stripe, *group))
             {
                 break;
             }
             assert!(
                 started.elapsed() < RESTART_TIMEOUT,
-                "the stripes of {group} are not listed"
+                "the stripes of {meta_group} are not listed"
             );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -250,27 +251,27 @@ fn status_works_at_first_level_while_shards_move() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
     // Stop the nodes, so that the moves do not complete.
-    signal(&cluster.pids("node"), "-STOP");
+    send_signal(&cluster.pids("node"), "-STOP");
     block_on(async {
         let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
             .expect("metadata");
-        let mark_out = ClusterCommand::SetNodeState {
+        let mark_out_command = ClusterCommand::SetNodeState {
             node: NodeId(5),
             state: NodeState::Out,
         };
         metadata
-            .cluster(mark_out)
+            .cluster_command(mark_out_command)
             .await
             .expect("a response")
             .expect("the node is marked out");
     });
-    let output = Command::new(program())
+    let output = Command::new(tenfour_binary())
         .args(["status", "--data"])
         .arg(&cluster.dir)
         .output()
         .expect("status");
-    signal(&cluster.pids("node"), "-CONT");
+    send_signal(&cluster.pids("node"), "-CONT");
     let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.contains("time left unknown"), "{output}");
 }
@@ -294,7 +295,7 @@ fn cluster_is_raised_from_first_to_newest_level() {
             .await
             .expect("metadata");
         for name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
-            restart(&cluster, &metadata, &[name.to_owned()], None).await;
+            restart_with_level(&cluster, &metadata, &[name.to_owned()], None).await;
         }
         raise_level(&cluster, &metadata).await;
         assert_stripe_index_is_built(&metadata).await;
@@ -305,7 +306,7 @@ fn cluster_is_raised_from_first_to_newest_level() {
 fn rolling_upgrade_and_rollback_fail_no_requests() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &["--level", &RELEASE_LEVEL.to_string()]);
-    let nodes = |numbers: std::ops::RangeInclusive<u32>| {
+    let node_names = |numbers: std::ops::RangeInclusive<u32>| {
         numbers.map(|number| format!("node-{number:02}")).collect()
     };
     block_on(async {
@@ -319,39 +320,39 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             .await
             .expect("metadata");
         assert_eq!(metadata.level(), RELEASE_LEVEL);
-        let load = Load::start(vec![
+        let load = BackgroundLoad::start(vec![
             cluster.client(0, "upgraded"),
             cluster.client(1, "upgraded"),
         ]);
         let started = Instant::now();
-        let restart_at = |names: Vec<String>, level| {
+        let restart_at_level = |names: Vec<String>, level| {
             let (cluster, metadata) = (&cluster, &metadata);
-            async move { restart(cluster, metadata, &names, level).await }
+            async move { restart_with_level(cluster, metadata, &names, level).await }
         };
-        restart_at(vec!["meta-1".to_owned()], None).await;
-        restart_at(nodes(1..=3), None).await;
-        let (raised, reason) = admin_level(&cluster, &["--raise"]);
+        restart_at_level(vec!["meta-1".to_owned()], None).await;
+        restart_at_level(node_names(1..=3), None).await;
+        let (is_raised, reason) = admin_level(&cluster, &["--raise"]);
         assert!(
-            !raised && reason.contains("the cluster stays at level 2"),
+            !is_raised && reason.contains("the cluster stays at level 2"),
             "{reason}"
         );
         // Roll back, as if the new version were faulty.
-        restart_at(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
-        restart_at(nodes(1..=1), Some(RELEASE_LEVEL)).await;
-        for meta in 1..=3 {
-            restart_at(vec![format!("meta-{meta}")], None).await;
+        restart_at_level(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
+        restart_at_level(node_names(1..=1), Some(RELEASE_LEVEL)).await;
+        for replica in 1..=3 {
+            restart_at_level(vec![format!("meta-{replica}")], None).await;
         }
         for names in [
-            nodes(1..=1),
-            nodes(4..=6),
-            nodes(7..=9),
-            nodes(10..=12),
-            nodes(13..=14),
+            node_names(1..=1),
+            node_names(4..=6),
+            node_names(7..=9),
+            node_names(10..=12),
+            node_names(13..=14),
         ] {
-            restart_at(names, None).await;
+            restart_at_level(names, None).await;
         }
         for gateway in 1..=2 {
-            restart_at(vec![format!("gateway-{gateway}")], None).await;
+            restart_at_level(vec![format!("gateway-{gateway}")], None).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let error = client
@@ -363,12 +364,12 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             "{error}"
         );
         raise_level(&cluster, &metadata).await;
-        let (objects, retries) = load.finish().await;
+        let (object_count, retries) = load.finish().await;
         println!(
-            "{objects} objects written and read meanwhile, {retries} retries, {:?}",
+            "{object_count} objects written and read meanwhile, {retries} retries, {:?}",
             started.elapsed()
         );
-        assert!(objects > 10);
+        assert!(object_count > 10);
 
         // An object from before versioning becomes its key's null version, and is kept alongside
         // new versions.
@@ -385,23 +386,23 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
 
         // Groups created by the older release can now be split.
         for group in ["1", "2"] {
-            let split = ["admin", "split-group", group, "--yes", "--wait", "--data"];
-            let split = Command::new(program())
-                .args(split)
+            let split_args = ["admin", "split-group", group, "--yes", "--wait", "--data"];
+            let split_output = Command::new(tenfour_binary())
+                .args(split_args)
                 .arg(&cluster.dir)
                 .output()
                 .expect("the command");
             assert!(
-                split.status.success(),
+                split_output.status.success(),
                 "{}",
-                String::from_utf8_lossy(&split.stderr)
+                String::from_utf8_lossy(&split_output.stderr)
             );
         }
         client
             .get_compare("before", &Pattern::new(7, 100))
             .await
             .expect("the new version");
-        for number in 1..objects {
+        for number in 1..object_count {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
             client
                 .get_compare(&format!("object-{number}"), &body)
@@ -417,7 +418,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         text.replace("[cluster]", "[cluster]\nlevel = 2"),
     )
     .expect("its configuration");
-    signal(&cluster.pids_by_name("node-05"), "-TERM");
+    send_signal(&cluster.pids_by_name("node-05"), "-TERM");
     let started = Instant::now();
     let rejection = format!(
         "the cluster is at level {}: run a newer version of tenfour",
@@ -437,38 +438,38 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
 /// all. Objects and settings written in each phase stay usable.
 #[test]
 fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
-    let Some(release) = installed_tool("released/be64bb09/tenfour") else {
+    let Some(release_binary) = installed_tool("released/be64bb09/tenfour") else {
         return;
     };
     let test_dir = TestDirectory::new();
     // The launcher runs this build for the processes that have a marker file, and the release for
     // the others.
-    let (launcher, markers) = (
+    let (launcher, marker_dir) = (
         test_dir.path().join("launcher"),
         test_dir.path().join("upgraded"),
     );
-    std::fs::create_dir(&markers).expect("a directory");
+    std::fs::create_dir(&marker_dir).expect("a directory");
     let script = format!(
         "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \
          \"$@\"\n",
-        release.display(),
-        markers.display()
+        release_binary.display(),
+        marker_dir.display()
     );
     std::fs::write(&launcher, script).expect("the launcher");
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
         .expect("the launcher");
-    let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
-    let cluster = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &variables)
+    let env_vars = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
+    let cluster = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &env_vars)
         .expect("a cluster running the released version");
-    let names = |role: &str, count: u32, width: usize| -> Vec<String> {
+    let process_names = |role: &str, count: u32, width: usize| -> Vec<String> {
         (1..=count)
             .map(|number| format!("{role}-{number:0width$}"))
             .collect()
     };
     let processes = [
-        names("meta", 3, 1),
-        names("node", 5, 2),
-        names("gateway", 2, 1),
+        process_names("meta", 3, 1),
+        process_names("node", 5, 2),
+        process_names("gateway", 2, 1),
     ]
     .concat();
     // One process stays on the release, which prevents the feature level from being raised and
@@ -481,23 +482,27 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             .await
             .expect("metadata");
         assert_eq!(metadata.level(), Level(3));
-        let load = Load::start(vec![
+        let load = BackgroundLoad::start(vec![
             cluster.client(0, "upgraded"),
             cluster.client(1, "upgraded"),
         ]);
-        let switch = async |name: &String, upgrade: bool| {
-            let marker = markers.join(name);
-            if upgrade {
+        let switch_binary = async |name: &String, use_new_binary: bool| {
+            let marker = marker_dir.join(name);
+            if use_new_binary {
                 std::fs::write(marker, "")
             } else {
                 std::fs::remove_file(marker)
             }
             .expect("the marker");
             restart_unchanged(&cluster, &metadata, std::slice::from_ref(name)).await;
-            let running =
+            let running_binary =
                 std::fs::read_link(format!("/proc/{}/exe", cluster.pids_by_name(name)[0]))
                     .expect("its binary");
-            assert_eq!(running.ends_with("be64bb09/tenfour"), !upgrade, "{name}");
+            assert_eq!(
+                running_binary.ends_with("be64bb09/tenfour"),
+                !use_new_binary,
+                "{name}"
+            );
         };
         // Settings are written through the first gateway, and read through both.
         let tag_bucket = async |phase: &str| {
@@ -519,14 +524,14 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
                 (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
             {
                 let client = cluster.client(gateway, phase);
-                let tags = eventually(async || {
+                let response = eventually(async || {
                     client
                         .ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new())
                         .await
                 })
                 .await;
                 assert!(
-                    String::from_utf8_lossy(&tags.body)
+                    String::from_utf8_lossy(&response.body)
                         .contains(&format!("<Value>{phase}</Value>"))
                 );
             }
@@ -534,31 +539,31 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
 
         tag_bucket("before").await;
         for name in all_but_last {
-            switch(name, true).await;
+            switch_binary(name, true).await;
         }
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
-        let (raised, reason) = admin_level(&cluster, &["--raise"]);
+        let (is_raised, reason) = admin_level(&cluster, &["--raise"]);
         assert!(
-            !raised && reason.contains("the cluster stays at level 3"),
+            !is_raised && reason.contains("the cluster stays at level 3"),
             "{reason}"
         );
 
         for name in all_but_last.iter().rev() {
-            switch(name, false).await;
+            switch_binary(name, false).await;
         }
         tag_bucket("back").await;
         assert_tagged(&["before", "mixed", "back"]).await;
 
         for name in &processes {
-            switch(name, true).await;
+            switch_binary(name, true).await;
         }
         raise_level(&cluster, &metadata).await;
         tag_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
-        let (objects, _) = load.finish().await;
-        assert!(objects > 10);
-        for number in 1..objects {
+        let (object_count, _) = load.finish().await;
+        assert!(object_count > 10);
+        for number in 1..object_count {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
             client
                 .get_compare(&format!("object-{number}"), &body)

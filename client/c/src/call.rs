@@ -5,11 +5,11 @@
 //! again, whether it succeeded, failed, panicked or was cancelled.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-use crate::client::{Client, tell};
+use crate::client::{Client, run_callback};
 use crate::error::CallError;
 use crate::memory::BorrowedMemory;
 use crate::raw::{Handle, OutPtr, UserData, ViewPtr};
-use crate::views::{ErrorView, catch_or, error, returned};
+use crate::views::{ErrorView, catch_errors, catch_or, error_view};
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -45,44 +45,48 @@ pub struct Queue {
 /// A call's future, and the caller's memory that it uses.
 pub struct Work<C> {
     /// The future. It writes its output parameters as its last step.
-    pub call: C,
+    pub future: C,
     /// The caller's memory, if the call uses any.
-    pub borrowed: Option<BorrowedMemory>,
+    pub borrowed_memory: Option<BorrowedMemory>,
     /// Whether the call modifies data, so that cancelling it leaves the outcome unknown.
-    pub changes: bool,
+    pub is_mutating: bool,
 }
 
 impl<C> Work<C> {
     /// Creates work that uses none of the caller's memory.
-    pub fn without_memory(call: C, is_mutating: bool) -> Self {
+    pub fn without_memory(future: C, is_mutating: bool) -> Self {
         Self {
-            call,
-            borrowed: None,
-            changes: is_mutating,
+            future,
+            borrowed_memory: None,
+            is_mutating,
         }
     }
 }
 
 /// Runs a call. Argument errors from `prepare` are returned directly, and never reach the callback
 /// or queue.
-pub fn make<C: Future<Output = Outcome> + Send + 'static>(
+pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,
     prepare: impl FnOnce(&Arc<Client>) -> Result<Work<C>, CallError>,
 ) -> ViewPtr<ErrorView> {
-    returned(|| {
+    catch_errors(|| {
         let client = client?;
-        let call_guard = client.enter()?;
+        let call_guard = client.register_call()?;
         let work = prepare(&client)?;
-        let call_handle = call_handle.share();
-        let threads = client.threads.clone();
+        let call_handle = call_handle.clone_arc();
+        let runtime_handle = client.runtime_handle.clone();
         let Some(completion) = call_handle
             .as_ref()
             .and_then(|call_handle| call_handle.completion.clone())
         else {
-            return threads.block_on(run_to_completion(&client, call_handle.as_deref(), work));
+            return runtime_handle.block_on(run_to_completion(
+                &client,
+                call_handle.as_deref(),
+                work,
+            ));
         };
-        threads.spawn(async move {
+        runtime_handle.spawn(async move {
             let outcome = run_to_completion(&client, call_handle.as_deref(), work).await;
             completion.notify(client, outcome).await;
             drop(call_guard);
@@ -97,11 +101,11 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
     work: Work<C>,
 ) -> Outcome {
     let Work {
-        call,
-        borrowed,
-        changes: is_mutating,
+        future: call,
+        borrowed_memory: borrowed,
+        is_mutating,
     } = work;
-    let cancelled = async {
+    let wait_for_cancel = async {
         match call_handle.map(|call_handle| call_handle.is_cancelled.subscribe()) {
             // Cannot fail: the borrowed `Call` holds the sender.
             Some(mut receiver) => drop(receiver.wait_for(|is_cancelled| *is_cancelled).await),
@@ -112,21 +116,22 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
         drop(call);
         Err(CallError::cancelled(false))
     } else {
-        let mut call = Box::pin(call);
-        let call = poll_fn(move |context| {
-            let polled = catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(context)));
-            polled.unwrap_or_else(|_| Poll::Ready(Err(CallError::bug())))
+        let mut pinned_future = Box::pin(call);
+        let panic_safe_future = poll_fn(move |context| {
+            let poll_result =
+                catch_unwind(AssertUnwindSafe(|| pinned_future.as_mut().poll(context)));
+            poll_result.unwrap_or_else(|_| Poll::Ready(Err(CallError::bug())))
         });
         tokio::select! {
             biased;
-            outcome = call => outcome,
-            () = cancelled => Err(CallError::cancelled(is_mutating)),
+            outcome = panic_safe_future => outcome,
+            () = wait_for_cancel => Err(CallError::cancelled(is_mutating)),
             () = client.wait_closed() => Err(CallError::cancelled(is_mutating)),
         }
     };
     if let Some(borrowed) = borrowed {
         if outcome.is_ok() {
-            borrowed.back().set();
+            borrowed.release_flag().set();
         }
         client.memory.wait_for_release(borrowed).await;
     }
@@ -140,11 +145,11 @@ impl Completion {
                 let callback = move || {
                     done_callback(
                         context,
-                        outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL),
+                        outcome.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL),
                     );
                 };
                 // The callback may block, and may make further calls.
-                drop(tokio::task::spawn_blocking(move || tell(&client, callback)).await);
+                drop(tokio::task::spawn_blocking(move || run_callback(&client, callback)).await);
             }
             Self::Queue(queue, context) => {
                 queue
@@ -182,7 +187,7 @@ impl Queue {
     }
 }
 
-fn call(completion: Option<Completion>) -> Handle<Call> {
+fn new_call_handle(completion: Option<Completion>) -> Handle<Call> {
     Handle::new(Call {
         is_cancelled: watch::Sender::new(false),
         completion,
@@ -191,18 +196,22 @@ fn call(completion: Option<Completion>) -> Handle<Call> {
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_new(done: Option<DoneCallback>, context: UserData) -> Handle<Call> {
-    call(done.map(|done| Completion::Callback(done, context)))
+    new_call_handle(done.map(|done| Completion::Callback(done, context)))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_queued(queue: Handle<Queue>, context: UserData) -> Handle<Call> {
-    call(queue.share().map(|queue| Completion::Queue(queue, context)))
+    new_call_handle(
+        queue
+            .clone_arc()
+            .map(|queue| Completion::Queue(queue, context)),
+    )
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_cancel(call: Handle<Call>) {
     catch_or((), || {
-        if let Some(call) = call.share() {
+        if let Some(call) = call.clone_arc() {
             call.is_cancelled.send_replace(true);
         }
     });
@@ -226,14 +235,14 @@ extern "C" fn tenfour_queue_next(
     err: OutPtr<ViewPtr<ErrorView>>,
 ) -> bool {
     catch_or(false, || {
-        let next = queue.share().and_then(|queue| {
+        let completed_call = queue.clone_arc().and_then(|queue| {
             queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
         });
-        let Some((user_data, outcome)) = next else {
+        let Some((user_data, outcome)) = completed_call else {
             return false;
         };
         context.set(|| user_data);
-        err.set(|| outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
+        err.set(|| outcome.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL));
         true
     })
 }

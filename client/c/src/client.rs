@@ -8,14 +8,14 @@
 use crate::error::CallError;
 use crate::memory::{Memory, RegisteredBuffer};
 use crate::options::CClientOptions;
-use crate::raw::{Data, Handle, In, OutPtr, ViewPtr};
-use crate::views::{ErrorView, catch_or, returned};
+use crate::raw::{DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
+use crate::views::{ErrorView, catch_errors, catch_or};
 use std::cell::Cell;
 use std::ffi::c_char;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tenfour_types::Scaled as _;
-use tokio::runtime::{Builder, Handle as Threads, Runtime};
+use tokio::runtime::{Builder, Handle as RuntimeHandle, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -25,7 +25,7 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "\0");
 
 thread_local! {
     /// The client whose completion callback this thread is running.
-    static TELLS: Cell<*const Client> = const { Cell::new(std::ptr::null()) };
+    static CALLBACK_CLIENT: Cell<*const Client> = const { Cell::new(std::ptr::null()) };
 }
 
 /// A connected client (`tenfour_client` in C).
@@ -35,7 +35,7 @@ pub struct Client {
     /// Tracks the memory that calls use.
     pub memory: Arc<Memory>,
     /// Handle to the client's runtime.
-    pub threads: Threads,
+    pub runtime_handle: RuntimeHandle,
     runtime: Mutex<Option<Runtime>>,
     /// Number of calls in flight.
     calls_in_flight: watch::Sender<usize>,
@@ -53,7 +53,7 @@ impl Drop for CallGuard {
 
 impl Client {
     fn connect(options: CClientOptions) -> Result<Self, CallError> {
-        let config = options.config()?;
+        let config = options.to_config()?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let runtime = Builder::new_multi_thread()
             .worker_threads(cores.clamp(1, 4))
@@ -61,13 +61,15 @@ impl Client {
             .enable_all()
             .build()
             .map_err(|error| {
-                CallError::argument(format!("failed to start the client's threads: {error}"))
+                CallError::invalid_argument(format!(
+                    "failed to start the client's threads: {error}"
+                ))
             })?;
         let sdk = runtime.block_on(tenfour_client::native::Client::connect(config))?;
         Ok(Self {
             memory: Arc::new(Memory::new(sdk.clone())),
             sdk,
-            threads: runtime.handle().clone(),
+            runtime_handle: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
             calls_in_flight: watch::Sender::new(0),
             is_closed: watch::Sender::new(false),
@@ -75,11 +77,11 @@ impl Client {
     }
 
     /// Registers a call. Fails if the client is shutting down, or was inherited across a fork.
-    pub fn enter(self: &Arc<Self>) -> Result<CallGuard, CallError> {
+    pub fn register_call(self: &Arc<Self>) -> Result<CallGuard, CallError> {
         if self.memory.is_inherited() {
-            let text =
+            let message =
                 "this client was created before a fork: create a new one in the child process";
-            return Err(CallError::argument(text.to_owned()));
+            return Err(CallError::invalid_argument(message.to_owned()));
         }
         self.calls_in_flight.send_modify(|count| *count += 1);
         let guard = CallGuard(self.clone());
@@ -105,7 +107,7 @@ impl Client {
     fn cancel_all_but(&self, remaining: usize) {
         self.is_closed.send_replace(true);
         drop(
-            self.threads.block_on(
+            self.runtime_handle.block_on(
                 self.calls_in_flight
                     .subscribe()
                     .wait_for(|count| *count <= remaining),
@@ -129,21 +131,21 @@ impl Client {
 }
 
 /// Runs a C completion callback, which may make calls and even free the client.
-pub fn tell(client: &Client, callback: impl FnOnce()) {
-    TELLS.set(client);
+pub fn run_callback(client: &Client, callback: impl FnOnce()) {
+    CALLBACK_CLIENT.set(client);
     catch_or((), callback);
-    TELLS.set(std::ptr::null());
+    CALLBACK_CLIENT.set(std::ptr::null());
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_client_new(
-    options: In<CClientOptions>,
+    options: OptionsPtr<CClientOptions>,
     client: OutPtr<Handle<Client>>,
 ) -> ViewPtr<ErrorView> {
-    returned(|| {
-        let client = client.required("client")?;
-        let connected = Client::connect(options.read()?)?;
-        client.set(|| Handle::new(connected));
+    catch_errors(|| {
+        let client = client.require_non_null("client")?;
+        let new_client = Client::connect(options.read()?)?;
+        client.set(|| Handle::new(new_client));
         Ok(())
     })
 }
@@ -157,7 +159,7 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
             // The threads and device registrations belong to the parent, so the child cannot shut
             // them down.
             std::mem::forget(client);
-        } else if std::ptr::eq(TELLS.get(), &*client) {
+        } else if std::ptr::eq(CALLBACK_CLIENT.get(), &*client) {
             client.cancel_all_but(1);
             // The last call completes only when this callback returns, so shut down on another
             // thread.
@@ -183,12 +185,12 @@ extern "C" fn tenfour_buffer_new(
     size: usize,
     buffer: OutPtr<Handle<RegisteredBuffer>>,
 ) -> ViewPtr<ErrorView> {
-    returned(|| {
+    catch_errors(|| {
         let client = client.required("client")?;
-        let _guard = client.enter()?;
-        let buffer = buffer.required("buffer")?;
-        let registered = client.memory.allocate(size)?;
-        buffer.set(|| Handle::new(registered));
+        let _guard = client.register_call()?;
+        let buffer = buffer.require_non_null("buffer")?;
+        let registered_buffer = client.memory.allocate(size)?;
+        buffer.set(|| Handle::new(registered_buffer));
         Ok(())
     })
 }
@@ -196,16 +198,16 @@ extern "C" fn tenfour_buffer_new(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_buffer_of(
     client: Handle<Client>,
-    data: Data,
+    data: DataPtr,
     size: usize,
     buffer: OutPtr<Handle<RegisteredBuffer>>,
 ) -> ViewPtr<ErrorView> {
-    returned(|| {
+    catch_errors(|| {
         let client = client.required("client")?;
-        let _guard = client.enter()?;
-        let buffer = buffer.required("buffer")?;
-        let registered = client.memory.adopt(data.place(size)?)?;
-        buffer.set(|| Handle::new(registered));
+        let _guard = client.register_call()?;
+        let buffer = buffer.require_non_null("buffer")?;
+        let registered_buffer = client.memory.adopt(data.raw_slice(size)?)?;
+        buffer.set(|| Handle::new(registered_buffer));
         Ok(())
     })
 }
@@ -213,30 +215,32 @@ extern "C" fn tenfour_buffer_of(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_buffer_of_device(
     client: Handle<Client>,
-    data: Data,
+    data: DataPtr,
     size: usize,
     buffer: OutPtr<Handle<RegisteredBuffer>>,
 ) -> ViewPtr<ErrorView> {
-    returned(|| {
+    catch_errors(|| {
         let client = client.required("client")?;
-        let _guard = client.enter()?;
-        let buffer = buffer.required("buffer")?;
-        let registered = client.memory.adopt_device(data.place(size)?)?;
-        buffer.set(|| Handle::new(registered));
+        let _guard = client.register_call()?;
+        let buffer = buffer.require_non_null("buffer")?;
+        let registered_buffer = client.memory.adopt_device(data.raw_slice(size)?)?;
+        buffer.set(|| Handle::new(registered_buffer));
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_buffer_data(buffer: Handle<RegisteredBuffer>) -> Data {
-    buffer
-        .share()
-        .map_or(Data::NULL, |buffer| Data::of(buffer.place()))
+extern "C" fn tenfour_buffer_data(buffer: Handle<RegisteredBuffer>) -> DataPtr {
+    buffer.clone_arc().map_or(DataPtr::NULL, |buffer| {
+        DataPtr::from_slice(buffer.raw_slice())
+    })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_buffer_size(buffer: Handle<RegisteredBuffer>) -> usize {
-    buffer.share().map_or(0, |buffer| buffer.place().bytes)
+    buffer
+        .clone_arc()
+        .map_or(0, |buffer| buffer.raw_slice().bytes)
 }
 
 #[unsafe(no_mangle)]
@@ -247,6 +251,6 @@ extern "C" fn tenfour_buffer_free(buffer: Handle<RegisteredBuffer>) {
             // The device registration belongs to the parent.
             return std::mem::forget(buffer);
         }
-        buffer.end();
+        buffer.unregister();
     });
 }

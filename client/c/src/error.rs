@@ -28,51 +28,51 @@ pub enum ErrorKind {
 #[derive(Clone, Debug)]
 pub struct CallError {
     pub kind: ErrorKind,
-    pub text: String,
+    pub message: String,
     pub code: Option<String>,
     pub is_retryable: bool,
     pub outcome_unknown: bool,
-    pub needed: u64,
+    pub needed_bytes: u64,
 }
 
 impl CallError {
-    fn new(kind: ErrorKind, text: String) -> Self {
+    fn new(kind: ErrorKind, message: String) -> Self {
         Self {
             kind,
-            text,
+            message,
             code: None,
             is_retryable: false,
             outcome_unknown: false,
-            needed: 0,
+            needed_bytes: 0,
         }
     }
 
     /// An invalid argument.
-    pub fn argument(text: String) -> Self {
-        Self::new(ErrorKind::InvalidArgument, text)
+    pub fn invalid_argument(message: String) -> Self {
+        Self::new(ErrorKind::InvalidArgument, message)
     }
 
     /// A required argument is NULL.
-    pub fn null(what: &str) -> Self {
-        Self::argument(format!("{what} must not be NULL"))
+    pub fn null_argument(argument_name: &str) -> Self {
+        Self::invalid_argument(format!("{argument_name} must not be NULL"))
     }
 
     /// The buffer is too small for the requested range.
-    pub fn buffer_too_small(needed: u64, capacity: usize) -> Self {
-        let text = format!(
-            "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, \
+    pub fn buffer_too_small(needed_bytes: u64, capacity: usize) -> Self {
+        let message = format!(
+            "the read needs {needed_bytes} bytes, but the buffer has {capacity}: pass a larger buffer, \
              or request a range"
         );
         Self {
-            needed,
-            ..Self::new(ErrorKind::BufferTooSmall, text)
+            needed_bytes,
+            ..Self::new(ErrorKind::BufferTooSmall, message)
         }
     }
 
     /// The call was cancelled. `outcome_unknown` means that it was in flight and may have taken
     /// effect.
     pub fn cancelled(outcome_unknown: bool) -> Self {
-        let text = match outcome_unknown {
+        let message = match outcome_unknown {
             true => {
                 "the call was cancelled in flight: the change was applied either completely or \
                  not at all"
@@ -81,15 +81,15 @@ impl CallError {
         };
         Self {
             outcome_unknown,
-            ..Self::new(ErrorKind::Cancelled, text.to_owned())
+            ..Self::new(ErrorKind::Cancelled, message.to_owned())
         }
     }
 
     /// The call panicked.
     pub fn bug() -> Self {
-        let text =
+        let message =
             "internal error in the client library: this is a bug; see standard error for details";
-        Self::new(ErrorKind::Bug, text.to_owned())
+        Self::new(ErrorKind::Bug, message.to_owned())
     }
 }
 
@@ -162,20 +162,20 @@ mod tests {
             let (name, rest) = line.trim().split_once(" = ").unwrap();
             let number: i32 = rest.split([',', ' ']).next().unwrap().parse().unwrap();
             let words = name.strip_prefix("TENFOUR_").unwrap().split('_');
-            let camel: String = words
+            let variant_name: String = words
                 .map(|word| format!("{}{}", &word[..1], word[1..].to_lowercase()))
                 .collect();
-            let kind = ALL
+            let kind = ALL_KINDS
                 .iter()
-                .find(|kind| format!("{kind:?}") == camel)
-                .expect(&camel);
+                .find(|kind| format!("{kind:?}") == variant_name)
+                .expect(&variant_name);
             assert_eq!(*kind as i32, number, "{name}");
             count += 1;
         }
-        assert_eq!(count, ALL.len());
+        assert_eq!(count, ALL_KINDS.len());
     }
 
-    const ALL: [ErrorKind; 15] = [
+    const ALL_KINDS: [ErrorKind; 15] = [
         ErrorKind::InvalidArgument,
         ErrorKind::InvalidRequest,
         ErrorKind::BufferTooSmall,

@@ -1,35 +1,38 @@
 //! C functions for listing objects and versions, and for managing buckets.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-use crate::call::{Call, Work, make};
+use crate::call::{Call, Work, run_call};
 use crate::client::Client;
 use crate::options::CListOptions;
-use crate::raw::{CStrPtr, Handle, In, OutPtr, ViewPtr};
-use crate::views::{ErrorView, ListingView, listing as shown};
+use crate::raw::{CStrPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
+use crate::views::{ErrorView, ListingView, listing_view};
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_list_objects(
     client: Handle<Client>,
     bucket: CStrPtr,
-    options: In<CListOptions>,
+    options: OptionsPtr<CListOptions>,
     listing: OutPtr<ViewPtr<ListingView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (bucket, listing) = (bucket.required("bucket")?, listing.required("listing")?);
-        let (options, list_versions) = options.read()?.options()?;
+    run_call(client.required("client"), &call, |client| {
+        let (bucket, listing) = (
+            bucket.to_required_string("bucket")?,
+            listing.require_non_null("listing")?,
+        );
+        let (options, list_versions) = options.read()?.to_sdk_options()?;
         let sdk = client.sdk.clone();
-        let call = async move {
+        let future = async move {
             if list_versions {
                 let page = sdk.list_versions(&bucket, &options).await?;
-                listing.set(|| shown(&page.entries, page.next.as_deref()));
+                listing.set(|| listing_view(&page.entries, page.next.as_deref()));
             } else {
                 let page = sdk.list(&bucket, &options).await?;
-                listing.set(|| shown(&page.entries, page.next.as_deref()));
+                listing.set(|| listing_view(&page.entries, page.next.as_deref()));
             }
             Ok(())
         };
-        Ok(Work::without_memory(call, false))
+        Ok(Work::without_memory(future, false))
     })
 }
 
@@ -39,15 +42,15 @@ extern "C" fn tenfour_list_buckets(
     listing: OutPtr<ViewPtr<ListingView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let listing = listing.required("listing")?;
+    run_call(client.required("client"), &call, |client| {
+        let listing = listing.require_non_null("listing")?;
         let sdk = client.sdk.clone();
-        let call = async move {
+        let future = async move {
             let buckets = sdk.list_buckets().await?;
-            listing.set(|| shown(&buckets, None));
+            listing.set(|| listing_view(&buckets, None));
             Ok(())
         };
-        Ok(Work::without_memory(call, false))
+        Ok(Work::without_memory(future, false))
     })
 }
 
@@ -57,8 +60,8 @@ extern "C" fn tenfour_create_bucket(
     bucket: CStrPtr,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (bucket, sdk) = (bucket.required("bucket")?, client.sdk.clone());
+    run_call(client.required("client"), &call, |client| {
+        let (bucket, sdk) = (bucket.to_required_string("bucket")?, client.sdk.clone());
         Ok(Work::without_memory(
             async move { Ok(sdk.create_bucket(&bucket).await?) },
             true,
@@ -72,8 +75,8 @@ extern "C" fn tenfour_delete_bucket(
     bucket: CStrPtr,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (bucket, sdk) = (bucket.required("bucket")?, client.sdk.clone());
+    run_call(client.required("client"), &call, |client| {
+        let (bucket, sdk) = (bucket.to_required_string("bucket")?, client.sdk.clone());
         Ok(Work::without_memory(
             async move { Ok(sdk.delete_bucket(&bucket).await?) },
             true,

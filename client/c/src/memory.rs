@@ -52,7 +52,8 @@ unsafe impl Sync for Pages {}
 
 impl Pages {
     fn new(bytes: usize) -> Result<Self, CallError> {
-        let allocation_error = || CallError::argument(format!("failed to allocate {bytes} bytes"));
+        let allocation_error =
+            || CallError::invalid_argument(format!("failed to allocate {bytes} bytes"));
         let layout =
             Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
         // SAFETY: the layout's size is not zero.
@@ -116,7 +117,7 @@ enum Region {
 /// An entry in the table of reusable buffers.
 struct RegisteredRegion {
     region: Region,
-    freed: FreedSignal,
+    freed_signal: FreedSignal,
 }
 
 /// The destination of a read.
@@ -138,16 +139,16 @@ pub enum WriteSource {
 /// Tracks the memory that one client's calls use.
 pub struct Memory {
     sdk: Client,
-    registered: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
+    registered_regions: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
     pid: u32,
 }
 
 /// Memory on loan to a call.
 pub struct BorrowedMemory {
-    freed: FreedSignal,
+    freed_signal: FreedSignal,
     /// Whether the memory is part of a reusable buffer.
     is_registered: bool,
-    released: ReleaseFlag,
+    release_flag: ReleaseFlag,
 }
 
 /// Set by a call once nothing can access its range of a buffer any more. The device may confirm
@@ -164,8 +165,8 @@ impl ReleaseFlag {
 
 impl BorrowedMemory {
     /// Returns the flag with which the call marks the memory as released.
-    pub fn back(&self) -> ReleaseFlag {
-        self.released.clone()
+    pub fn release_flag(&self) -> ReleaseFlag {
+        self.release_flag.clone()
     }
 
     /// Returns whether the memory is in a reusable buffer, and so may already be registered with a
@@ -176,8 +177,8 @@ impl BorrowedMemory {
 }
 
 fn address_range(slice: RawSlice) -> AddressRange {
-    let first = slice.start.addr().get();
-    (first, first + slice.bytes)
+    let start = slice.start.addr().get();
+    (start, start + slice.bytes)
 }
 
 impl Memory {
@@ -185,7 +186,7 @@ impl Memory {
     pub fn new(sdk: Client) -> Self {
         Self {
             sdk,
-            registered: Mutex::default(),
+            registered_regions: Mutex::default(),
             pid: std::process::id(),
         }
     }
@@ -206,8 +207,8 @@ impl Memory {
         }
     }
 
-    fn registered(&self) -> MutexGuard<'_, BTreeMap<AddressRange, RegisteredRegion>> {
-        self.registered
+    fn lock_regions(&self) -> MutexGuard<'_, BTreeMap<AddressRange, RegisteredRegion>> {
+        self.registered_regions
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
@@ -229,34 +230,34 @@ impl Memory {
     }
 
     fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, BorrowedMemory) {
-        let (first, end) = address_range(slice);
-        let registered = self.registered();
-        let buffer = registered
-            .range(..=(first, usize::MAX))
+        let (start, end) = address_range(slice);
+        let regions = self.lock_regions();
+        let containing_buffer = regions
+            .range(..=(start, usize::MAX))
             .next_back()
             .filter(|(bounds, _)| end <= bounds.1);
-        if let Some((bounds, RegisteredRegion { region, .. })) = buffer {
-            let (offset, (end, freed)) = (first - bounds.0, watch::channel(()));
+        if let Some((bounds, RegisteredRegion { region, .. })) = containing_buffer {
+            let (offset, (freed_sender, freed)) = (start - bounds.0, watch::channel(()));
             let borrowed = BorrowedMemory {
-                freed,
+                freed_signal: freed,
                 is_registered: true,
-                released: ReleaseFlag::default(),
+                release_flag: ReleaseFlag::default(),
             };
             let region = match region {
-                Region::Host(region) => Region::Host(region.holding(end)),
-                Region::Device(region) => Region::Device(region.holding(end)),
+                Region::Host(region) => Region::Host(region.holding(freed_sender)),
+                Region::Device(region) => Region::Device(region.holding(freed_sender)),
             };
             return (region, offset..offset + slice.bytes, borrowed);
         }
-        drop(registered);
+        drop(regions);
         let (region, freed) = self.adopt_host(slice, is_writable, None);
         (
             region,
             0..slice.bytes,
             BorrowedMemory {
-                freed,
+                freed_signal: freed,
                 is_registered: false,
-                released: ReleaseFlag::default(),
+                release_flag: ReleaseFlag::default(),
             },
         )
     }
@@ -294,9 +295,9 @@ impl Memory {
     /// release it in time.
     pub async fn wait_for_release(&self, borrowed: BorrowedMemory) {
         let BorrowedMemory {
-            mut freed,
+            freed_signal: mut freed,
             is_registered,
-            released,
+            release_flag: released,
         } = borrowed;
         if is_registered && released.0.load(Ordering::Relaxed) {
             return;
@@ -335,7 +336,7 @@ impl Memory {
             _freed_sender: freed_sender,
         };
         let region = self.sdk.adopt_device(caller_memory);
-        let region = region.map_err(|error| CallError::argument(error.to_string()))?;
+        let region = region.map_err(|error| CallError::invalid_argument(error.to_string()))?;
         self.register(slice, false, (Region::Device(region), freed))
     }
 
@@ -345,13 +346,19 @@ impl Memory {
         is_owned: bool,
         (region, freed): (Region, FreedSignal),
     ) -> Result<RegisteredBuffer, CallError> {
-        let mut registered = self.registered();
-        if registered.contains_key(&address_range(slice)) {
-            return Err(CallError::argument(
+        let mut regions = self.lock_regions();
+        if regions.contains_key(&address_range(slice)) {
+            return Err(CallError::invalid_argument(
                 "this memory is already registered as a buffer of this client".to_owned(),
             ));
         }
-        registered.insert(address_range(slice), RegisteredRegion { region, freed });
+        regions.insert(
+            address_range(slice),
+            RegisteredRegion {
+                region,
+                freed_signal: freed,
+            },
+        );
         Ok(RegisteredBuffer {
             memory: self.clone(),
             slice,
@@ -374,7 +381,7 @@ pub struct RegisteredBuffer {
 
 impl RegisteredBuffer {
     /// Returns the buffer's address and length.
-    pub fn place(&self) -> RawSlice {
+    pub fn raw_slice(&self) -> RawSlice {
         self.slice
     }
 
@@ -384,9 +391,14 @@ impl RegisteredBuffer {
     }
 
     /// Unregisters the buffer. If the memory is the caller's, blocks until nothing uses it.
-    pub fn end(&self) {
-        let Some(RegisteredRegion { region, freed }) =
-            self.memory.registered().remove(&address_range(self.slice))
+    pub fn unregister(&self) {
+        let Some(RegisteredRegion {
+            region,
+            freed_signal: freed,
+        }) = self
+            .memory
+            .lock_regions()
+            .remove(&address_range(self.slice))
         else {
             return;
         };

@@ -2,13 +2,13 @@
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 #![allow(clippy::too_many_arguments)] // The signatures mirror the C API.
 
-use crate::call::{Call, Work, make};
+use crate::call::{Call, Work, run_call};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::memory::{ReadTarget, ReleaseFlag, WriteSource};
 use crate::options::{CDeleteOptions, CGetOptions, CPutOptions, ObjectName};
-use crate::raw::{CStrPtr, Data, Handle, In, OutPtr, ViewPtr};
-use crate::views::{ErrorView, ObjectView, object as shown, stored};
+use crate::raw::{CStrPtr, DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
+use crate::views::{ErrorView, ObjectView, object_view, stored_object_view};
 use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
@@ -18,13 +18,13 @@ const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 
 /// Reads an object into the start of `destination`. Sets `release_flag` once the memory is no
 /// longer in use.
-async fn read(
+async fn read_object(
     client: &Client,
     object_name: &ObjectName,
     destination: ReadTarget,
     options: &GetOptions,
     is_registered: bool,
-    released: &ReleaseFlag,
+    release_flag: &ReleaseFlag,
 ) -> Result<Got, CallError> {
     let ObjectName { bucket, key } = object_name;
     let (capacity, result) = match destination {
@@ -35,7 +35,7 @@ async fn read(
                 object_name,
                 destination,
                 options,
-                (is_registered, released),
+                (is_registered, release_flag),
             )
             .await,
         ),
@@ -51,9 +51,9 @@ async fn read(
         // One cause of `InvalidRequest` is a range that does not fit in the buffer.
         Err(error) if error.code() == Some("InvalidRequest") => {
             let (start, end) = client.sdk.head_object(bucket, key, options).await?.range;
-            let needed = end.saturating_sub(start);
-            Err(if needed > capacity as u64 {
-                CallError::buffer_too_small(needed, capacity)
+            let needed_bytes = end.saturating_sub(start);
+            Err(if needed_bytes > capacity as u64 {
+                CallError::buffer_too_small(needed_bytes, capacity)
             } else {
                 error.into()
             })
@@ -67,30 +67,32 @@ async fn read_to_host(
     object_name: &ObjectName,
     mut host_buffer: Buffer,
     options: &GetOptions,
-    (is_registered, released): (bool, &ReleaseFlag),
+    (is_registered, release_flag): (bool, &ReleaseFlag),
 ) -> Result<Got, Error> {
     let (capacity, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
     let is_small = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
     if is_small && client.sdk.transport().await? == "verbs" {
         let buffer = client.sdk.buffer(capacity).await?;
-        let (buffer, got) = client.sdk.get_object(bucket, key, buffer, options).await;
-        if let (Ok(got), Some(buffer)) = (&got, buffer)
-            && let (Some(destination), Some(bytes)) =
-                (host_buffer.get_mut(..got.bytes), buffer.get(..got.bytes))
+        let (buffer, result) = client.sdk.get_object(bucket, key, buffer, options).await;
+        if let (Ok(response), Some(buffer)) = (&result, buffer)
+            && let (Some(destination), Some(bytes)) = (
+                host_buffer.get_mut(..response.bytes),
+                buffer.get(..response.bytes),
+            )
         {
             destination.copy_from_slice(bytes);
         }
-        got
+        result
     } else {
-        let (buffer, got) = client
+        let (buffer, result) = client
             .sdk
             .get_object(bucket, key, host_buffer, options)
             .await;
         if buffer.is_some() {
             drop(buffer);
-            released.set();
+            release_flag.set();
         }
-        got
+        result
     }
 }
 
@@ -100,9 +102,9 @@ extern "C" fn tenfour_client_transport(
     name: OutPtr<*const c_char>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (name, sdk) = (name.required("name")?, client.sdk.clone());
-        let call = async move {
+    run_call(client.required("client"), &call, |client| {
+        let (name, sdk) = (name.require_non_null("name")?, client.sdk.clone());
+        let future = async move {
             let transport = sdk.transport().await?;
             let transport_names = [c"verbs", c"shm", c"tcp"];
             let c_name = transport_names
@@ -111,7 +113,7 @@ extern "C" fn tenfour_client_transport(
             name.set(|| c_name.unwrap_or(c"http").as_ptr());
             Ok(())
         };
-        Ok(Work::without_memory(call, false))
+        Ok(Work::without_memory(future, false))
     })
 }
 
@@ -120,38 +122,38 @@ extern "C" fn tenfour_get_object(
     client: Handle<Client>,
     bucket: CStrPtr,
     key: CStrPtr,
-    data: Data,
+    data: DataPtr,
     size: usize,
-    options: In<CGetOptions>,
+    options: OptionsPtr<CGetOptions>,
     object: OutPtr<ViewPtr<ObjectView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
+    run_call(client.required("client"), &call, |client| {
         let options = options.read()?;
-        let (object_name, options) = (options.named(bucket, key)?, options.options()?);
-        let (destination, borrowed) = client.memory.borrow_for_read(data.place(size)?)?;
-        let (client, is_registered, released) = (
+        let (object_name, options) = (options.object_name(bucket, key)?, options.to_sdk_options()?);
+        let (destination, borrowed) = client.memory.borrow_for_read(data.raw_slice(size)?)?;
+        let (client, is_registered, release_flag) = (
             Arc::clone(client),
             borrowed.is_registered(),
-            borrowed.back(),
+            borrowed.release_flag(),
         );
-        let call = async move {
-            let response = read(
+        let future = async move {
+            let response = read_object(
                 &client,
                 &object_name,
                 destination,
                 &options,
                 is_registered,
-                &released,
+                &release_flag,
             )
             .await?;
-            object.set(|| shown(&response.object, response.range, &response.served.carrier));
+            object.set(|| object_view(&response.object, response.range, &response.served.carrier));
             Ok(())
         };
         Ok(Work {
-            call,
-            borrowed: Some(borrowed),
-            changes: false,
+            future,
+            borrowed_memory: Some(borrowed),
+            is_mutating: false,
         })
     })
 }
@@ -161,18 +163,21 @@ extern "C" fn tenfour_put_object(
     client: Handle<Client>,
     bucket: CStrPtr,
     key: CStrPtr,
-    data: Data,
+    data: DataPtr,
     size: usize,
-    options: In<CPutOptions>,
+    options: OptionsPtr<CPutOptions>,
     object: OutPtr<ViewPtr<ObjectView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (bucket, key) = (bucket.required("bucket")?, key.required("key")?);
-        let options = options.read()?.options()?;
-        let (body, borrowed) = client.memory.borrow_for_write(data.place(size)?)?;
+    run_call(client.required("client"), &call, |client| {
+        let (bucket, key) = (
+            bucket.to_required_string("bucket")?,
+            key.to_required_string("key")?,
+        );
+        let options = options.read()?.to_sdk_options()?;
+        let (body, borrowed) = client.memory.borrow_for_write(data.raw_slice(size)?)?;
         let sdk = client.sdk.clone();
-        let call = async move {
+        let future = async move {
             let (info, version) = match &body {
                 WriteSource::Host(bytes) => sdk.put_version(&bucket, &key, bytes, &options).await?,
                 WriteSource::Device(region) => {
@@ -180,13 +185,15 @@ extern "C" fn tenfour_put_object(
                 }
             };
             let etag = info.etag.to_string();
-            object.set(|| stored(size as u64, &etag, version.as_deref(), &info.served.carrier));
+            object.set(|| {
+                stored_object_view(size as u64, &etag, version.as_deref(), &info.served.carrier)
+            });
             Ok(())
         };
         Ok(Work {
-            call,
-            borrowed: Some(borrowed),
-            changes: true,
+            future,
+            borrowed_memory: Some(borrowed),
+            is_mutating: true,
         })
     })
 }
@@ -196,21 +203,21 @@ extern "C" fn tenfour_head_object(
     client: Handle<Client>,
     bucket: CStrPtr,
     key: CStrPtr,
-    options: In<CGetOptions>,
+    options: OptionsPtr<CGetOptions>,
     object: OutPtr<ViewPtr<ObjectView>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
+    run_call(client.required("client"), &call, |client| {
         let options = options.read()?;
         let (ObjectName { bucket, key }, options) =
-            (options.named(bucket, key)?, options.options()?);
+            (options.object_name(bucket, key)?, options.to_sdk_options()?);
         let sdk = client.sdk.clone();
-        let call = async move {
+        let future = async move {
             let head = sdk.head_object(&bucket, &key, &options).await?;
-            object.set(|| shown(&head.object, head.range, &head.served.carrier));
+            object.set(|| object_view(&head.object, head.range, &head.served.carrier));
             Ok(())
         };
-        Ok(Work::without_memory(call, false))
+        Ok(Work::without_memory(future, false))
     })
 }
 
@@ -219,18 +226,21 @@ extern "C" fn tenfour_delete_object(
     client: Handle<Client>,
     bucket: CStrPtr,
     key: CStrPtr,
-    options: In<CDeleteOptions>,
+    options: OptionsPtr<CDeleteOptions>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (bucket, key) = (bucket.required("bucket")?, key.required("key")?);
-        let (version, precondition) = options.read()?.options()?;
+    run_call(client.required("client"), &call, |client| {
+        let (bucket, key) = (
+            bucket.to_required_string("bucket")?,
+            key.to_required_string("key")?,
+        );
+        let (version, precondition) = options.read()?.to_sdk_options()?;
         let sdk = client.sdk.clone();
-        let call = async move {
+        let future = async move {
             sdk.delete_version(&bucket, &key, version.as_deref(), &precondition)
                 .await?;
             Ok(())
         };
-        Ok(Work::without_memory(call, true))
+        Ok(Work::without_memory(future, true))
     })
 }

@@ -5,7 +5,7 @@
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
-use crate::raw::{Array, CStrPtr, Options};
+use crate::raw::{ArrayPtr, CStrPtr, Options};
 use std::time::Duration;
 use tenfour_client::native::{
     ClientConfig, Conditions, CustomerKey, ETag, Endpoint, From, GetOptions, Headers, ListOptions,
@@ -21,7 +21,7 @@ const POOL_BYTES_MIN: usize = 64 << 10;
 #[derive(Clone, Copy)]
 pub struct CClientOptions {
     struct_size: usize,
-    endpoints: Array<CStrPtr>,
+    endpoints: ArrayPtr<CStrPtr>,
     http: CStrPtr,
     access_key: CStrPtr,
     secret_key: CStrPtr,
@@ -34,7 +34,7 @@ pub struct CClientOptions {
     attempts: u32,
     overwrite: u8,
     wire_encryption: CStrPtr,
-    customer_key: Array<[u8; 32]>,
+    customer_key: ArrayPtr<[u8; 32]>,
 }
 
 // SAFETY: the layout matches the header, and all-zero bytes are valid integers and NULL pointers.
@@ -53,7 +53,7 @@ struct Header {
 #[derive(Clone, Copy)]
 pub struct CPutOptions {
     struct_size: usize,
-    headers: Array<Header>,
+    headers: ArrayPtr<Header>,
     headers_count: usize,
     if_match: CStrPtr,
     only_if_absent: u8,
@@ -111,26 +111,26 @@ fn env_var(name: &str) -> Option<String> {
 }
 
 fn credential_or_env(
-    explicit: Option<String>,
+    explicit_value: Option<String>,
     name: &str,
     env_name: &str,
 ) -> Result<String, CallError> {
-    explicit.or_else(|| env_var(env_name)).ok_or_else(|| {
-        CallError::argument(format!("{name} is required: pass it, or set {env_name}"))
+    explicit_value.or_else(|| env_var(env_name)).ok_or_else(|| {
+        CallError::invalid_argument(format!("{name} is required: pass it, or set {env_name}"))
     })
 }
 
 impl CClientOptions {
     /// Builds the SDK's configuration. Credentials and region default to the AWS environment
     /// variables.
-    pub fn config(self) -> Result<ClientConfig, CallError> {
-        let explicit_access_key = self.access_key.optional("access_key")?;
-        let token = self.session_token.optional("session_token")?;
+    pub fn to_config(self) -> Result<ClientConfig, CallError> {
+        let explicit_access_key = self.access_key.to_optional_string("access_key")?;
+        let token = self.session_token.to_optional_string("session_token")?;
         let token = token
             .or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit_access_key.is_none()));
         let access_key = credential_or_env(explicit_access_key, "access_key", "AWS_ACCESS_KEY_ID")?;
         let secret_key = credential_or_env(
-            self.secret_key.optional("secret_key")?,
+            self.secret_key.to_optional_string("secret_key")?,
             "secret_key",
             "AWS_SECRET_ACCESS_KEY",
         )?;
@@ -138,18 +138,18 @@ impl CClientOptions {
             session_token: token,
             ..ClientConfig::new(&access_key, &secret_key)
         };
-        let endpoint = |text: &String| {
+        let parse_endpoint = |text: &String| {
             text.parse::<Endpoint>()
-                .map_err(|error| CallError::argument(error.to_string()))
+                .map_err(|error| CallError::invalid_argument(error.to_string()))
         };
         config.endpoints = self
             .endpoints
             .to_strings("endpoints")?
             .iter()
-            .map(endpoint)
+            .map(parse_endpoint)
             .collect::<Result<_, _>>()?;
-        config.fallback_http = self.http.optional("http")?;
-        let region = self.region.optional("region")?;
+        config.fallback_http = self.http.to_optional_string("http")?;
+        let region = self.region.to_optional_string("region")?;
         let region = region
             .or_else(|| env_var("AWS_REGION"))
             .or_else(|| env_var("AWS_DEFAULT_REGION"));
@@ -158,7 +158,7 @@ impl CClientOptions {
             0 => {}
             POOL_BYTES_MIN.. => config.pool_bytes = self.pool_bytes,
             bytes => {
-                return Err(CallError::argument(format!(
+                return Err(CallError::invalid_argument(format!(
                     "pool_bytes is {bytes}, but must be at least {POOL_BYTES_MIN}"
                 )));
             }
@@ -174,49 +174,55 @@ impl CClientOptions {
         if self.attempts > 0 {
             config.retry.attempts_max = self.attempts;
         }
-        if let Some(text) = self.wire_encryption.optional("wire_encryption")? {
-            config.encryption = text
-                .parse()
-                .map_err(|error| CallError::argument(format!("wire_encryption: {error}")))?;
+        if let Some(text) = self.wire_encryption.to_optional_string("wire_encryption")? {
+            config.encryption = text.parse().map_err(|error| {
+                CallError::invalid_argument(format!("wire_encryption: {error}"))
+            })?;
         }
         config.customer_key = self.customer_key.first().map(CustomerKey);
         Ok(config)
     }
 }
 
-fn etag(text: &str) -> Result<ETag, CallError> {
-    parse_etag(text).ok_or_else(|| CallError::argument(format!("invalid ETag {text:?}")))
+fn parse_etag_argument(text: &str) -> Result<ETag, CallError> {
+    parse_etag(text).ok_or_else(|| CallError::invalid_argument(format!("invalid ETag {text:?}")))
 }
 
-fn precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precondition, CallError> {
-    match (if_match.optional("if_match")?.as_deref(), only_if_absent) {
+fn parse_precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precondition, CallError> {
+    match (
+        if_match.to_optional_string("if_match")?.as_deref(),
+        only_if_absent,
+    ) {
         (None, false) => Ok(Precondition::None),
         (None, true) => Ok(Precondition::Absent),
         (Some("*"), false) => Ok(Precondition::Present),
-        (Some(text), false) => Ok(Precondition::Match(vec![etag(text)?])),
-        (Some(_), true) => Err(CallError::argument(
+        (Some(text), false) => Ok(Precondition::Match(vec![parse_etag_argument(text)?])),
+        (Some(_), true) => Err(CallError::invalid_argument(
             "if_match and only_if_absent are mutually exclusive".to_owned(),
         )),
     }
 }
 
 fn parse_etag_condition(text: CStrPtr, name: &str) -> Result<Option<Tag>, CallError> {
-    match text.optional(name)?.as_deref() {
+    match text.to_optional_string(name)?.as_deref() {
         None => Ok(None),
         Some("*") => Ok(Some(Tag::Any)),
-        Some(text) => Ok(Some(Tag::OneOf(vec![etag(text)?]))),
+        Some(text) => Ok(Some(Tag::OneOf(vec![parse_etag_argument(text)?]))),
     }
 }
 
 impl CPutOptions {
     /// Converts to the SDK's options.
-    pub fn options(self) -> Result<PutOptions, CallError> {
+    pub fn to_sdk_options(self) -> Result<PutOptions, CallError> {
         let mut headers = Vec::new();
-        for Header { name, value } in self.headers.copied(self.headers_count, "headers")? {
-            let name = name.required("header name")?;
-            headers.push((name.to_lowercase(), value.required("header value")?));
+        for Header { name, value } in self.headers.to_vec(self.headers_count, "headers")? {
+            let name = name.to_required_string("header name")?;
+            headers.push((
+                name.to_lowercase(),
+                value.to_required_string("header value")?,
+            ));
         }
-        let precondition = precondition(self.if_match, self.only_if_absent != 0)?;
+        let precondition = parse_precondition(self.if_match, self.only_if_absent != 0)?;
         Ok(PutOptions {
             headers: Headers(headers),
             precondition,
@@ -236,32 +242,39 @@ pub struct ObjectName {
 impl ObjectName {
     /// Copies the C strings.
     pub fn new(bucket: CStrPtr, object_key: CStrPtr, version: CStrPtr) -> Result<Self, CallError> {
-        let (bucket, version) = (bucket.required("bucket")?, version.optional("version_id")?);
-        let versions = version
+        let (bucket, version) = (
+            bucket.to_required_string("bucket")?,
+            version.to_optional_string("version_id")?,
+        );
+        let version_selector = version
             .as_deref()
             .map_or(VersionSelector::None, VersionSelector::Id);
         Ok(Self {
-            bucket: versions.append_to(&bucket),
-            key: object_key.required("key")?,
+            bucket: version_selector.append_to(&bucket),
+            key: object_key.to_required_string("key")?,
         })
     }
 }
 
 impl CGetOptions {
     /// Returns the requested object and version.
-    pub fn named(self, bucket: CStrPtr, object_key: CStrPtr) -> Result<ObjectName, CallError> {
+    pub fn object_name(
+        self,
+        bucket: CStrPtr,
+        object_key: CStrPtr,
+    ) -> Result<ObjectName, CallError> {
         ObjectName::new(bucket, object_key, self.version_id)
     }
 
     /// Converts to the SDK's options.
-    pub fn options(self) -> Result<GetOptions, CallError> {
+    pub fn to_sdk_options(self) -> Result<GetOptions, CallError> {
         let range = match (self.start, self.length, self.last) {
             (0, 0, 0) => Range::All,
-            (0, 0, last) => Range::Last(last),
+            (0, 0, suffix_bytes) => Range::Last(suffix_bytes),
             (start, length, 0) => {
                 let end = (length > 0).then(|| start.checked_add(length));
                 let invalid_range = || {
-                    CallError::argument(format!(
+                    CallError::invalid_argument(format!(
                         "invalid range: start {start} plus length {length} overflows"
                     ))
                 };
@@ -271,16 +284,16 @@ impl CGetOptions {
                 )
             }
             _ => {
-                return Err(CallError::argument(
+                return Err(CallError::invalid_argument(
                     "last cannot be combined with start or length".to_owned(),
                 ));
             }
         };
-        let matches = parse_etag_condition(self.if_match, "if_match")?;
-        let none_matches = parse_etag_condition(self.if_none_match, "if_none_match")?;
+        let if_match = parse_etag_condition(self.if_match, "if_match")?;
+        let if_none_match = parse_etag_condition(self.if_none_match, "if_none_match")?;
         let conditions = Conditions {
-            matches,
-            none_matches,
+            matches: if_match,
+            none_matches: if_none_match,
             ..Conditions::default()
         };
         Ok(GetOptions {
@@ -293,28 +306,34 @@ impl CGetOptions {
 
 impl CDeleteOptions {
     /// Returns the version to delete permanently, if any, and the precondition.
-    pub fn options(self) -> Result<(Option<String>, Precondition), CallError> {
+    pub fn to_sdk_options(self) -> Result<(Option<String>, Precondition), CallError> {
         Ok((
-            self.version_id.optional("version_id")?,
-            precondition(self.if_match, false)?,
+            self.version_id.to_optional_string("version_id")?,
+            parse_precondition(self.if_match, false)?,
         ))
     }
 }
 
 impl CListOptions {
     /// Converts to the SDK's options; also returns whether to list versions.
-    pub fn options(self) -> Result<(ListOptions, bool), CallError> {
-        let (token, after) = (
-            self.token.optional("token")?,
-            self.start_after.optional("start_after")?,
+    pub fn to_sdk_options(self) -> Result<(ListOptions, bool), CallError> {
+        let (token, start_after) = (
+            self.token.to_optional_string("token")?,
+            self.start_after.to_optional_string("start_after")?,
         );
-        let from = match (token, after) {
+        let list_start = match (token, start_after) {
             (Some(token), _) => From::Token(token),
             (None, Some(object_key)) => From::After(object_key),
             (None, None) => From::Start,
         };
-        let prefix = self.prefix.optional("prefix")?.unwrap_or_default();
-        let delimiter = self.delimiter.optional("delimiter")?.unwrap_or_default();
+        let prefix = self
+            .prefix
+            .to_optional_string("prefix")?
+            .unwrap_or_default();
+        let delimiter = self
+            .delimiter
+            .to_optional_string("delimiter")?
+            .unwrap_or_default();
         let limit = if self.limit == 0 {
             ListOptions::default().most
         } else {
@@ -324,7 +343,7 @@ impl CListOptions {
             ListOptions {
                 prefix,
                 delimiter,
-                from,
+                from: list_start,
                 most: limit,
             },
             self.versions != 0,

@@ -17,7 +17,7 @@ pub struct CStrPtr(*const c_char);
 
 impl CStrPtr {
     /// Copies the string; `None` if the pointer is NULL.
-    pub fn optional(self, name: &str) -> Result<Option<String>, CallError> {
+    pub fn to_optional_string(self, name: &str) -> Result<Option<String>, CallError> {
         if self.0.is_null() {
             return Ok(None);
         }
@@ -25,22 +25,23 @@ impl CStrPtr {
         let text = unsafe { CStr::from_ptr(self.0) };
         let text = text
             .to_str()
-            .map_err(|_| CallError::argument(format!("{name} is not valid UTF-8")))?;
+            .map_err(|_| CallError::invalid_argument(format!("{name} is not valid UTF-8")))?;
         Ok(Some(text.to_owned()))
     }
 
     /// Copies the string; fails if the pointer is NULL.
-    pub fn required(self, name: &str) -> Result<String, CallError> {
-        self.optional(name)?.ok_or_else(|| CallError::null(name))
+    pub fn to_required_string(self, name: &str) -> Result<String, CallError> {
+        self.to_optional_string(name)?
+            .ok_or_else(|| CallError::null_argument(name))
     }
 }
 
 /// An array of `T`, or NULL.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub struct Array<T>(*const T);
+pub struct ArrayPtr<T>(*const T);
 
-impl<T: Copy> Array<T> {
+impl<T: Copy> ArrayPtr<T> {
     /// Copies the first element; `None` if the pointer is NULL.
     pub fn first(self) -> Option<T> {
         // SAFETY: the header requires NULL or at least one element.
@@ -48,12 +49,12 @@ impl<T: Copy> Array<T> {
     }
 
     /// Copies the first `count` elements.
-    pub fn copied(self, count: usize, name: &str) -> Result<Vec<T>, CallError> {
+    pub fn to_vec(self, count: usize, name: &str) -> Result<Vec<T>, CallError> {
         if count == 0 {
             return Ok(Vec::new());
         }
         if self.0.is_null() {
-            return Err(CallError::null(name));
+            return Err(CallError::null_argument(name));
         }
         // SAFETY: the header requires `count` elements.
         Ok((0..count)
@@ -62,7 +63,7 @@ impl<T: Copy> Array<T> {
     }
 }
 
-impl Array<CStrPtr> {
+impl ArrayPtr<CStrPtr> {
     /// Copies the strings before the first NULL.
     pub fn to_strings(self, name: &str) -> Result<Vec<String>, CallError> {
         let mut strings = Vec::new();
@@ -71,8 +72,8 @@ impl Array<CStrPtr> {
         }
         loop {
             // SAFETY: the header requires a terminating NULL, which has not been reached yet.
-            let next = unsafe { *self.0.add(strings.len()) };
-            match next.optional(name)? {
+            let string_ptr = unsafe { *self.0.add(strings.len()) };
+            match string_ptr.to_optional_string(name)? {
                 Some(text) => strings.push(text),
                 None => return Ok(strings),
             }
@@ -91,29 +92,29 @@ pub unsafe trait Options: Copy {}
 /// A pointer to options, or NULL for the defaults.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub struct In<T>(*const T);
+pub struct OptionsPtr<T>(*const T);
 
-impl<T: Options> In<T> {
+impl<T: Options> OptionsPtr<T> {
     /// Copies the options. If the caller was compiled against an older header, the fields that its
     /// structure lacks are zero.
     pub fn read(self) -> Result<T, CallError> {
         let mut options = MaybeUninit::<T>::zeroed();
         if !self.0.is_null() {
             // SAFETY: the structure starts with its size.
-            let bytes = unsafe { *self.0.cast::<usize>() };
-            if !(size_of::<usize>()..=4096).contains(&bytes) {
-                return Err(CallError::argument(format!(
-                    "invalid struct_size {bytes} in the options: set it to the size of the struct"
+            let struct_size = unsafe { *self.0.cast::<usize>() };
+            if !(size_of::<usize>()..=4096).contains(&struct_size) {
+                return Err(CallError::invalid_argument(format!(
+                    "invalid struct_size {struct_size} in the options: set it to the size of the struct"
                 )));
             }
-            let copied_bytes = bytes.min(size_of::<T>());
+            let copied_bytes = struct_size.min(size_of::<T>());
             let source = self.0.cast::<u8>();
             // SAFETY: the caller's structure has `struct_size` bytes, and `options` has at least
             // `copied_bytes`.
             unsafe { source.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
             // SAFETY: as above.
-            if (copied_bytes..bytes).any(|index| unsafe { *source.add(index) } != 0) {
-                return Err(CallError::argument(
+            if (copied_bytes..struct_size).any(|index| unsafe { *source.add(index) } != 0) {
+                return Err(CallError::invalid_argument(
                     "an unknown option is set: this library is older than the header".to_owned(),
                 ));
             }
@@ -133,9 +134,9 @@ unsafe impl<T> Send for OutPtr<T> {}
 
 impl<T> OutPtr<T> {
     /// Fails if the pointer is NULL.
-    pub fn required(self, name: &str) -> Result<Self, CallError> {
+    pub fn require_non_null(self, name: &str) -> Result<Self, CallError> {
         if self.0.is_null() {
-            Err(CallError::null(name))
+            Err(CallError::null_argument(name))
         } else {
             Ok(self)
         }
@@ -162,7 +163,7 @@ impl<T> Handle<T> {
     }
 
     /// Returns a new reference to the value; `None` if the handle is NULL.
-    pub fn share(&self) -> Option<Arc<T>> {
+    pub fn clone_arc(&self) -> Option<Arc<T>> {
         if self.0.is_null() {
             return None;
         }
@@ -174,7 +175,8 @@ impl<T> Handle<T> {
 
     /// Like `clone_arc`, but fails if the handle is NULL.
     pub fn required(&self, name: &str) -> Result<Arc<T>, CallError> {
-        self.share().ok_or_else(|| CallError::null(name))
+        self.clone_arc()
+            .ok_or_else(|| CallError::null_argument(name))
     }
 
     /// Takes back C's reference.
@@ -235,7 +237,7 @@ unsafe impl Sync for UserData {}
 /// A pointer to the caller's memory, whose length is a separate argument.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub struct Data(*const c_void);
+pub struct DataPtr(*const c_void);
 
 /// A pointer to memory, with its length.
 #[derive(Clone, Copy)]
@@ -251,19 +253,19 @@ unsafe impl Send for RawSlice {}
 // SAFETY: as above.
 unsafe impl Sync for RawSlice {}
 
-impl Data {
+impl DataPtr {
     /// The NULL pointer.
     pub const NULL: Self = Self(std::ptr::null());
 
     /// Combines the pointer with a length, rejecting impossible ranges.
-    pub fn place(self, bytes: usize) -> Result<RawSlice, CallError> {
+    pub fn raw_slice(self, bytes: usize) -> Result<RawSlice, CallError> {
         let start = NonNull::new(self.0.cast_mut().cast::<u8>());
         let is_valid = bytes <= isize::MAX as usize && self.0.addr().checked_add(bytes).is_some();
         match start {
-            _ if !is_valid => Err(CallError::argument(format!(
+            _ if !is_valid => Err(CallError::invalid_argument(format!(
                 "invalid buffer: {bytes} bytes at this address exceed the address space"
             ))),
-            None if bytes > 0 => Err(CallError::argument(format!(
+            None if bytes > 0 => Err(CallError::invalid_argument(format!(
                 "data is NULL, but size is {bytes}"
             ))),
             start => Ok(RawSlice {
@@ -274,7 +276,7 @@ impl Data {
     }
 
     /// Returns the start of `slice`, for passing to C.
-    pub fn of(slice: RawSlice) -> Self {
+    pub fn from_slice(slice: RawSlice) -> Self {
         Self(slice.start.as_ptr().cast_const().cast())
     }
 }
@@ -294,13 +296,13 @@ mod tests {
     // SAFETY: all fields are integers.
     unsafe impl Options for SampleOptions {}
 
-    fn read(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
+    fn read_options(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
         let options = SampleOptions {
             struct_size,
             first: 1,
             second,
         };
-        In(&raw const options)
+        OptionsPtr(&raw const options)
             .read()
             .map(|options| (options.first, options.second))
     }
@@ -308,34 +310,37 @@ mod tests {
     #[test]
     fn options_may_be_shorter_but_not_set_unknown_fields() {
         assert_eq!(
-            In::<SampleOptions>(std::ptr::null()).read().unwrap().first,
+            OptionsPtr::<SampleOptions>(std::ptr::null())
+                .read()
+                .unwrap()
+                .first,
             0
         );
-        assert_eq!(read(24, 2).unwrap(), (1, 2));
+        assert_eq!(read_options(24, 2).unwrap(), (1, 2));
         assert_eq!(
-            read(16, 2).unwrap(),
+            read_options(16, 2).unwrap(),
             (1, 0),
             "`second` is beyond the caller's struct_size"
         );
         for invalid_size in [0, 7, 5000] {
             assert!(
-                read(invalid_size, 2)
+                read_options(invalid_size, 2)
                     .unwrap_err()
-                    .text
+                    .message
                     .contains("struct_size")
             );
         }
-        let newer = [24 + 8, 1, 2, 3_usize];
+        let newer_options = [24 + 8, 1, 2, 3_usize];
         assert!(
-            In(newer.as_ptr().cast::<SampleOptions>())
+            OptionsPtr(newer_options.as_ptr().cast::<SampleOptions>())
                 .read()
                 .unwrap_err()
-                .text
+                .message
                 .contains("older")
         );
-        let newer = [24 + 8, 1, 2, 0_usize];
+        let newer_options = [24 + 8, 1, 2, 0_usize];
         assert_eq!(
-            In(newer.as_ptr().cast::<SampleOptions>())
+            OptionsPtr(newer_options.as_ptr().cast::<SampleOptions>())
                 .read()
                 .unwrap()
                 .second,
@@ -346,13 +351,21 @@ mod tests {
     #[test]
     fn impossible_lengths_are_rejected() {
         let byte = 0_u8;
-        let data =
-            |pointer: *const u8, bytes| Data(pointer.cast()).place(bytes).map(|slice| slice.bytes);
-        assert_eq!(data(&raw const byte, 1).unwrap(), 1);
-        assert_eq!(data(std::ptr::null(), 0).unwrap(), 0);
-        assert!(data(std::ptr::null(), 1).unwrap_err().text.contains("NULL"));
+        let checked_length = |pointer: *const u8, bytes| {
+            DataPtr(pointer.cast())
+                .raw_slice(bytes)
+                .map(|slice| slice.bytes)
+        };
+        assert_eq!(checked_length(&raw const byte, 1).unwrap(), 1);
+        assert_eq!(checked_length(std::ptr::null(), 0).unwrap(), 0);
+        assert!(
+            checked_length(std::ptr::null(), 1)
+                .unwrap_err()
+                .message
+                .contains("NULL")
+        );
         for invalid_size in [usize::MAX, isize::MAX as usize + 1] {
-            assert!(data(&raw const byte, invalid_size).is_err());
+            assert!(checked_length(&raw const byte, invalid_size).is_err());
         }
     }
 
@@ -360,16 +373,16 @@ mod tests {
     fn invalid_strings_are_reported() {
         assert!(
             CStrPtr(std::ptr::null())
-                .required("bucket")
+                .to_required_string("bucket")
                 .unwrap_err()
-                .text
+                .message
                 .contains("bucket")
         );
         assert!(
             CStrPtr(c"\xff".as_ptr())
-                .optional("key")
+                .to_optional_string("key")
                 .unwrap_err()
-                .text
+                .message
                 .contains("UTF-8")
         );
         let texts = [
@@ -378,7 +391,7 @@ mod tests {
             CStrPtr(std::ptr::null()),
         ];
         assert_eq!(
-            Array(texts.as_ptr()).to_strings("endpoints").unwrap(),
+            ArrayPtr(texts.as_ptr()).to_strings("endpoints").unwrap(),
             ["a", "b"]
         );
     }

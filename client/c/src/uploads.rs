@@ -1,13 +1,13 @@
 //! Multipart uploads. The handle records the uploaded parts.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-use crate::call::{Call, Work, make};
+use crate::call::{Call, Work, run_call};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::memory::WriteSource;
 use crate::options::CPutOptions;
-use crate::raw::{CStrPtr, Data, Handle, In, OutPtr, ViewPtr};
-use crate::views::{ErrorView, ObjectView, catch_or, stored};
+use crate::raw::{CStrPtr, DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
+use crate::views::{ErrorView, ObjectView, catch_or, stored_object_view};
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_char};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ pub struct Upload {
 }
 
 impl Upload {
-    fn parts(&self) -> MutexGuard<'_, BTreeMap<u32, (NamedPart, u64)>> {
+    fn lock_parts(&self) -> MutexGuard<'_, BTreeMap<u32, (NamedPart, u64)>> {
         self.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -38,20 +38,23 @@ extern "C" fn tenfour_upload_new(
     client: Handle<Client>,
     bucket: CStrPtr,
     key: CStrPtr,
-    options: In<CPutOptions>,
+    options: OptionsPtr<CPutOptions>,
     upload: OutPtr<Handle<Upload>>,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
-    make(client.required("client"), &call, |client| {
-        let (bucket, key) = (bucket.required("bucket")?, key.required("key")?);
-        let upload = upload.required("upload")?;
+    run_call(client.required("client"), &call, |client| {
+        let (bucket, key) = (
+            bucket.to_required_string("bucket")?,
+            key.to_required_string("key")?,
+        );
+        let upload = upload.require_non_null("upload")?;
         let PutOptions {
             headers,
             precondition,
             ..
-        } = options.read()?.options()?;
+        } = options.read()?.to_sdk_options()?;
         let client = client.clone();
-        let call = async move {
+        let future = async move {
             let id = client
                 .sdk
                 .create_upload(&bucket, &key, &headers, None)
@@ -71,7 +74,7 @@ extern "C" fn tenfour_upload_new(
             });
             Ok(())
         };
-        Ok(Work::without_memory(call, true))
+        Ok(Work::without_memory(future, true))
     })
 }
 
@@ -79,12 +82,12 @@ extern "C" fn tenfour_upload_new(
 extern "C" fn tenfour_upload_part(
     upload: Handle<Upload>,
     number: u32,
-    data: Data,
+    data: DataPtr,
     size: usize,
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
-    make(
+    run_call(
         upload
             .as_ref()
             .map(|upload| upload.client.clone())
@@ -92,8 +95,8 @@ extern "C" fn tenfour_upload_part(
         &call,
         |client| {
             let upload = upload?;
-            let (body, borrowed) = client.memory.borrow_for_write(data.place(size)?)?;
-            let call = async move {
+            let (body, borrowed) = client.memory.borrow_for_write(data.raw_slice(size)?)?;
+            let future = async move {
                 let Upload {
                     client,
                     bucket,
@@ -117,13 +120,13 @@ extern "C" fn tenfour_upload_part(
                     etag: uploaded_part.etag,
                     checksum: None,
                 };
-                upload.parts().insert(number, (part, size as u64));
+                upload.lock_parts().insert(number, (part, size as u64));
                 Ok(())
             };
             Ok(Work {
-                call,
-                borrowed: Some(borrowed),
-                changes: true,
+                future,
+                borrowed_memory: Some(borrowed),
+                is_mutating: true,
             })
         },
     )
@@ -136,7 +139,7 @@ extern "C" fn tenfour_upload_complete(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
-    make(
+    run_call(
         upload
             .as_ref()
             .map(|upload| upload.client.clone())
@@ -145,13 +148,13 @@ extern "C" fn tenfour_upload_complete(
         |_| {
             let upload = upload?;
             let (parts, sizes): (Vec<NamedPart>, Vec<u64>) =
-                upload.parts().values().cloned().unzip();
+                upload.lock_parts().values().cloned().unzip();
             if parts.is_empty() {
-                return Err(CallError::argument(
+                return Err(CallError::invalid_argument(
                     "no parts were uploaded: upload at least one, or abort the upload".to_owned(),
                 ));
             }
-            let call = async move {
+            let future = async move {
                 let Upload {
                     client,
                     bucket,
@@ -166,21 +169,21 @@ extern "C" fn tenfour_upload_complete(
                     size: Some(size),
                     ..CompleteOptions::default()
                 };
-                let (completed, version) = client
+                let (completed_object, version) = client
                     .sdk
                     .complete_version(bucket, key, id, &parts, &options)
                     .await?;
                 object.set(|| {
-                    stored(
+                    stored_object_view(
                         size,
-                        &completed.etag.to_string(),
+                        &completed_object.etag.to_string(),
                         version.as_deref(),
-                        &completed.served.carrier,
+                        &completed_object.served.carrier,
                     )
                 });
                 Ok(())
             };
-            Ok(Work::without_memory(call, true))
+            Ok(Work::without_memory(future, true))
         },
     )
 }
@@ -191,7 +194,7 @@ extern "C" fn tenfour_upload_abort(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
-    make(
+    run_call(
         upload
             .as_ref()
             .map(|upload| upload.client.clone())
@@ -199,7 +202,7 @@ extern "C" fn tenfour_upload_abort(
         &call,
         |_| {
             let upload = upload?;
-            let call = async move {
+            let future = async move {
                 let Upload {
                     client,
                     bucket,
@@ -209,7 +212,7 @@ extern "C" fn tenfour_upload_abort(
                 } = &*upload;
                 Ok(client.sdk.abort_upload(bucket, key, id).await?)
             };
-            Ok(Work::without_memory(call, true))
+            Ok(Work::without_memory(future, true))
         },
     )
 }
@@ -218,7 +221,7 @@ extern "C" fn tenfour_upload_abort(
 extern "C" fn tenfour_upload_id(upload: Handle<Upload>) -> *const c_char {
     // The string lives as long as C holds the upload.
     upload
-        .share()
+        .clone_arc()
         .map_or(std::ptr::null(), |upload| upload.c_id.as_ptr())
 }
 

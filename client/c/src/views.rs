@@ -11,9 +11,9 @@ use tenfour_client::native::{Bucket, Entry, ObjectInfo, VersionEntry};
 
 /// Owns NUL-terminated strings.
 #[derive(Default)]
-pub struct Texts(Vec<Vec<u8>>);
+pub struct StringArena(Vec<Vec<u8>>);
 
-impl Texts {
+impl StringArena {
     /// Stores a copy of `text`, and returns a pointer to it.
     pub fn add(&mut self, text: &str) -> *const c_char {
         let mut bytes = Vec::with_capacity(text.len() + 1);
@@ -42,18 +42,18 @@ pub struct ErrorView {
 }
 
 impl View for ErrorView {
-    type Owner = Texts;
+    type Owner = StringArena;
 }
 
 /// Converts an error to a `tenfour_error`.
-pub fn error(call_error: &CallError) -> ViewPtr<ErrorView> {
-    let mut strings = Texts::default();
+pub fn error_view(call_error: &CallError) -> ViewPtr<ErrorView> {
+    let mut strings = StringArena::default();
     let view = ErrorView {
         kind: call_error.kind as c_int,
         is_retryable: call_error.is_retryable,
         outcome_unknown: call_error.outcome_unknown,
-        needed: call_error.needed,
-        text: strings.add(&call_error.text),
+        needed: call_error.needed_bytes,
+        text: strings.add(&call_error.message),
         code: strings.add_optional(call_error.code.as_deref()),
     };
     ViewPtr::new(view, strings)
@@ -61,17 +61,17 @@ pub fn error(call_error: &CallError) -> ViewPtr<ErrorView> {
 
 /// Runs the body of a C function. Returns NULL on success, and converts errors and panics to a
 /// `tenfour_error`.
-pub fn returned(call: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorView> {
-    match catch_unwind(AssertUnwindSafe(call)) {
+pub fn catch_errors(body: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorView> {
+    match catch_unwind(AssertUnwindSafe(body)) {
         Ok(Ok(())) => ViewPtr::NULL,
-        Ok(Err(call_error)) => error(&call_error),
-        Err(_) => error(&CallError::bug()),
+        Ok(Err(call_error)) => error_view(&call_error),
+        Err(_) => error_view(&CallError::bug()),
     }
 }
 
 /// Runs the body of a C function that cannot return an error. Returns `fallback` on a panic.
-pub fn catch_or<T>(fallback: T, call: impl FnOnce() -> T) -> T {
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or(fallback)
+pub fn catch_or<T>(fallback: T, body: impl FnOnce() -> T) -> T {
+    catch_unwind(AssertUnwindSafe(body)).unwrap_or(fallback)
 }
 
 /// Mirrors `tenfour_header` in `tenfour.h`.
@@ -96,13 +96,13 @@ pub struct ObjectView {
 }
 
 impl View for ObjectView {
-    type Owner = (Texts, Vec<HeaderView>);
+    type Owner = (StringArena, Vec<HeaderView>);
 }
 
 /// Builds the result of a GET or HEAD.
-pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPtr<ObjectView> {
-    let mut strings = Texts::default();
-    let header = |(name, value): &(String, String)| HeaderView {
+pub fn object_view(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPtr<ObjectView> {
+    let mut strings = StringArena::default();
+    let to_header_view = |(name, value): &(String, String)| HeaderView {
         name: strings.add(name),
         value: strings.add(value),
     };
@@ -112,12 +112,12 @@ pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPt
         .0
         .iter()
         .filter(|(name, _)| name != "x-amz-version-id");
-    let headers: Vec<HeaderView> = stored_headers.map(header).collect();
+    let headers: Vec<HeaderView> = stored_headers.map(to_header_view).collect();
     let view = ObjectView {
         size: object.size,
         start: range.0,
         count: range.1.saturating_sub(range.0),
-        modified_ms: milliseconds(object.modified_ms),
+        modified_ms: to_c_millis(object.modified_ms),
         etag: strings.add(&object.etag.to_string()),
         version_id: strings.add_optional(object.version_id()),
         transport: strings.add(transport),
@@ -128,13 +128,13 @@ pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPt
 }
 
 /// Builds the result of a PUT or a completed upload.
-pub fn stored(
+pub fn stored_object_view(
     size: u64,
     etag: &str,
     version: Option<&str>,
     transport: &str,
 ) -> ViewPtr<ObjectView> {
-    let mut strings = Texts::default();
+    let mut strings = StringArena::default();
     let view = ObjectView {
         size,
         start: 0,
@@ -172,16 +172,16 @@ pub struct ListingView {
 }
 
 impl View for ListingView {
-    type Owner = (Texts, Vec<EntryView>, Vec<*const EntryView>);
+    type Owner = (StringArena, Vec<EntryView>, Vec<*const EntryView>);
 }
 
 /// Conversion to a listing entry.
 pub trait ToEntry {
     /// Builds the entry, storing its strings in `strings`.
-    fn to_entry(&self, strings: &mut Texts) -> EntryView;
+    fn to_entry(&self, strings: &mut StringArena) -> EntryView;
 }
 
-fn entry_for_key(key: &str, strings: &mut Texts) -> EntryView {
+fn entry_for_key(key: &str, strings: &mut StringArena) -> EntryView {
     EntryView {
         key: strings.add(key),
         key_length: key.len(),
@@ -196,7 +196,7 @@ fn entry_for_key(key: &str, strings: &mut Texts) -> EntryView {
 }
 
 impl ToEntry for Entry {
-    fn to_entry(&self, strings: &mut Texts) -> EntryView {
+    fn to_entry(&self, strings: &mut StringArena) -> EntryView {
         match self {
             Self::Object {
                 key,
@@ -207,7 +207,7 @@ impl ToEntry for Entry {
             } => EntryView {
                 size: *size,
                 is_latest: true,
-                modified_ms: milliseconds(*modified_ms),
+                modified_ms: to_c_millis(*modified_ms),
                 etag: strings.add(&etag.to_string()),
                 ..entry_for_key(key, strings)
             },
@@ -220,7 +220,7 @@ impl ToEntry for Entry {
 }
 
 impl ToEntry for VersionEntry {
-    fn to_entry(&self, strings: &mut Texts) -> EntryView {
+    fn to_entry(&self, strings: &mut StringArena) -> EntryView {
         match self {
             Self::Version {
                 key,
@@ -234,7 +234,7 @@ impl ToEntry for VersionEntry {
                 size: *size,
                 is_latest: *is_latest,
                 is_marker: *is_marker,
-                modified_ms: milliseconds(*modified_ms),
+                modified_ms: to_c_millis(*modified_ms),
                 etag: strings.add(&etag.to_string()),
                 version_id: strings.add(version),
                 ..entry_for_key(key, strings)
@@ -248,9 +248,9 @@ impl ToEntry for VersionEntry {
 }
 
 impl ToEntry for Bucket {
-    fn to_entry(&self, strings: &mut Texts) -> EntryView {
+    fn to_entry(&self, strings: &mut StringArena) -> EntryView {
         EntryView {
-            modified_ms: milliseconds(self.created_ms),
+            modified_ms: to_c_millis(self.created_ms),
             ..entry_for_key(&self.name, strings)
         }
     }
@@ -267,8 +267,8 @@ fn first_or_null<T>(items: &[T]) -> *const T {
 }
 
 /// Builds a listing. `next_token` is the continuation token, if there is another page.
-pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingView> {
-    let mut strings = Texts::default();
+pub fn listing_view(items: &[impl ToEntry], next_token: Option<&str>) -> ViewPtr<ListingView> {
+    let mut strings = StringArena::default();
     let entries: Vec<EntryView> = items
         .iter()
         .map(|entry| entry.to_entry(&mut strings))
@@ -277,12 +277,12 @@ pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingVie
     let view = ListingView {
         entries: first_or_null(&pointers),
         count: pointers.len(),
-        next: strings.add_optional(next),
+        next: strings.add_optional(next_token),
     };
     ViewPtr::new(view, (strings, entries, pointers))
 }
 
-fn milliseconds(unix_ms: u64) -> i64 {
+fn to_c_millis(unix_ms: u64) -> i64 {
     i64::try_from(unix_ms).unwrap_or(i64::MAX)
 }
 

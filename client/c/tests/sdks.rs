@@ -16,21 +16,21 @@ fn sdks_work_over_every_transport() {
         .parent()
         .unwrap()
         .to_path_buf();
-    let program = build_dir.parent().unwrap().join("tenfour");
+    let binary_path = build_dir.parent().unwrap().join("tenfour");
     assert!(
-        program.is_file(),
+        binary_path.is_file(),
         "{} is missing: cargo test --workspace builds it",
-        program.display()
+        binary_path.display()
     );
-    let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut checks = Command::new("python3");
-    checks
-        .arg(client.join("tests/check_sdks.py"))
+    let client_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut command = Command::new("python3");
+    command
+        .arg(client_dir.join("tests/check_sdks.py"))
         .arg("--tenfour")
-        .arg(program)
+        .arg(binary_path)
         .arg("--build")
         .arg(&build_dir);
-    let output = checks.output().unwrap();
+    let output = command.output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{}", output.status);

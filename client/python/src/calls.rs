@@ -27,7 +27,7 @@ pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
 /// Error code that the client itself generates for a buffer that is too small.
-pub const TOO_SMALL: &str = "BufferTooSmall";
+pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
 /// A client's connection, runtime and registration cache.
 pub struct ClientCore {
@@ -45,7 +45,7 @@ pub struct ClientCore {
 }
 
 /// The source or destination memory of a call, validated and ready for use.
-pub enum Destination {
+pub enum ResolvedMemory {
     Host(PythonMemory),
     Device(DeviceRegion),
 }
@@ -65,11 +65,11 @@ impl ReadRequest<'_> {
             (0, None) => Range::All,
             (start, stop) => Range::From(start, stop),
         };
-        let matches = self.etag.map(|etag| Tag::OneOf(vec![etag]));
+        let if_match = self.etag.map(|etag| Tag::OneOf(vec![etag]));
         GetOptions {
             range,
             conditions: Conditions {
-                matches,
+                matches: if_match,
                 ..Conditions::default()
             },
             if_range: None,
@@ -90,7 +90,7 @@ impl ClientCore {
     pub fn connect(
         py: Python<'_>,
         config: ClientConfig,
-        zero_copy_from: usize,
+        zero_copy_min_bytes: usize,
         cache_bytes: usize,
         part_bytes: usize,
     ) -> PyResult<Self> {
@@ -103,9 +103,9 @@ impl ClientCore {
         let client = wait_on(py, runtime.handle(), || Client::connect(config))?
             .map_err(|error| errors::to_exception(py, &error))?;
         let registrations = RegistrationCache::new(cache_bytes);
-        let weak = Arc::downgrade(&registrations);
+        let weak_registrations = Arc::downgrade(&registrations);
         runtime.spawn(async move {
-            while let Some(registrations) = weak.upgrade() {
+            while let Some(registrations) = weak_registrations.upgrade() {
                 registrations.evict_idle();
                 drop(registrations);
                 tokio::time::sleep(IDLE_TIMEOUT / 4).await;
@@ -116,7 +116,7 @@ impl ClientCore {
         Ok(Self {
             client,
             registrations,
-            zero_copy_min_bytes: zero_copy_from,
+            zero_copy_min_bytes,
             part_bytes,
             copied_bytes,
             runtime_handle,
@@ -158,13 +158,13 @@ impl ClientCore {
 
     /// Validates device memory with the GPU driver, and waits until it is ready. Host memory is
     /// returned unchanged.
-    pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<Destination> {
+    pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<ResolvedMemory> {
         match memory {
-            Memory::Host(memory) => Ok(Destination::Host(memory)),
+            Memory::Host(memory) => Ok(ResolvedMemory::Host(memory)),
             Memory::Device(array) => {
                 let region = py.detach(|| self.client.adopt_device(array));
                 region
-                    .map(Destination::Device)
+                    .map(ResolvedMemory::Device)
                     .map_err(|error| PyBufferError::new_err(error.to_string()))
             }
         }
@@ -180,23 +180,23 @@ impl ClientCore {
         options: &PutOptions,
     ) -> PyResult<(Stored, Option<String>)> {
         let upload = Upload::new(&self.client, bucket, key);
-        let destination = self.resolve_memory(py, memory)?;
-        let stored = self.wait(py, || async {
-            let body = match destination {
-                Destination::Host(memory) => Body::Host(self.prepare_body(memory).await?),
-                Destination::Device(region) => Body::Device(region),
+        let resolved_memory = self.resolve_memory(py, memory)?;
+        let result = self.wait(py, || async {
+            let body = match resolved_memory {
+                ResolvedMemory::Host(memory) => Body::Host(self.prepare_body(memory).await?),
+                ResolvedMemory::Device(region) => Body::Device(region),
             };
             if body.len() > self.part_bytes {
                 return upload.store(&body, options, self.part_bytes).await;
             }
             body.store(&self.client, (bucket, key), options).await
         });
-        if stored.is_err() {
+        if result.is_err() {
             // Ignore an error from the abort: the original error is more useful. The abort can be
             // interrupted too.
             drop(self.wait_for_result(py, || upload.abort())?);
         }
-        stored
+        result
     }
 
     async fn prepare_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
@@ -219,7 +219,7 @@ impl ClientCore {
     pub async fn read_first_chunk(
         &self,
         request: &ReadRequest<'_>,
-    ) -> Result<(Buffer, ObjectRead), Error> {
+    ) -> Result<(Buffer, ReadResult), Error> {
         let ReadRequest {
             bucket,
             key,
@@ -237,34 +237,34 @@ impl ClientCore {
             stop,
             etag,
         };
-        let (buffer, got) = self
+        let (buffer, result) = self
             .client
             .get_object(bucket, key, buffer, &first_request.options())
             .await;
-        match (got, buffer) {
-            (Ok(got), Some(buffer)) => {
-                self.record_copy(got.bytes);
-                Ok((buffer, got.into()))
+        match (result, buffer) {
+            (Ok(response), Some(buffer)) => {
+                self.record_copy(response.bytes);
+                Ok((buffer, response.into()))
             }
             // Any range of an empty object is invalid.
             (Err(Error::Refused(rejection)), Some(buffer))
                 if rejection.code == "InvalidRange" && start == 0 =>
             {
-                let head = ReadRequest {
+                let head_request = ReadRequest {
                     stop: None,
                     ..first_request
                 };
                 let head = self
                     .client
-                    .head_object(bucket, key, &head.options())
+                    .head_object(bucket, key, &head_request.options())
                     .await?;
                 match head.object.size {
                     0 => Ok((
                         buffer,
-                        ObjectRead {
+                        ReadResult {
                             object: head.object,
                             range: (0, 0),
-                            served: head.served,
+                            transport_info: head.served,
                         },
                     )),
                     _ => Err(Error::Refused(rejection)),
@@ -280,14 +280,14 @@ impl ClientCore {
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
-        part: std::ops::Range<usize>,
+        range: std::ops::Range<usize>,
     ) -> Result<Option<Got>, Error> {
         let ReadRequest {
             bucket, key, etag, ..
         } = *request;
-        let (mut start, mut last) = (request.start, None);
-        for chunk_offset in part.clone().step_by(GET_BYTES_MAX) {
-            let end = part.end.min(chunk_offset + GET_BYTES_MAX);
+        let (mut start, mut last_response) = (request.start, None);
+        for chunk_offset in range.clone().step_by(GET_BYTES_MAX) {
+            let end = range.end.min(chunk_offset + GET_BYTES_MAX);
             let stop = start + (end - chunk_offset) as u64;
             let chunk = ReadRequest {
                 bucket,
@@ -297,39 +297,42 @@ impl ClientCore {
                 etag,
             };
             let destination = writable_slice(region, chunk_offset..end)?;
-            let got = self
+            let response = self
                 .client
                 .get_object(bucket, key, destination, &chunk.options())
                 .await
                 .1?;
-            if got.bytes != end - chunk_offset {
+            if response.bytes != end - chunk_offset {
                 return Err(Error::Broken);
             }
-            (start, last) = (stop, Some(got));
+            (start, last_response) = (stop, Some(response));
         }
-        Ok(last)
+        Ok(last_response)
     }
 
     /// Reads the requested range into the start of the caller's memory.
     pub async fn read_into(
         &self,
         request: &ReadRequest<'_>,
-        destination: Destination,
-    ) -> Result<(usize, ObjectRead), Error> {
-        let (capacity, read) = match destination {
-            Destination::Host(memory) => {
+        destination: ResolvedMemory,
+    ) -> Result<(usize, ReadResult), Error> {
+        let (capacity, result) = match destination {
+            ResolvedMemory::Host(memory) => {
                 (memory.bytes(), self.read_into_host(request, memory).await)
             }
-            Destination::Device(region) => {
+            ResolvedMemory::Device(region) => {
                 let ReadRequest { bucket, key, .. } = *request;
-                let got = self
+                let get_result = self
                     .client
                     .get_to_device(bucket, key, &region, &request.options())
                     .await;
-                (region.len(), got.map(|got| (got.bytes, got.into())))
+                (
+                    region.len(),
+                    get_result.map(|response| (response.bytes, response.into())),
+                )
             }
         };
-        match read {
+        match result {
             // One cause of `InvalidRequest` is a range that does not fit in the buffer.
             Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
                 let head = self
@@ -343,7 +346,7 @@ impl ClientCore {
                     error
                 }))
             }
-            read => read,
+            result => result,
         }
     }
 
@@ -351,7 +354,7 @@ impl ClientCore {
         &self,
         request: &ReadRequest<'_>,
         memory: PythonMemory,
-    ) -> Result<(usize, ObjectRead), Error> {
+    ) -> Result<(usize, ReadResult), Error> {
         let capacity = memory.bytes();
         let uses_rdma_device = self.uses_rdma_device().await?;
         let RegionSlice { region, offset } =
@@ -369,28 +372,29 @@ impl ClientCore {
         }
         let host_buffer = writable_slice(&region, offset..offset + capacity)?;
         if uses_rdma_device && capacity < self.zero_copy_min_bytes {
-            let (buffer, got) = self.get(request, self.client.buffer(capacity).await?).await;
-            let (got, buffer) = (got?, buffer.ok_or(Error::Broken)?);
+            let (buffer, result) = self.get(request, self.client.buffer(capacity).await?).await;
+            let (response, buffer) = (result?, buffer.ok_or(Error::Broken)?);
             let mut host_buffer = host_buffer;
-            if let (Some(destination), Some(bytes)) =
-                (host_buffer.get_mut(..got.bytes), buffer.get(..got.bytes))
-            {
+            if let (Some(destination), Some(bytes)) = (
+                host_buffer.get_mut(..response.bytes),
+                buffer.get(..response.bytes),
+            ) {
                 destination.copy_from_slice(bytes);
             }
-            self.record_copy(got.bytes);
-            return Ok((got.bytes, got.into()));
+            self.record_copy(response.bytes);
+            return Ok((response.bytes, response.into()));
         }
-        let got = self.get(request, host_buffer).await.1?;
-        Ok((got.bytes, got.into()))
+        let response = self.get(request, host_buffer).await.1?;
+        Ok((response.bytes, response.into()))
     }
 
     async fn get(
         &self,
         request: &ReadRequest<'_>,
-        into: Buffer,
+        destination: Buffer,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         self.client
-            .get_object(request.bucket, request.key, into, &request.options())
+            .get_object(request.bucket, request.key, destination, &request.options())
             .await
     }
 
@@ -399,12 +403,12 @@ impl ClientCore {
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
-        part: std::ops::Range<usize>,
-    ) -> Result<(usize, ObjectRead), Error> {
+        range: std::ops::Range<usize>,
+    ) -> Result<(usize, ReadResult), Error> {
         for attempt in READ_ATTEMPTS {
-            match self.read_version(request, region, part.clone()).await {
+            match self.read_version(request, region, range.clone()).await {
                 Err(error) if request.is_replaced(&error, attempt) => {}
-                read => return read,
+                result => return result,
             }
         }
         Err(Error::Broken)
@@ -415,8 +419,8 @@ impl ClientCore {
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
-        part: std::ops::Range<usize>,
-    ) -> Result<(usize, ObjectRead), Error> {
+        range: std::ops::Range<usize>,
+    ) -> Result<(usize, ReadResult), Error> {
         let ReadRequest { bucket, key, .. } = *request;
         let head = self
             .client
@@ -425,9 +429,9 @@ impl ClientCore {
         let bytes = head.range.1.saturating_sub(head.range.0);
         let count = usize::try_from(bytes)
             .ok()
-            .filter(|count| *count <= part.len());
+            .filter(|count| *count <= range.len());
         let count =
-            count.ok_or_else(|| Error::Refused(buffer_too_small_error(bytes, part.len())))?;
+            count.ok_or_else(|| Error::Refused(buffer_too_small_error(bytes, range.len())))?;
         let pinned_request = ReadRequest {
             bucket,
             key,
@@ -435,14 +439,14 @@ impl ClientCore {
             stop: None,
             etag: Some(head.object.etag),
         };
-        self.read_exact_into(&pinned_request, region, part.start..part.start + count)
+        self.read_exact_into(&pinned_request, region, range.start..range.start + count)
             .await?;
         Ok((
             count,
-            ObjectRead {
+            ReadResult {
                 object: head.object,
                 range: head.range,
-                served: head.served,
+                transport_info: head.served,
             },
         ))
     }
@@ -478,14 +482,14 @@ impl ClientCore {
 
     /// Closes the connection gracefully and stops the threads. Blocks.
     pub fn close(mut self) {
-        let shutdown = self.shutdown();
+        let shutdown = self.take_shutdown();
         drop(self);
         if let Some(shutdown) = shutdown {
             shutdown.run();
         }
     }
 
-    fn shutdown(&mut self) -> Option<Shutdown> {
+    fn take_shutdown(&mut self) -> Option<Shutdown> {
         let runtime = self.runtime.take()?;
         Some(Shutdown {
             client: self.client.clone(),
@@ -499,7 +503,7 @@ impl Drop for ClientCore {
     /// Shuts down on a separate thread, since the dropping thread may hold the GIL and must not
     /// block.
     fn drop(&mut self) {
-        let Some(shutdown) = self.shutdown() else {
+        let Some(shutdown) = self.take_shutdown() else {
             return;
         };
         // If spawning fails, the client is simply dropped, and the gateway sees the socket close.
@@ -512,25 +516,25 @@ impl Drop for ClientCore {
 }
 
 /// An object's metadata, and the range that was read.
-pub struct ObjectRead {
+pub struct ReadResult {
     pub object: ObjectInfo,
     pub range: (u64, u64),
-    pub served: tenfour_client::native::Served,
+    pub transport_info: tenfour_client::native::Served,
 }
 
-impl ObjectRead {
+impl ReadResult {
     /// Returns the number of bytes read.
     pub fn bytes(&self) -> usize {
         usize::try_from(self.range.1.saturating_sub(self.range.0)).unwrap_or(usize::MAX)
     }
 }
 
-impl From<Got> for ObjectRead {
-    fn from(got: Got) -> Self {
+impl From<Got> for ReadResult {
+    fn from(response: Got) -> Self {
         Self {
-            object: got.object,
-            range: got.range,
-            served: got.served,
+            object: response.object,
+            range: response.range,
+            transport_info: response.served,
         }
     }
 }
@@ -541,7 +545,7 @@ fn buffer_too_small_error(bytes: u64, capacity: usize) -> Refusal {
          larger buffer or request a range"
     );
     Refusal {
-        code: TOO_SMALL.to_owned(),
+        code: BUFFER_TOO_SMALL.to_owned(),
         message,
         retry: Retry::Never,
     }

@@ -2,7 +2,7 @@
 //! wraps in named types.
 
 use crate::calls::{
-    ClientCore, INITIAL_READ_BYTES, ObjectRead, READ_ATTEMPTS, ReadRequest, TOO_SMALL,
+    BUFFER_TOO_SMALL, ClientCore, INITIAL_READ_BYTES, READ_ATTEMPTS, ReadRequest, ReadResult,
 };
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, writable_slice};
@@ -33,13 +33,13 @@ type ObjectInfoTuple = (
 );
 /// One page of an object listing: objects (key, size, ETag, modification time in Unix ms), common
 /// prefixes, and the continuation token.
-type Page = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
+type ObjectPage = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
 /// One object version: version id, whether it is the latest, whether it is a delete marker, size,
 /// ETag, and modification time (Unix ms).
-type Version = (String, bool, bool, u64, String, u64);
+type VersionTuple = (String, bool, bool, u64, String, u64);
 /// One page of a version listing: entries (a key with a version, or a common prefix without one),
 /// and the continuation token.
-type VersionPage = (Vec<(String, Option<Version>)>, Option<String>);
+type VersionPage = (Vec<(String, Option<VersionTuple>)>, Option<String>);
 
 /// A client. Its methods may be called concurrently from any number of threads.
 #[pyclass(frozen, module = "tenfour._native")]
@@ -90,8 +90,8 @@ impl NativeClient {
             session_token,
             ..ClientConfig::new(access_key, secret_key)
         };
-        let parse = |text: &String| text.parse::<Endpoint>();
-        let endpoints: Result<Vec<Endpoint>, _> = endpoints.iter().map(parse).collect();
+        let parse_endpoint = |text: &String| text.parse::<Endpoint>();
+        let endpoints: Result<Vec<Endpoint>, _> = endpoints.iter().map(parse_endpoint).collect();
         config.endpoints = endpoints.map_err(|error| PyValueError::new_err(error.to_string()))?;
         (config.fallback_http, config.region, config.pool_bytes) = (http, region, pool_bytes);
         config.tunables.traffic_class = traffic_class;
@@ -130,7 +130,7 @@ impl NativeClient {
             (None, false) => Precondition::None,
             (None, true) => Precondition::Absent,
             (Some("*"), false) => Precondition::Present,
-            (Some(text), false) => Precondition::Match(vec![etag(text)?]),
+            (Some(text), false) => Precondition::Match(vec![parse_etag_argument(text)?]),
             (Some(_), true) => {
                 return Err(PyValueError::new_err(
                     "if_match and only_if_absent are mutually exclusive",
@@ -154,11 +154,11 @@ impl NativeClient {
             mode,
             ..PutOptions::default()
         };
-        let (stored, version) = core.put(py, bucket, key, memory, &options)?;
+        let (put_result, version) = core.put(py, bucket, key, memory, &options)?;
         Ok((
-            stored.etag.to_string(),
-            stored.served.carrier,
-            stored.served.fabric,
+            put_result.etag.to_string(),
+            put_result.served.carrier,
+            put_result.served.fabric,
             version,
         ))
     }
@@ -177,7 +177,7 @@ impl NativeClient {
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let core = self.core(py)?;
         let bucket = &versioned_bucket(bucket, version);
-        let etag = if_match.map(etag).transpose()?;
+        let etag = if_match.map(parse_etag_argument).transpose()?;
         let request = ReadRequest {
             bucket,
             key,
@@ -186,28 +186,33 @@ impl NativeClient {
             etag,
         };
         for attempt in READ_ATTEMPTS {
-            let (buffer, read) = core.wait(py, || core.read_first_chunk(&request))?;
-            let first = buffer.get(..read.bytes()).unwrap_or_default();
-            let end = stop.map_or(read.object.size, |stop| stop.min(read.object.size));
+            let (buffer, read_result) = core.wait(py, || core.read_first_chunk(&request))?;
+            let first_chunk = buffer.get(..read_result.bytes()).unwrap_or_default();
+            let end = stop.map_or(read_result.object.size, |stop| {
+                stop.min(read_result.object.size)
+            });
             let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-            if first.len() >= count {
-                return Ok((PyBytes::new(py, first).unbind(), to_info_tuple(read)));
+            if first_chunk.len() >= count {
+                return Ok((
+                    PyBytes::new(py, first_chunk).unbind(),
+                    to_info_tuple(read_result),
+                ));
             }
             let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
             let region = core.client.adopt(memory);
             let to_exception = |error: Error| errors::to_exception(py, &error);
-            writable_slice(&region, 0..first.len())
+            writable_slice(&region, 0..first_chunk.len())
                 .map_err(to_exception)?
-                .copy_from_slice(first);
-            let rest_start = start + first.len() as u64;
-            let rest = ReadRequest {
+                .copy_from_slice(first_chunk);
+            let rest_start = start + first_chunk.len() as u64;
+            let rest_request = ReadRequest {
                 start: rest_start,
                 stop: None,
-                etag: Some(read.object.etag),
+                etag: Some(read_result.object.etag),
                 ..request
             };
             let fill_result = core.wait_for_result(py, || {
-                core.read_exact_into(&rest, &region, first.len()..count)
+                core.read_exact_into(&rest_request, &region, first_chunk.len()..count)
             });
             // Deregistering memory from a device is slow, so release the GIL.
             py.detach(move || drop(region));
@@ -215,9 +220,9 @@ impl NativeClient {
                 Ok(_) => {
                     return Ok((
                         bytes,
-                        to_info_tuple(ObjectRead {
+                        to_info_tuple(ReadResult {
                             range: (start, end),
-                            ..read
+                            ..read_result
                         }),
                     ));
                 }
@@ -245,9 +250,12 @@ impl NativeClient {
             stop: None,
             etag: None,
         };
-        let (buffer, read) = core.wait(py, || core.read_first_chunk(&request))?;
-        let first = buffer.get(..read.bytes()).unwrap_or_default();
-        Ok((PyBytes::new(py, first).unbind(), to_info_tuple(read)))
+        let (buffer, read_result) = core.wait(py, || core.read_first_chunk(&request))?;
+        let first_chunk = buffer.get(..read_result.bytes()).unwrap_or_default();
+        Ok((
+            PyBytes::new(py, first_chunk).unbind(),
+            to_info_tuple(read_result),
+        ))
     }
 
     /// Reads an object, or a range of it, into the start of `buffer`. Returns the byte count and
@@ -271,13 +279,13 @@ impl NativeClient {
             key,
             start,
             stop,
-            etag: if_match.map(etag).transpose()?,
+            etag: if_match.map(parse_etag_argument).transpose()?,
         };
-        let destination = core.resolve_memory(py, Memory::writable(buffer)?)?;
+        let destination = core.resolve_memory(py, Memory::from_writable_object(buffer)?)?;
         match core.wait_or_disconnect(py, || core.read_into(&request, destination))? {
-            Ok((count, read)) => Ok((count, to_info_tuple(read))),
-            Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => Err(
-                errors::exception(py, TOO_SMALL, &rejection.message, None, false),
+            Ok((count, read_result)) => Ok((count, to_info_tuple(read_result))),
+            Err(Error::Refused(rejection)) if rejection.code == BUFFER_TOO_SMALL => Err(
+                errors::exception(py, BUFFER_TOO_SMALL, &rejection.message, None, false),
             ),
             Err(error) => Err(errors::to_exception(py, &error)),
         }
@@ -295,10 +303,10 @@ impl NativeClient {
         let bucket = &versioned_bucket(bucket, version);
         let options = GetOptions::default();
         let head = core.wait(py, || core.client.head_object(bucket, key, &options))?;
-        Ok(to_info_tuple(ObjectRead {
+        Ok(to_info_tuple(ReadResult {
             object: head.object,
             range: head.range,
-            served: head.served,
+            transport_info: head.served,
         }))
     }
 
@@ -316,13 +324,13 @@ impl NativeClient {
         let precondition = match if_match {
             None => Precondition::None,
             Some("*") => Precondition::Present,
-            Some(text) => Precondition::Match(vec![etag(text)?]),
+            Some(text) => Precondition::Match(vec![parse_etag_argument(text)?]),
         };
-        let deleted = core.wait(py, || {
+        let delete_result = core.wait(py, || {
             core.client
                 .delete_version(bucket, key, version, &precondition)
         })?;
-        Ok((deleted.version_id, deleted.is_marker))
+        Ok((delete_result.version_id, delete_result.is_marker))
     }
 
     /// Lists up to `most` keys in order, from the start, after a key, or from a continuation token.
@@ -336,7 +344,7 @@ impl NativeClient {
         after: Option<String>,
         token: Option<String>,
         most: u64,
-    ) -> PyResult<Page> {
+    ) -> PyResult<ObjectPage> {
         let core = self.core(py)?;
         let options = ListOptions {
             prefix,
@@ -452,12 +460,12 @@ impl NativeClient {
     /// close. Later calls return none.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let core = self.calls.try_lock().and_then(|mut core| core.take());
-        let lifelines = core
+        let descriptors = core
             .as_ref()
             .map_or_else(Vec::new, |core| core.client.lifelines());
         // The threads belong to the parent, so the child cannot shut the client down.
         std::mem::forget(core);
-        lifelines
+        descriptors
     }
 
     /// Closes the connection. Calls in flight run to completion.
@@ -476,9 +484,9 @@ impl NativeClient {
 
 impl NativeClient {
     fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
-        let reject = |text| errors::exception(py, "InvalidRequest", text, None, false);
+        let invalid_request = |text| errors::exception(py, "InvalidRequest", text, None, false);
         if self.is_forked() {
-            return Err(reject(
+            return Err(invalid_request(
                 "this client was created before a fork: create a new one in the child, or call \
                  client.in_this_process()",
             ));
@@ -486,7 +494,7 @@ impl NativeClient {
         self.calls
             .lock()
             .clone()
-            .ok_or_else(|| reject("this client is closed"))
+            .ok_or_else(|| invalid_request("this client is closed"))
     }
 
     fn is_forked(&self) -> bool {
@@ -510,20 +518,20 @@ fn versioned_bucket(bucket: &str, version: Option<&str>) -> String {
         .append_to(bucket)
 }
 
-fn list_start(token: Option<String>, after: Option<String>) -> ListFrom {
-    match (token, after) {
+fn list_start(token: Option<String>, start_after: Option<String>) -> ListFrom {
+    match (token, start_after) {
         (Some(token), _) => ListFrom::Token(token),
         (None, Some(key)) => ListFrom::After(key),
         (None, None) => ListFrom::Start,
     }
 }
 
-fn to_info_tuple(read: ObjectRead) -> ObjectInfoTuple {
-    let ObjectRead {
+fn to_info_tuple(read_result: ReadResult) -> ObjectInfoTuple {
+    let ReadResult {
         object,
         range,
-        served,
-    } = read;
+        transport_info: served,
+    } = read_result;
     let etag = object.etag.to_string();
     (
         object.size,
@@ -536,7 +544,7 @@ fn to_info_tuple(read: ObjectRead) -> ObjectInfoTuple {
     )
 }
 
-fn etag(text: &str) -> PyResult<ETag> {
+fn parse_etag_argument(text: &str) -> PyResult<ETag> {
     parse_etag(text).ok_or_else(|| PyValueError::new_err(format!("invalid ETag {text:?}")))
 }
 
@@ -553,9 +561,9 @@ fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
         .map_err(|error| PyValueError::new_err(error_message(error)))
 }
 
-fn parse_timeout(number: f64) -> Result<Duration, PyErr> {
-    Duration::try_from_secs_f64(number)
+fn parse_timeout(seconds: f64) -> Result<Duration, PyErr> {
+    Duration::try_from_secs_f64(seconds)
         .ok()
-        .filter(|time| !time.is_zero())
-        .ok_or_else(|| PyValueError::new_err(format!("invalid timeout: {number} seconds")))
+        .filter(|timeout| !timeout.is_zero())
+        .ok_or_else(|| PyValueError::new_err(format!("invalid timeout: {seconds} seconds")))
 }

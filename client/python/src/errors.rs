@@ -24,7 +24,7 @@ pub fn exception(
     code: Option<&str>,
     is_retryable: bool,
 ) -> PyErr {
-    let make = || -> PyResult<PyErr> {
+    let build_exception = || -> PyResult<PyErr> {
         let class = py.import("tenfour.errors")?.getattr(class)?;
         Ok(PyErr::from_value(class.call1((
             text,
@@ -32,7 +32,7 @@ pub fn exception(
             is_retryable,
         ))?))
     };
-    make().unwrap_or_else(|error| error)
+    build_exception().unwrap_or_else(|error| error)
 }
 
 fn exception_class(error: &Error) -> &'static str {

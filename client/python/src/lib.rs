@@ -39,7 +39,10 @@ fn transports() -> Vec<(String, Option<String>)> {
     let describe = |provider: Provider| {
         (
             provider.to_string(),
-            provider.available().err().map(|reason| reason.to_string()),
+            provider
+                .check_available()
+                .err()
+                .map(|reason| reason.to_string()),
         )
     };
     [Provider::Verbs, Provider::Shm, Provider::Tcp]

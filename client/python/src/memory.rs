@@ -51,7 +51,7 @@ impl Memory {
     }
 
     /// Like `from_object`, but fails if the memory is read-only.
-    pub fn writable(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub fn from_writable_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let memory = Self::from_object(object)?;
         let is_writable = match &memory {
             Self::Host(memory) => memory.is_writable,
@@ -137,9 +137,9 @@ impl PythonMemory {
     }
 
     /// Creates a zeroed `bytes` object, which must not be exposed to Python before it is filled.
-    pub fn new_bytes(py: Python<'_>, bytes: usize) -> PyResult<(Py<PyBytes>, Self)> {
-        let length = ffi::Py_ssize_t::try_from(bytes)
-            .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {bytes} bytes")))?;
+    pub fn new_bytes(py: Python<'_>, size: usize) -> PyResult<(Py<PyBytes>, Self)> {
+        let length = ffi::Py_ssize_t::try_from(size)
+            .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {size} bytes")))?;
         // SAFETY: returns a new `bytes` object, or NULL with an exception set.
         let object = unsafe {
             Bound::from_owned_ptr_or_err(
@@ -152,13 +152,13 @@ impl PythonMemory {
         let start = unsafe { ffi::PyBytes_AsString(object.as_ptr()) };
         let memory = Self {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
-            bytes,
+            bytes: size,
             is_writable: true,
             _owner: Owner(Some(object.clone().unbind())),
         };
         py.detach(|| {
             // SAFETY: the object has `size` bytes at this address, and is not shared yet.
-            unsafe { memory.start().as_ptr().write_bytes(0, bytes) }
+            unsafe { memory.start().as_ptr().write_bytes(0, size) }
         });
         Ok((object.cast_into::<PyBytes>()?.unbind(), memory))
     }

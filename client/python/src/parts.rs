@@ -97,15 +97,15 @@ impl<'a> Upload<'a> {
             ..CompleteOptions::default()
         };
         let id = self.id.get().ok_or(Error::Broken)?;
-        let (completed, version) = client
+        let (completed_object, version) = client
             .complete_version(bucket, key, id, &parts, &complete_options)
             .await?;
-        let checksums = completed.checksum.into_iter().collect();
+        let checksums = completed_object.checksum.into_iter().collect();
         Ok((
             Stored {
-                etag: completed.etag,
+                etag: completed_object.etag,
                 checksums,
-                served: completed.served,
+                served: completed_object.served,
             },
             version,
         ))
@@ -134,7 +134,7 @@ impl<'a> Upload<'a> {
         let mut parts = Vec::new();
         for (number, start) in (1..).zip((0..body.len()).step_by(part_bytes)) {
             let range = start..body.len().min(start + part_bytes);
-            let stored = match body {
+            let stored_part = match body {
                 Body::Host(bytes) => {
                     let part = bytes.slice(range).ok_or(Error::Broken)?;
                     client
@@ -150,7 +150,7 @@ impl<'a> Upload<'a> {
             };
             parts.push(NamedPart {
                 number,
-                etag: stored.etag,
+                etag: stored_part.etag,
                 checksum: None,
             });
         }

@@ -49,7 +49,7 @@ impl RegistrationCache {
     /// Returns a cached region that contains `memory`, or else a new one, which is cached if it
     /// fits.
     pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
-        let evicted;
+        let evicted_entries;
         let slice = {
             let mut entries = self.entries.lock();
             match entries
@@ -57,7 +57,7 @@ impl RegistrationCache {
                 .position(|entry| offset_in(&entry.region, &memory).is_some())
             {
                 Some(index) => {
-                    evicted = Vec::new();
+                    evicted_entries = Vec::new();
                     let entry = entries.remove(index);
                     let slice = entry.and_then(|entry| {
                         let offset = offset_in(&entry.region, &memory)?;
@@ -75,13 +75,13 @@ impl RegistrationCache {
                 }
                 None => {
                     let region = client.adopt(memory);
-                    evicted = self.insert(&mut entries, &region);
+                    evicted_entries = self.insert(&mut entries, &region);
                     RegionSlice { region, offset: 0 }
                 }
             }
         };
         // Deregistration is slow, so drop evicted entries outside the lock.
-        drop(evicted);
+        drop(evicted_entries);
         slice
     }
 
@@ -94,16 +94,16 @@ impl RegistrationCache {
             region: region.clone(),
             last_used: Instant::now(),
         });
-        let mut bytes: usize = entries.iter().map(|entry| entry.region.bytes()).sum();
-        let mut evicted = Vec::new();
-        while bytes > self.bytes_max || entries.len() > ENTRIES_MAX {
+        let mut total_bytes: usize = entries.iter().map(|entry| entry.region.bytes()).sum();
+        let mut evicted_entries = Vec::new();
+        while total_bytes > self.bytes_max || entries.len() > ENTRIES_MAX {
             let Some(oldest) = entries.pop_front() else {
                 break;
             };
-            bytes -= oldest.region.bytes();
-            evicted.push(oldest);
+            total_bytes -= oldest.region.bytes();
+            evicted_entries.push(oldest);
         }
-        evicted
+        evicted_entries
     }
 
     /// Evicts idle entries. A region with a transfer in flight is not idle.
@@ -113,16 +113,17 @@ impl RegistrationCache {
             entry.last_used = Instant::now();
         }
         let is_idle = |entry: &Entry| entry.last_used.elapsed() >= IDLE_TIMEOUT;
-        let (evicted, kept): (Vec<Entry>, Vec<Entry>) = entries.drain(..).partition(is_idle);
-        entries.extend(kept);
+        let (idle_entries, active_entries): (Vec<Entry>, Vec<Entry>) =
+            entries.drain(..).partition(is_idle);
+        entries.extend(active_entries);
         drop(entries);
-        drop(evicted);
+        drop(idle_entries);
     }
 
     /// Evicts all entries.
     pub fn clear(&self) {
-        let evicted = std::mem::take(&mut *self.entries.lock());
-        drop(evicted);
+        let evicted_entries = std::mem::take(&mut *self.entries.lock());
+        drop(evicted_entries);
     }
 }
 

@@ -27,7 +27,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
     /// The cancellation signal for this thread's calls.
-    static CANCELLED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
+    static CANCEL_SIGNAL: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
 /// Interrupts a call that is waiting on another thread.
@@ -44,9 +44,9 @@ impl Cancellation {
 
     /// Runs `call` on this thread, making it cancellable.
     fn run(&self, call: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
-        let previous_signal = CANCELLED.replace(Some(self.0.clone()));
+        let previous_signal = CANCEL_SIGNAL.replace(Some(self.0.clone()));
         let result = call.call0();
-        CANCELLED.set(previous_signal);
+        CANCEL_SIGNAL.set(previous_signal);
         result.map(Bound::unbind)
     }
 
@@ -67,20 +67,20 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     runtime_handle: &Handle,
     call: impl FnOnce() -> C + Send,
 ) -> PyResult<Result<T, Error>> {
-    let cancel_signal = CANCELLED.with_borrow(Option::clone);
+    let cancel_signal = CANCEL_SIGNAL.with_borrow(Option::clone);
     py.detach(|| {
         // Enter the runtime, so that an abandoned call can spawn its cleanup when dropped.
         let _runtime_guard = runtime_handle.enter();
         let mut call = pin!(call());
         loop {
-            let step = async {
+            let wait_once = async {
                 tokio::select! {
                     biased;
                     result = timeout(SIGNAL_POLL_INTERVAL, call.as_mut()) => Some(result),
                     () = async { if let Some(cancellation) = &cancel_signal { cancellation.notified().await } else { pending().await } } => None,
                 }
             };
-            match runtime_handle.block_on(step) {
+            match runtime_handle.block_on(wait_once) {
                 Some(Ok(result)) => return Ok(result),
                 Some(Err(_)) => {}
                 None => return Err(PyInterruptedError::new_err("the call was cancelled")),

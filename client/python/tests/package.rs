@@ -19,7 +19,7 @@ fn build_dir() -> PathBuf {
 
 /// Returns the Python interpreter of the virtual environment that `./check` installs. If the
 /// environment is missing, prints a skip notice and returns `None`, or fails in CI.
-fn python() -> Option<PathBuf> {
+fn venv_python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
     let try_import = |modules: &str| {
         Command::new(&python)
@@ -37,7 +37,7 @@ fn python() -> Option<PathBuf> {
 }
 
 fn assert_passes(script: &str, arguments: &[&Path]) {
-    let Some(python) = python() else { return };
+    let Some(python) = venv_python() else { return };
     let library = build_dir().join("lib_native.so");
     assert!(library.is_file(), "{} is missing", library.display());
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -62,7 +62,7 @@ fn array_checks_pass() {
 
 #[test]
 fn type_hints_pass_mypy() {
-    let Some(python) = python() else { return };
+    let Some(python) = venv_python() else { return };
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut mypy = Command::new(python);
     mypy.args(["-m", "mypy", "--strict"])
@@ -81,13 +81,13 @@ fn type_hints_pass_mypy() {
 }
 
 fn assert_passes_with_cluster(script: &str) {
-    let program = build_dir().parent().unwrap().join("tenfour");
+    let binary_path = build_dir().parent().unwrap().join("tenfour");
     assert!(
-        program.is_file(),
+        binary_path.is_file(),
         "{} is missing: cargo test --workspace builds it",
-        program.display()
+        binary_path.display()
     );
-    assert_passes(script, &[Path::new("--tenfour"), &program]);
+    assert_passes(script, &[Path::new("--tenfour"), &binary_path]);
 }
 
 #[test]

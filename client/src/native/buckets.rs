@@ -36,7 +36,7 @@ impl Client {
     /// Creates a bucket owned by this user; succeeds if the user already owns it.
     pub async fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => http.create_bucket(bucket).await,
                 Route::Rdma(link) => {
@@ -69,7 +69,7 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, call).await {
+        match self.with_retries(&mut attempts, attempt).await {
             Err(Error::Refused(error)) if error.code == "BucketAlreadyOwnedByYou" => Ok(()),
             Err(Error::OutcomeUnknown) if attempts.retry_failed_with("BucketAlreadyOwnedByYou") => {
                 Ok(())
@@ -80,16 +80,16 @@ impl Client {
 
     /// Deletes an empty bucket, along with its incomplete multipart uploads.
     pub async fn delete_bucket(&self, bucket: &str) -> Result<(), Error> {
-        let is_safe = self.config().retry.overwrite;
+        let is_retry_safe = self.config().retry.overwrite;
         let mut attempts = Attempts::new(
             self,
-            if is_safe {
+            if is_retry_safe {
                 RetrySafety::Safe
             } else {
                 RetrySafety::Unsafe
             },
         );
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => http.delete_bucket(bucket).await,
                 Route::Rdma(link) => {
@@ -110,7 +110,7 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, call).await {
+        match self.with_retries(&mut attempts, attempt).await {
             Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchBucket") => Ok(()),
             result => result,
         }
@@ -119,7 +119,7 @@ impl Client {
     /// Returns the buckets visible to this user, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<Bucket>, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => http.list_buckets().await,
                 Route::Rdma(link) => {
@@ -135,7 +135,7 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, call).await
+        self.with_retries(&mut attempts, attempt).await
     }
 
     async fn bucket_request(
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn old_gateway_is_distinguished_from_invalid_name() {
-        let rejected = |code: &str| {
+        let rejection = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Failure::from(Refusal {
                 code,
@@ -198,19 +198,19 @@ mod tests {
         };
         assert!(is_unsupported_by_gateway(
             "photos",
-            &rejected("InvalidBucketName")
+            &rejection("InvalidBucketName")
         ));
         assert!(is_unsupported_by_gateway(
             "",
-            &rejected("InvalidBucketName")
+            &rejection("InvalidBucketName")
         ));
         assert!(!is_unsupported_by_gateway(
             "No_Bucket",
-            &rejected("InvalidBucketName")
+            &rejection("InvalidBucketName")
         ));
         assert!(!is_unsupported_by_gateway(
             "photos",
-            &rejected("NoSuchBucket")
+            &rejection("NoSuchBucket")
         ));
     }
 }

@@ -124,10 +124,10 @@ pub struct RetryPolicy {
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        let (timeout, pause) = (Duration::from_secs(60), Duration::from_millis(50));
+        let (retry_timeout, pause) = (Duration::from_secs(60), Duration::from_millis(50));
         Self {
             attempts_max: 5,
-            patience: timeout,
+            patience: retry_timeout,
             pause,
             overwrite: false,
         }

@@ -13,7 +13,7 @@ use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
 use super::error::{Error, Failure, unexpected_response};
 use super::link::{GRANT_TTL, Link, RANGE_BYTES_MAX, RequestGrants};
 use super::objects::{object_request, parse_read_response};
-use super::put::{PutCall, StoredVersion, await_stored};
+use super::put::{PutCall, StoredVersion, await_put_response};
 use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served, Stored};
 use super::retry::{Attempts, RetrySafety};
@@ -54,7 +54,7 @@ struct SharedDeviceMemory {
 
 impl SharedDeviceMemory {
     fn grantable(&self, pool: &Pool) -> Option<Grantable> {
-        let export = || {
+        let export_dma_buf = || {
             let memory = &self.memory;
             let dma_buf = memory
                 .share()
@@ -64,12 +64,12 @@ impl SharedDeviceMemory {
                 address: memory.address(),
                 bytes: memory.bytes(),
                 is_writable: memory.is_writable(),
-                file: dma_buf.file,
+                dma_buf_fd: dma_buf.file,
                 offset: dma_buf.offset,
                 owner: Box::new(memory.clone()),
             }))
         };
-        self.grantable.get_or_init(export).clone()
+        self.grantable.get_or_init(export_dma_buf).clone()
     }
 }
 
@@ -124,7 +124,7 @@ impl Client {
     /// the memory, if one is specified; any other work on the memory must finish before a call is
     /// made.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
-        let memory = Arc::new(self.inner.cuda.region(memory)?);
+        let memory = Arc::new(self.inner.cuda_devices.region(memory)?);
         let range = 0..memory.bytes();
         let shared = Arc::new(SharedDeviceMemory {
             memory,
@@ -152,7 +152,10 @@ impl Client {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
             let result = match self.route().await {
-                Ok(route) => self.get_once(&route, (bucket, key), dest, options).await,
+                Ok(route) => {
+                    self.get_to_device_once(&route, (bucket, key), dest, options)
+                        .await
+                }
                 Err(failure) => Err(failure),
             };
             match result.and_then(|result| result.check_range(options)) {
@@ -173,7 +176,7 @@ impl Client {
         source: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
-        let resource = VersionSelector::Report.append_to(bucket);
+        let resource = VersionSelector::ReportVersions.append_to(bucket);
         let call = PutCall {
             target: PutTarget::Object,
             bucket: &resource,
@@ -192,7 +195,7 @@ impl Client {
                 )
                 .await
             }
-            stored => stored,
+            result => result,
         }
     }
 
@@ -227,7 +230,7 @@ impl Client {
         call.check_size(source.len())?;
         let mut digest = None;
         loop {
-            let stored = match self.route().await {
+            let result = match self.route().await {
                 Ok(Route::Rdma(link)) => {
                     self.pull_from_device(&link, call, source, &mut digest)
                         .await
@@ -235,33 +238,33 @@ impl Client {
                 Ok(Route::Http(_)) => Ok(None),
                 Err(failure) => Err(failure),
             };
-            match stored {
-                Ok(Some(stored)) => return Ok(stored),
+            match result {
+                Ok(Some(stored_version)) => return Ok(stored_version),
                 Ok(None) => break,
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
-        let copy = self.copy_to_host(source).await?;
-        self.put(&mut attempts, call, &copy).await
+        let host_copy = self.copy_to_host(source).await?;
+        self.put(&mut attempts, call, &host_copy).await
     }
 
     /// Lets the gateway read the memory in place. Returns `None` if it must be copied instead.
     async fn pull_from_device(
         &self,
         link: &Arc<Link>,
-        put: PutCall<'_>,
+        put_call: PutCall<'_>,
         source: &DeviceRegion,
         digest: &mut Option<[u8; 32]>,
     ) -> Result<Option<StoredVersion>, Failure> {
-        if put.options.mode == PutMode::Push {
+        if put_call.options.mode == PutMode::Push {
             return Ok(None);
         }
-        let Some(grantable) = self.grantable(link, source).await? else {
+        let Some(grantable) = self.grantable_for_link(link, source).await? else {
             return Ok(None);
         };
         let digest = match *digest {
             Some(digest) => digest,
-            None => *digest.insert(self.digest(source, source.len()).await?),
+            None => *digest.insert(self.digest_on_gpu(source, source.len()).await?),
         };
         let mut grants = RequestGrants::default();
         for offset in source.range.clone().step_by(RANGE_BYTES_MAX) {
@@ -281,14 +284,14 @@ impl Client {
             .map(DeviceGrant::remote)
             .collect();
         let mut call = link.register_call(grants).await?;
-        call.send(put.request(source.len(), digest, TransferMode::Pull(ranges)))
+        call.send(put_call.request(source.len(), digest, TransferMode::Pull(ranges)))
             .await?;
-        await_stored(self, link, &mut call, source.len())
+        await_put_response(self, link, &mut call, source.len())
             .await
             .map(Some)
     }
 
-    async fn get_once(
+    async fn get_to_device_once(
         &self,
         route: &Route<'_>,
         bucket_and_key: (&str, &str),
@@ -296,7 +299,7 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         if let Route::Rdma(link) = route
-            && let Some(grantable) = self.grantable(link, dest).await?
+            && let Some(grantable) = self.grantable_for_link(link, dest).await?
             && let Some(result) = self
                 .get_in_place(link, bucket_and_key, (&grantable, dest), options)
                 .await?
@@ -305,7 +308,9 @@ impl Client {
         }
         let chunk_bytes = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
         if dest.len() <= chunk_bytes {
-            return self.get_copied(route, bucket_and_key, dest, options).await;
+            return self
+                .get_via_host_buffer(route, bucket_and_key, dest, options)
+                .await;
         }
         let head = match route {
             Route::Rdma(link) => {
@@ -321,7 +326,7 @@ impl Client {
         for chunk in version.chunks(chunk_bytes) {
             let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
             let result = self
-                .get_copied(
+                .get_via_host_buffer(
                     route,
                     bucket_and_key,
                     &destination,
@@ -344,7 +349,7 @@ impl Client {
     ) -> Result<Option<Got>, Failure> {
         if dest.len() <= RANGE_BYTES_MAX {
             return self
-                .get_granted(link, bucket_and_key, (grantable, dest), options)
+                .get_with_grant(link, bucket_and_key, (grantable, dest), options)
                 .await;
         }
         let version =
@@ -352,7 +357,7 @@ impl Client {
         for chunk in version.chunks(RANGE_BYTES_MAX) {
             let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
             let result = self
-                .get_granted(
+                .get_with_grant(
                     link,
                     bucket_and_key,
                     (grantable, &destination),
@@ -367,7 +372,7 @@ impl Client {
         Ok(Some(version.into_result()))
     }
 
-    async fn get_granted(
+    async fn get_with_grant(
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
@@ -383,7 +388,7 @@ impl Client {
         };
         let operation = Operation::Get {
             read: options.into(),
-            into: Some(grant.remote()),
+            destination: Some(grant.remote()),
         };
         let grants = RequestGrants {
             device_grants: vec![grant],
@@ -392,19 +397,19 @@ impl Client {
         let mut call = link.register_call(grants).await?;
         call.send(object_request(bucket, key, operation)).await?;
         let reply = call.wait_for_reply(self.response_timeout(dest.len())).await;
-        let reply = reply.map_err(|_| Failure::broken(false))?;
+        let reply = reply.map_err(|_| Failure::connection_broken(false))?;
         for grant in reply.grants.device_grants {
-            grant.end().await;
+            grant.revoke().await;
         }
-        let served = Served {
-            carrier: link.carrier().to_owned(),
-            fabric: reply.fabric,
+        let transport_info = Served {
+            carrier: link.transport_name().to_owned(),
+            fabric: reply.node_transport,
         };
-        let (result, digest) = parse_read_response(reply.result?, dest.len(), served)?;
+        let (result, digest) = parse_read_response(reply.result?, dest.len(), transport_info)?;
         // The grants have ended, so the data can no longer change.
         self.call_gpu(dest, 0, |shared, _| Ok(shared.memory.order_writes()?))
             .await?;
-        if self.digest(dest, result.bytes).await? == digest {
+        if self.digest_on_gpu(dest, result.bytes).await? == digest {
             Ok(Some(result))
         } else {
             Err(Failure::not_applied(Error::Corrupt))
@@ -412,7 +417,7 @@ impl Client {
     }
 
     /// Reads into a buffer from the client's pool, and copies it to the device.
-    async fn get_copied(
+    async fn get_via_host_buffer(
         &self,
         route: &Route<'_>,
         (bucket, key): (&str, &str),
@@ -437,7 +442,7 @@ impl Client {
     /// Copies the region to host memory, for an ordinary PUT.
     async fn copy_to_host(&self, source: &DeviceRegion) -> Result<Frozen, Error> {
         let bytes = source.len();
-        let copy = move |shared: &SharedDeviceMemory, offset: usize| {
+        let read_to_host = move |shared: &SharedDeviceMemory, offset: usize| {
             let mut copy = Vec::new();
             if copy.try_reserve_exact(bytes).is_err() {
                 return Ok(None);
@@ -445,7 +450,7 @@ impl Client {
             copy.resize(bytes, 0);
             shared.memory.read(offset, &mut copy).map(|()| Some(copy))
         };
-        let copy = self.call_gpu(source, bytes, copy).await?;
+        let copy = self.call_gpu(source, bytes, read_to_host).await?;
         let copy = copy.ok_or(Error::Buffer(
             "not enough host memory for a copy: upload smaller parts",
         ))?;
@@ -455,7 +460,7 @@ impl Client {
 
     /// Returns the region in a form that can be granted over this connection, or `None` if the
     /// region must be copied. The reason for copying is logged, except for small regions.
-    async fn grantable(
+    async fn grantable_for_link(
         &self,
         link: &Link,
         region: &DeviceRegion,
@@ -472,7 +477,7 @@ impl Client {
             return Ok(None);
         }
         let exported = match region.shared.grantable.get() {
-            Some(exported) => exported.clone(),
+            Some(grantable) => grantable.clone(),
             None => {
                 let pool = self.inner.domain.pool().clone();
                 self.call_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool)))
@@ -487,11 +492,15 @@ impl Client {
     }
 
     /// Computes the BLAKE3 digest of the first `bytes` bytes on the GPU.
-    async fn digest(&self, region: &DeviceRegion, bytes: usize) -> Result<[u8; 32], Failure> {
-        let digest = move |shared: &SharedDeviceMemory, offset: usize| {
+    async fn digest_on_gpu(
+        &self,
+        region: &DeviceRegion,
+        bytes: usize,
+    ) -> Result<[u8; 32], Failure> {
+        let compute_digest = move |shared: &SharedDeviceMemory, offset: usize| {
             shared.memory.blake3(offset..offset + bytes)
         };
-        self.call_gpu(region, bytes, digest).await
+        self.call_gpu(region, bytes, compute_digest).await
     }
 
     /// Calls the GPU driver on a blocking thread, with the timeout of a gateway transfer of

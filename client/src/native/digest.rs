@@ -52,11 +52,12 @@ impl ChecksumVerifier {
             .iter()
             .filter(|checksum| checksum.parts.is_none())
             .find_map(|checksum| {
-                let crc = |algorithm| Some(Hasher::Crc(Box::new(crc_fast::Digest::new(algorithm))));
+                let crc_hasher =
+                    |algorithm| Some(Hasher::Crc(Box::new(crc_fast::Digest::new(algorithm))));
                 let hasher = match checksum.kind {
-                    ChecksumKind::Crc32 => crc(CrcAlgorithm::Crc32IsoHdlc),
-                    ChecksumKind::Crc32c => crc(CrcAlgorithm::Crc32Iscsi),
-                    ChecksumKind::Crc64Nvme => crc(CrcAlgorithm::Crc64Nvme),
+                    ChecksumKind::Crc32 => crc_hasher(CrcAlgorithm::Crc32IsoHdlc),
+                    ChecksumKind::Crc32c => crc_hasher(CrcAlgorithm::Crc32Iscsi),
+                    ChecksumKind::Crc64Nvme => crc_hasher(CrcAlgorithm::Crc64Nvme),
                     ChecksumKind::Sha256 => Some(Hasher::Sha256(Context::new(&SHA256))),
                     ChecksumKind::Sha1 => None,
                 };
@@ -88,7 +89,7 @@ impl ChecksumVerifier {
 mod tests {
     use super::*;
 
-    fn matches(kind: ChecksumKind, value: &[u8], bytes: &[u8]) -> Option<bool> {
+    fn checksum_matches(kind: ChecksumKind, value: &[u8], bytes: &[u8]) -> Option<bool> {
         let mut verifier = ChecksumVerifier::for_checksums(&[Checksum {
             kind,
             value: value.to_vec(),
@@ -112,16 +113,24 @@ mod tests {
             ),
             (ChecksumKind::Sha256, &sha256),
         ] {
-            assert_eq!(matches(kind, value, digits), Some(true), "{kind:?}");
-            assert_eq!(matches(kind, value, b"123456780"), Some(false), "{kind:?}");
+            assert_eq!(
+                checksum_matches(kind, value, digits),
+                Some(true),
+                "{kind:?}"
+            );
+            assert_eq!(
+                checksum_matches(kind, value, b"123456780"),
+                Some(false),
+                "{kind:?}"
+            );
         }
-        assert_eq!(matches(ChecksumKind::Sha1, &[0; 20], digits), None);
-        let composite = Checksum {
+        assert_eq!(checksum_matches(ChecksumKind::Sha1, &[0; 20], digits), None);
+        let composite_checksum = Checksum {
             kind: ChecksumKind::Crc32,
             value: vec![0; 4],
             parts: Some(2),
         };
-        assert!(ChecksumVerifier::for_checksums(&[composite]).is_none());
+        assert!(ChecksumVerifier::for_checksums(&[composite_checksum]).is_none());
     }
 
     #[tokio::test]

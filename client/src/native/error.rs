@@ -149,7 +149,7 @@ impl Failure {
     }
 
     /// The connection failed during the request.
-    pub(crate) fn broken(may_have_applied: bool) -> Self {
+    pub(crate) fn connection_broken(may_have_applied: bool) -> Self {
         let error = if may_have_applied {
             Error::OutcomeUnknown
         } else {
@@ -175,7 +175,7 @@ impl From<Refusal> for Failure {
 impl From<GrantError> for Failure {
     fn from(error: GrantError) -> Self {
         match error {
-            GrantError::Disconnected => Self::broken(false),
+            GrantError::Disconnected => Self::connection_broken(false),
             GrantError::OtherDomain => {
                 Self::not_applied(Error::Buffer("the buffer belongs to another client"))
             }

@@ -75,8 +75,13 @@ impl Client {
 
     /// Counts the bytes of a call with caller-owned memory as copied, unless its transport is
     /// zero-copy.
-    pub(super) fn record_transfer(&self, is_host: bool, served: &Served, bytes: usize) {
-        if is_host && served.carrier != DEVICE_TRANSPORT {
+    pub(super) fn record_transfer(
+        &self,
+        is_caller_memory: bool,
+        transport_info: &Served,
+        bytes: usize,
+    ) {
+        if is_caller_memory && transport_info.carrier != DEVICE_TRANSPORT {
             self.inner.record_copy(bytes);
         }
     }
@@ -137,8 +142,8 @@ impl Client {
                 .get_over_rdma(link, bucket, key, buffer, &options)
                 .await;
             version.check_chunk(&chunk, result)?;
-            let range = destination.get_mut(chunk).ok_or_else(unexpected_response)?;
-            range.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
+            let chunk_destination = destination.get_mut(chunk).ok_or_else(unexpected_response)?;
+            chunk_destination.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
         }
         let result = version.into_result();
         self.inner.record_copy(result.bytes);
@@ -157,6 +162,6 @@ impl Link {
     /// Returns whether the connection uses an RDMA device. For other transports,
     /// [`Client::record_transfer`] counts the copies.
     pub(super) fn is_device(&self) -> bool {
-        self.carrier() == DEVICE_TRANSPORT
+        self.transport_name() == DEVICE_TRANSPORT
     }
 }

@@ -9,12 +9,12 @@ mod error;
 pub(super) mod headers;
 mod xml;
 
-use self::error::{rejection, to_failure};
+use self::error::{rejection_from_code, to_failure};
 use self::headers::{
-    CHECKSUM_KINDS, CHECKSUM_MODE, HeaderList, base64, checksum_header, checksum_name,
-    checksum_type_name, checksums, etag, invalid_name, parse_checksum, parse_etag,
-    parse_iso_date_ms, parse_object_info, precondition_header, read_request_headers,
-    stored_headers,
+    CHECKSUM_KINDS, CHECKSUM_MODE, HeaderList, checksum_header, checksum_name, checksum_type_name,
+    checksums_from_headers, encode_base64, etag_from_headers, invalid_name, parse_checksum,
+    parse_etag, parse_iso_date_ms, parse_object_info, precondition_header, read_request_headers,
+    validate_stored_headers,
 };
 use super::config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, PutTarget,
@@ -23,7 +23,9 @@ use super::digest::{ChecksumVerifier, sha256_digest};
 use super::error::{Error, Failure, buffer_too_small, unexpected_response};
 use super::put::StoredVersion;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
-use crate::signed::{Call, Service, ServiceConfig, bucket_path, object_path};
+use crate::signed::{
+    SignedHttpClient, SignedHttpConfig, UnsignedRequest, bucket_path, object_path,
+};
 use crate::xml::{parse_object_page, parse_upload_id, text_of};
 use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
@@ -41,14 +43,18 @@ const PAGE_KEYS_MAX: u64 = 1000;
 
 /// An S3 client for one HTTP endpoint.
 pub(crate) struct HttpClient {
-    service: Service,
+    service: SignedHttpClient,
     has_responded: AtomicBool,
 }
 
 /// Builds a request for an object, or for one of its versions.
-fn call(method: Method, bucket: &str, key: &str) -> Result<Call<'static>, Failure> {
+fn object_call(
+    method: Method,
+    bucket: &str,
+    key: &str,
+) -> Result<UnsignedRequest<'static>, Failure> {
     let (bucket, selector) = VersionSelector::split(bucket);
-    let mut call = Call::new(method, object_path(bucket, key).map_err(invalid_name)?);
+    let mut call = UnsignedRequest::new(method, object_path(bucket, key).map_err(invalid_name)?);
     if let VersionSelector::Id(id) = selector {
         call.query.push(("versionId", id.to_owned()));
     }
@@ -69,8 +75,8 @@ fn read_call(
     bucket: &str,
     key: &str,
     options: &GetOptions,
-) -> Result<Call<'static>, Failure> {
-    let mut call = call(method, bucket, key)?;
+) -> Result<UnsignedRequest<'static>, Failure> {
+    let mut call = object_call(method, bucket, key)?;
     call.headers = read_request_headers(options)?;
     if let Range::Part(number) = options.range {
         call.query.push(("partNumber", number.to_string()));
@@ -87,14 +93,14 @@ impl HttpClient {
             ..
         } = config;
         let session_token = config.session_token.as_deref();
-        let service_config = ServiceConfig {
+        let service_config = SignedHttpConfig {
             endpoint: url,
             region,
             access_key,
             secret_key,
             session_token,
         };
-        let service = Service::new(
+        let service = SignedHttpClient::new(
             &service_config,
             config.connect_deadline,
             config.answer_deadline,
@@ -113,7 +119,11 @@ impl HttpClient {
 
     /// Sends a request. `is_mutation` determines whether a broken connection leaves the outcome
     /// unknown.
-    async fn send(&self, call: Call<'_>, is_mutation: bool) -> Result<Response<Incoming>, Failure> {
+    async fn send(
+        &self,
+        call: UnsignedRequest<'_>,
+        is_mutation: bool,
+    ) -> Result<Response<Incoming>, Failure> {
         let response = self.service.send(call).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.has_responded.store(true, Ordering::Relaxed);
@@ -151,7 +161,7 @@ impl HttpClient {
         let (object, range) = parse_object_info(response.headers())?;
         let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected_response())?;
         let capacity = destination.len();
-        let mut unfilled = destination
+        let mut unfilled_buffer = destination
             .get_mut(..bytes)
             .ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
         let is_whole_object = range == (0, object.size);
@@ -165,17 +175,17 @@ impl HttpClient {
             let Ok(data) = frame.into_data() else {
                 continue;
             };
-            let (head, tail) = unfilled
+            let (head, tail) = unfilled_buffer
                 .split_at_mut_checked(data.len())
                 .ok_or_else(unexpected_response)?;
             head.copy_from_slice(&data);
             if let Some(verifier) = &mut verifier {
                 verifier.update(head);
             }
-            unfilled = tail;
+            unfilled_buffer = tail;
         }
-        if !unfilled.is_empty() {
-            return Err(Failure::broken(false));
+        if !unfilled_buffer.is_empty() {
+            return Err(Failure::connection_broken(false));
         }
         if !verifier.is_none_or(ChecksumVerifier::matches) {
             return Err(Failure::not_applied(Error::Corrupt));
@@ -184,7 +194,7 @@ impl HttpClient {
             object,
             range,
             bytes,
-            served: served(),
+            served: http_transport_info(),
         })
     }
 
@@ -215,22 +225,24 @@ impl HttpClient {
         Ok(Head {
             object,
             range,
-            served: served(),
+            served: http_transport_info(),
         })
     }
 
     pub(super) async fn put(
         &self,
-        target: PutTarget<'_>,
+        put_target: PutTarget<'_>,
         bucket: &str,
         key: &str,
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<StoredVersion, Failure> {
-        let mut call = call(Method::PUT, bucket, key)?;
+        let mut call = object_call(Method::PUT, bucket, key)?;
         if let Some(checksum) = &options.checksum {
-            call.headers
-                .push((checksum_header(checksum.kind), base64(&checksum.value)));
+            call.headers.push((
+                checksum_header(checksum.kind),
+                encode_base64(&checksum.value),
+            ));
         } else if let Some(kind) = options.keep {
             call.headers.push((
                 "x-amz-sdk-checksum-algorithm".to_owned(),
@@ -240,18 +252,19 @@ impl HttpClient {
         call.headers.extend(
             options
                 .md5
-                .map(|md5| ("content-md5".to_owned(), base64(&md5))),
+                .map(|md5| ("content-md5".to_owned(), encode_base64(&md5))),
         );
-        match target {
+        match put_target {
             PutTarget::Object => {
-                call.headers.extend(stored_headers(&options.headers)?);
+                call.headers
+                    .extend(validate_stored_headers(&options.headers)?);
                 call.headers
                     .extend(precondition_header(&options.precondition));
             }
-            PutTarget::Part(upload, number) => {
+            PutTarget::Part(upload_id, number) => {
                 call.query = vec![
                     ("partNumber", number.to_string()),
-                    ("uploadId", upload.to_owned()),
+                    ("uploadId", upload_id.to_owned()),
                 ];
             }
         }
@@ -260,12 +273,12 @@ impl HttpClient {
         let response = self.send(call, true).await?;
         // A response without an ETag is not from S3, so the outcome is unknown.
         let headers = response.headers();
-        let etag = etag(headers).ok_or_else(|| Failure::broken(true))?;
+        let etag = etag_from_headers(headers).ok_or_else(|| Failure::connection_broken(true))?;
         Ok((
             Stored {
                 etag,
-                checksums: checksums(headers),
-                served: served(),
+                checksums: checksums_from_headers(headers),
+                served: http_transport_info(),
             },
             version_id(headers),
         ))
@@ -277,7 +290,7 @@ impl HttpClient {
         key: &str,
         condition: &Precondition,
     ) -> Result<Deleted, Failure> {
-        let mut call = call(Method::DELETE, bucket, key)?;
+        let mut call = object_call(Method::DELETE, bucket, key)?;
         call.headers.extend(precondition_header(condition));
         let response = self.send(call, true).await?;
         let is_marker = response
@@ -291,17 +304,17 @@ impl HttpClient {
     }
 
     pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), Failure> {
-        let call = Call::new(Method::PUT, bucket_path(bucket).map_err(invalid_name)?);
+        let call = UnsignedRequest::new(Method::PUT, bucket_path(bucket).map_err(invalid_name)?);
         self.send(call, true).await.map(drop)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: &str) -> Result<(), Failure> {
-        let call = Call::new(Method::DELETE, bucket_path(bucket).map_err(invalid_name)?);
+        let call = UnsignedRequest::new(Method::DELETE, bucket_path(bucket).map_err(invalid_name)?);
         self.send(call, true).await.map(drop)
     }
 
     pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
-        let call = Call::new(Method::GET, "/".to_owned());
+        let call = UnsignedRequest::new(Method::GET, "/".to_owned());
         let text = response_text(self.send(call, false).await?, false).await?;
         xml::parse_buckets(&text).ok_or_else(unexpected_response)
     }
@@ -312,7 +325,8 @@ impl HttpClient {
         bucket: &str,
         options: &ListOptions,
     ) -> Result<(Vec<VersionEntry>, Option<String>), Failure> {
-        let mut call = Call::new(Method::GET, bucket_path(bucket).map_err(invalid_name)?);
+        let mut call =
+            UnsignedRequest::new(Method::GET, bucket_path(bucket).map_err(invalid_name)?);
         call.query = vec![
             ("versions", String::new()),
             ("encoding-type", "url".to_owned()),
@@ -347,7 +361,7 @@ impl HttpClient {
         let path = bucket_path(bucket).map_err(invalid_name)?;
         let (mut cursor, mut remaining) = (options.from.clone(), options.most);
         loop {
-            let mut call = Call::new(Method::GET, path.clone());
+            let mut call = UnsignedRequest::new(Method::GET, path.clone());
             call.query = vec![
                 ("list-type", "2".to_owned()),
                 ("encoding-type", "url".to_owned()),
@@ -389,7 +403,7 @@ impl HttpClient {
             on_page(entries);
             match page.next_token {
                 Some(token) if remaining > 0 => cursor = From::Token(token),
-                next_token => return Ok((next_token, served())),
+                next_token => return Ok((next_token, http_transport_info())),
             }
         }
     }
@@ -401,9 +415,9 @@ impl HttpClient {
         headers: &Headers,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<String, Failure> {
-        let mut call = call(Method::POST, bucket, key)?;
+        let mut call = object_call(Method::POST, bucket, key)?;
         call.query.push(("uploads", String::new()));
-        call.headers = stored_headers(headers)?;
+        call.headers = validate_stored_headers(headers)?;
         if let Some((kind, full_object)) = checksum {
             call.headers.push((
                 "x-amz-checksum-algorithm".to_owned(),
@@ -422,17 +436,20 @@ impl HttpClient {
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
+        upload_id: &str,
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Failure> {
-        let mut call = call(Method::POST, bucket, key)?;
-        call.query.push(("uploadId", upload.to_owned()));
+        let mut call = object_call(Method::POST, bucket, key)?;
+        call.query.push(("uploadId", upload_id.to_owned()));
         let mut headers: HeaderList = precondition_header(&options.precondition)
             .into_iter()
             .collect();
         if let Some(checksum) = &options.checksum {
-            headers.push((checksum_header(checksum.kind), base64(&checksum.value)));
+            headers.push((
+                checksum_header(checksum.kind),
+                encode_base64(&checksum.value),
+            ));
         }
         headers.extend(options.full_object.map(|is_full_object| {
             (
@@ -454,12 +471,14 @@ impl HttpClient {
         let text = response_text(response, true).await?;
         // A slow completion returns status 200 early, and reports any error in the body.
         if let Some(code) = text_of(&text, "Code") {
-            return Err(rejection(code, text_of(&text, "Message").unwrap_or_default()).into());
+            return Err(
+                rejection_from_code(code, text_of(&text, "Message").unwrap_or_default()).into(),
+            );
         }
         let etag = text_of(&text, "ETag")
             .as_deref()
             .and_then(parse_etag)
-            .ok_or_else(|| Failure::broken(true))?;
+            .ok_or_else(|| Failure::connection_broken(true))?;
         let checksum_for = |kind: ChecksumKind| {
             let text = text_of(
                 &text,
@@ -467,27 +486,27 @@ impl HttpClient {
             )?;
             parse_checksum(kind, &text)
         };
-        let completed = Completed {
+        let completed_upload = Completed {
             etag,
             checksum: CHECKSUM_KINDS.into_iter().find_map(checksum_for),
-            served: served(),
+            served: http_transport_info(),
         };
-        Ok((completed, version))
+        Ok((completed_upload, version))
     }
 
     pub(super) async fn abort_upload(
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
+        upload_id: &str,
     ) -> Result<(), Failure> {
-        let mut call = call(Method::DELETE, bucket, key)?;
-        call.query.push(("uploadId", upload.to_owned()));
+        let mut call = object_call(Method::DELETE, bucket, key)?;
+        call.query.push(("uploadId", upload_id.to_owned()));
         self.send(call, true).await.map(drop)
     }
 }
 
-fn served() -> Served {
+fn http_transport_info() -> Served {
     Served {
         carrier: "http".to_owned(),
         fabric: String::new(),

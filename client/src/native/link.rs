@@ -55,7 +55,7 @@ pub(super) enum Event {
 }
 
 pub(super) struct Reply {
-    pub(super) fabric: String,
+    pub(super) node_transport: String,
     pub(super) result: Result<Response, Refusal>,
     pub(super) grants: RequestGrants,
 }
@@ -86,8 +86,8 @@ pub(super) struct UnsentRequest {
 }
 
 impl From<UnsentRequest> for Failure {
-    fn from(not_started: UnsentRequest) -> Self {
-        not_started.failure
+    fn from(unsent_request: UnsentRequest) -> Self {
+        unsent_request.failure
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) struct PendingRequest {
 pub(super) struct LinkCore {
     pub(super) connection: Connection,
     state: Mutex<LinkState>,
-    pub(super) carrier: String,
+    pub(super) transport_name: String,
 }
 
 #[derive(Default)]
@@ -161,11 +161,13 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let login = timeout(
+        let login_future = timeout(
             config.connect_deadline.scaled(),
             Self::log_in(domain, endpoint, config),
         );
-        login.await.unwrap_or(Err(ConnectError::Timeout.into()))
+        login_future
+            .await
+            .unwrap_or(Err(ConnectError::Timeout.into()))
     }
 
     async fn log_in(
@@ -173,29 +175,29 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let our_greeting = encryption::greeting(nonce(), config);
+        let client_greeting = encryption::greeting(random_nonce(), config);
         let options = ConnectOptions {
-            private_data: our_greeting.encode().to_vec(),
-            deadline: config.connect_deadline,
+            private_data: client_greeting.encode().to_vec(),
+            timeout: config.connect_deadline,
         };
         let connection = domain.connect(endpoint, options).await?;
         let peer_greeting = Greeting::decode(connection.peer_private_data());
         let peer_greeting = peer_greeting.map_err(|_| {
             Error::Untrusted("it is not a gateway, or uses another protocol version")
         })?;
-        let days = SystemTime::now()
+        let days_since_epoch = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
             .as_secs()
             / SECONDS_PER_DAY;
-        let date = format_date(i64::try_from(days).unwrap_or(0));
+        let date = format_date(i64::try_from(days_since_epoch).unwrap_or(0));
         let key = SigningKey::derive(&config.secret_key, &date, &config.region);
         let access_key = with_token(&config.access_key, config.session_token.as_deref());
         let credential_scope = (access_key.as_str(), date.as_str(), config.region.as_str());
         let binding = encryption::transport_binding(&connection, &peer_greeting)?;
         let secrets = Secrets::new(
             key,
-            &our_greeting,
+            &client_greeting,
             &peer_greeting,
             binding,
             credential_scope,
@@ -206,14 +208,14 @@ impl Link {
             region: config.region.clone(),
             proof: secrets.client_proof(),
         };
-        let broken = |_| Error::Broken;
+        let to_broken_error = |_| Error::Broken;
         drop(
             connection
                 .post_send(Bytes::from(login.to_bytes()))
                 .await
-                .map_err(broken)?,
+                .map_err(to_broken_error)?,
         );
-        let message = message(&connection).await?;
+        let message = receive_message(&connection).await?;
         match LoginResponse::from_bytes(&message) {
             Ok(LoginResponse::Accepted(proof)) if secrets.verify_gateway_proof(proof) => {}
             Ok(LoginResponse::Accepted(_)) => {
@@ -226,8 +228,8 @@ impl Link {
         }
         let keys = secrets.session_keys();
         let mut opener = Opener::new(keys.to_client);
-        let frame = self::message(&connection).await?;
-        let welcome = match open(&mut opener, &frame)? {
+        let frame = self::receive_message(&connection).await?;
+        let welcome = match open_frame(&mut opener, &frame)? {
             ToClient::Welcome(welcome) => welcome,
             ToClient::Closing(error) => return Err(Error::Refused(error)),
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
@@ -254,7 +256,7 @@ impl Link {
         let core = Arc::new(LinkCore {
             connection,
             state: Mutex::new(state),
-            carrier: welcome.carrier,
+            transport_name: welcome.transport,
         });
         let receive_task = tokio::spawn(receive::run(core.clone(), opener));
         let permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
@@ -273,8 +275,8 @@ impl Link {
         !state.is_dead && !state.is_stopping && self.core.connection.is_connected()
     }
 
-    pub(super) fn carrier(&self) -> &str {
-        &self.core.carrier
+    pub(super) fn transport_name(&self) -> &str {
+        &self.core.transport_name
     }
 
     /// Adds a request to the table of pending requests, without sending it.
@@ -289,7 +291,7 @@ impl Link {
             Ok(permit) if !state.is_dead => permit,
             _ => {
                 return Err(UnsentRequest {
-                    failure: Failure::broken(false),
+                    failure: Failure::connection_broken(false),
                     grants,
                 });
             }
@@ -331,7 +333,7 @@ impl Link {
     async fn send(&self, message: &ToGateway) -> Result<(), OperationError> {
         let message = message.to_bytes();
         let mut sealer = self.sealer.lock().await;
-        let frame = frame(&sealer, &message)?;
+        let frame = seal_frame(&sealer, &message)?;
         self.core.connection.post_send(frame).await?;
         sealer.advance();
         Ok(())
@@ -340,15 +342,15 @@ impl Link {
     async fn write_then_send(
         &self,
         source: Frozen,
-        remote: Remote,
+        remote_region: Remote,
         message: &ToGateway,
     ) -> Result<(), OperationError> {
         let message = message.to_bytes();
         let mut sealer = self.sealer.lock().await;
-        let frame = frame(&sealer, &message)?;
+        let frame = seal_frame(&sealer, &message)?;
         self.core
             .connection
-            .post_write_then_send(source, remote, frame)
+            .post_write_then_send(source, remote_region, frame)
             .await?;
         sealer.advance();
         Ok(())
@@ -365,36 +367,36 @@ impl Link {
     ) -> Result<(), OperationError> {
         let body_offset = slot_body_offset(message.len());
         let (bytes, slot) = (staging.len(), guard.slot);
-        let remote = u32::try_from(bytes)
+        let remote_region = u32::try_from(bytes)
             .ok()
-            .and_then(|bytes| slot.remote.sub(0, bytes));
-        let remote = remote
+            .and_then(|bytes| slot.remote.subrange(0, bytes));
+        let remote_region = remote_region
             .filter(|_| bytes == body_offset + content.len())
             .ok_or(OperationError::LocalProtection)?;
-        let mut target = |range: std::ops::Range<usize>, source: &[u8]| {
-            if let Some(target) = staging
+        let mut copy_to_staging = |range: std::ops::Range<usize>, source: &[u8]| {
+            if let Some(destination) = staging
                 .get_mut(range)
-                .filter(|target| target.len() == source.len())
+                .filter(|destination| destination.len() == source.len())
             {
-                target.copy_from_slice(source);
+                destination.copy_from_slice(source);
             }
         };
-        target(HEADER_BYTES..HEADER_BYTES + message.len(), message);
-        target(
+        copy_to_staging(HEADER_BYTES..HEADER_BYTES + message.len(), message);
+        copy_to_staging(
             HEADER_BYTES + message.len()..body_offset,
             &[0; 64][..body_offset - HEADER_BYTES - message.len()],
         );
-        target(body_offset..bytes, content);
+        copy_to_staging(body_offset..bytes, content);
         let mut sealer = self.sealer.lock().await;
         let header = sealer
             .header(message)
             .map_err(|_| OperationError::MessageTooLong)?;
-        if let Some(target) = staging.get_mut(..HEADER_BYTES) {
-            target.copy_from_slice(&header);
+        if let Some(destination) = staging.get_mut(..HEADER_BYTES) {
+            destination.copy_from_slice(&header);
         }
         self.core
             .connection
-            .post_write(staging.freeze(), remote, Some(u32::from(slot.index)))
+            .post_write(staging.freeze(), remote_region, Some(u32::from(slot.index)))
             .await?;
         sealer.advance();
         guard.is_written = true;
@@ -418,7 +420,7 @@ impl Drop for SlotGuard<'_> {
     }
 }
 
-async fn message(connection: &Connection) -> Result<Bytes, Error> {
+async fn receive_message(connection: &Connection) -> Result<Bytes, Error> {
     match connection.recv().await {
         Ok(Received::Message(message)) => Ok(message),
         Ok(Received::Immediate { .. }) => Err(Error::Untrusted("it sent an unexpected RDMA write")),
@@ -427,7 +429,7 @@ async fn message(connection: &Connection) -> Result<Bytes, Error> {
 }
 
 /// Authenticates and decodes a frame that contains exactly one message.
-pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error> {
+pub(super) fn open_frame(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error> {
     match opener.open(frame) {
         Ok((message, [])) => {
             response::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
@@ -438,7 +440,7 @@ pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error>
     }
 }
 
-fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
+fn seal_frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
     let header = sealer
         .header(message)
         .map_err(|_| OperationError::MessageTooLong)?;
@@ -450,7 +452,7 @@ fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
 
 /// Generates a nonce with the OS generator, since a forked child would repeat its parent's
 /// user-space random numbers.
-fn nonce() -> [u8; 32] {
+fn random_nonce() -> [u8; 32] {
     UnwrapErr(SysRng).random()
 }
 

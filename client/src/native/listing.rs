@@ -14,10 +14,10 @@ impl Client {
     /// Lists keys into memory. Limit the result with `most`, or use [`Client::list_each`].
     pub async fn list(&self, bucket: &str, options: &ListOptions) -> Result<Listed, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let call = |route| async move {
+        let attempt = |route| async move {
             let mut entries = Vec::new();
             let on_entries = &mut |batch: Vec<Entry>| entries.extend(batch);
-            let (next_token, served) = match route {
+            let (next_token, transport_info) = match route {
                 Route::Http(http) => http.list(bucket, options, on_entries).await?,
                 Route::Rdma(link) => {
                     self.list_over_rdma(&link, bucket, options, on_entries)
@@ -27,10 +27,10 @@ impl Client {
             Ok(Listed {
                 entries,
                 next: next_token,
-                served,
+                served: transport_info,
             })
         };
-        self.with_retries(&mut attempts, call).await
+        self.with_retries(&mut attempts, attempt).await
     }
 
     /// Lists keys, passing each batch to `on_entries`; a slow callback applies backpressure to the
@@ -96,43 +96,43 @@ impl Client {
         let operation = Operation::List {
             prefix: options.prefix.clone(),
             delimiter: options.delimiter.clone(),
-            from: options.from.clone(),
+            start: options.from.clone(),
             limit: options.most,
             window: LIST_WINDOW_MAX,
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        let (mut count, mut consumed) = (0, 0);
+        let (mut entry_count, mut consumed_messages) = (0, 0);
         loop {
             match call.next_event(self.config().answer_deadline).await {
                 event @ (Event::Entries(_) | Event::Versions(_)) => {
-                    count += on_entries(event).ok_or_else(unexpected_response)? as u64;
-                    consumed += 1;
-                    if consumed == LIST_WINDOW_MAX / 2 {
+                    entry_count += on_entries(event).ok_or_else(unexpected_response)? as u64;
+                    consumed_messages += 1;
+                    if consumed_messages == LIST_WINDOW_MAX / 2 {
                         let credit_message = ToGateway::MoreEntries {
                             id: call.id,
-                            messages: consumed,
+                            messages: consumed_messages,
                         };
                         call.send_followup(&credit_message)
                             .await
-                            .map_err(|_| Failure::broken(false))?;
-                        consumed = 0;
+                            .map_err(|_| Failure::connection_broken(false))?;
+                        consumed_messages = 0;
                     }
                 }
                 Event::Reply(reply) => {
-                    let served = Served {
-                        carrier: link.carrier().to_owned(),
-                        fabric: reply.fabric,
+                    let transport_info = Served {
+                        carrier: link.transport_name().to_owned(),
+                        fabric: reply.node_transport,
                     };
                     return match reply.result? {
                         Response::Listed {
-                            entries,
-                            next: next_token,
-                        } if entries == count => Ok((next_token, served)),
+                            entries: reported_count,
+                            continuation_token: next_token,
+                        } if reported_count == entry_count => Ok((next_token, transport_info)),
                         _ => Err(unexpected_response()),
                     };
                 }
-                Event::Broken(_) => return Err(Failure::broken(false)),
+                Event::Broken(_) => return Err(Failure::connection_broken(false)),
                 Event::ChunkDestination(..) => return Err(unexpected_response()),
             }
         }

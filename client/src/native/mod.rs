@@ -71,7 +71,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tenfour_gpu::CudaDevices;
-use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider, nearest_first};
+use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider, sort_nearest_first};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
 /// A client for one cluster and one user. Clones share the connection and memory.
@@ -88,7 +88,7 @@ struct Inner {
     /// Bytes copied to or from caller memory.
     copied_bytes: AtomicU64,
     /// The CUDA devices on which caller memory was found.
-    cuda: CudaDevices,
+    cuda_devices: CudaDevices,
 }
 
 impl Client {
@@ -97,10 +97,10 @@ impl Client {
     /// [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
-        config.endpoints = nearest_first(config.endpoints);
+        config.endpoints = sort_nearest_first(config.endpoints);
         let mut providers: Vec<Provider> = Vec::new();
         for provider in config.endpoints.iter().map(Endpoint::provider) {
-            if provider.available().is_ok() && !providers.contains(&provider) {
+            if provider.check_available().is_ok() && !providers.contains(&provider) {
                 providers.push(provider);
             }
         }
@@ -109,7 +109,10 @@ impl Client {
             && let Some(endpoint) = config.endpoints.first()
         {
             let config_error = |reason| Error::Config(format!("cannot use {endpoint}: {reason}"));
-            endpoint.provider().available().map_err(config_error)?;
+            endpoint
+                .provider()
+                .check_available()
+                .map_err(config_error)?;
         }
         if providers.is_empty()
             || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
@@ -118,11 +121,12 @@ impl Client {
             providers.push(Provider::Tcp);
         }
         let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let mut domain = DomainConfig::with_providers(providers, "client", key, config.pool_bytes);
-        domain.tunables = config.tunables.clone();
-        (domain.encryption, domain.encrypts_payloads) = (config.encryption, true);
+        let mut domain_config =
+            DomainConfig::with_providers(providers, "client", key, config.pool_bytes);
+        domain_config.tunables = config.tunables.clone();
+        (domain_config.encryption, domain_config.encrypts_payloads) = (config.encryption, true);
         // Treat a device that cannot register the memory as absent.
-        let domain = Domain::open_with_fallback(domain, &[Provider::Verbs]);
+        let domain = Domain::open_with_fallback(domain_config, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
         let http = config
             .fallback_http
@@ -135,14 +139,14 @@ impl Client {
             ));
         }
         let (shared_link, copied_bytes) = (Mutex::default(), AtomicU64::new(0));
-        let cuda = CudaDevices::default();
+        let cuda_devices = CudaDevices::default();
         let inner = Inner {
             config,
             domain,
             http,
             shared_link,
             copied_bytes,
-            cuda,
+            cuda_devices,
         };
         let client = Self {
             inner: Arc::new(inner),
@@ -169,7 +173,7 @@ impl Client {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
             match self.route().await {
-                Ok(Route::Rdma(link)) => return Ok(link.carrier().to_owned()),
+                Ok(Route::Rdma(link)) => return Ok(link.transport_name().to_owned()),
                 Ok(Route::Http(_)) => return Ok("http".to_owned()),
                 Err(failure) => attempts.wait_for_retry(failure).await?,
             }

@@ -46,7 +46,7 @@ impl Client {
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let is_host = destination.is_host();
+        let is_caller_memory = destination.is_host();
         let mut buffer = Some(destination);
         loop {
             let Some(destination) = buffer.take() else {
@@ -63,7 +63,7 @@ impl Client {
             buffer = returned_buffer;
             match result.and_then(|result| result.check_range(options)) {
                 Ok(result) => {
-                    self.record_transfer(is_host, &result.served, result.bytes);
+                    self.record_transfer(is_caller_memory, &result.served, result.bytes);
                     return (buffer, Ok(result));
                 }
                 Err(failure) => {
@@ -108,18 +108,18 @@ impl Client {
             .grant_write(destination, range.clone(), GRANT_TTL)
         {
             Ok(grant) => grant,
-            Err(rejected)
-                if rejected.error == GrantError::NoResources && rejected.buffer.is_host() =>
+            Err(rejection)
+                if rejection.error == GrantError::NoResources && rejection.buffer.is_host() =>
             {
                 return self
-                    .get_by_copy(link, (bucket, key), (rejected.buffer, range), options)
+                    .get_by_copy(link, (bucket, key), (rejection.buffer, range), options)
                     .await;
             }
-            Err(rejected) => return (Some(rejected.buffer), Err(rejected.error.into())),
+            Err(rejection) => return (Some(rejection.buffer), Err(rejection.error.into())),
         };
         let operation = Operation::Get {
             read: options.into(),
-            into: (bytes > 0).then(|| grant.remote()),
+            destination: (bytes > 0).then(|| grant.remote()),
         };
         let grants = RequestGrants {
             write_grant: Some(grant),
@@ -139,28 +139,36 @@ impl Client {
         }
         match call.wait_for_reply(self.response_timeout(bytes)).await {
             Ok(Reply {
-                fabric,
+                node_transport: fabric,
                 result,
                 grants,
             }) => {
                 let Some(grant) = grants.write_grant else {
-                    return (None, Err(Failure::broken(false)));
+                    return (None, Err(Failure::connection_broken(false)));
                 };
                 // Sealing revokes the grant, so the gateway can no longer modify the bytes.
                 let buffer = grant.seal().await.into_buffer();
-                let served = Served {
-                    carrier: link.carrier().to_owned(),
+                let transport_info = Served {
+                    carrier: link.transport_name().to_owned(),
                     fabric,
                 };
-                let got = match result {
+                let read_result = match result {
                     Ok(response) => {
-                        verify_read(response, buffer.get(range).unwrap_or_default(), served).await
+                        verify_read(
+                            response,
+                            buffer.get(range).unwrap_or_default(),
+                            transport_info,
+                        )
+                        .await
                     }
                     Err(error) => Err(error.into()),
                 };
-                (Some(buffer), got)
+                (Some(buffer), read_result)
             }
-            Err(grants) => (grants.into_buffer().await, Err(Failure::broken(false))),
+            Err(grants) => (
+                grants.into_buffer().await,
+                Err(Failure::connection_broken(false)),
+            ),
         }
     }
 
@@ -172,13 +180,13 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Head, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => http.head(bucket, key, options).await,
                 Route::Rdma(link) => self.head_over_rdma(&link, bucket, key, options).await,
             }
         };
-        self.with_retries(&mut attempts, call)
+        self.with_retries(&mut attempts, attempt)
             .await
             .map_err(|error| translate_unsupported_error(bucket, error))
     }
@@ -191,14 +199,14 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Head, Failure> {
         let operation = Operation::Head(options.into());
-        let (response, served) = self
+        let (response, transport_info) = self
             .simple_request(link, object_request(bucket, key, operation), false)
             .await?;
         match response {
             Response::Object { object, range } => Ok(Head {
                 object,
                 range,
-                served,
+                served: transport_info,
             }),
             Response::NotModified { .. } => Err(Failure::not_applied(Error::NotModified)),
             _ => Err(unexpected_response()),
@@ -225,19 +233,19 @@ impl Client {
         bucket: &str,
         key: &str,
         precondition: &Precondition,
-        is_version: bool,
+        is_permanent_delete: bool,
     ) -> Result<Deleted, Error> {
-        let is_conditional = is_version || matches!(precondition, Precondition::Match(_));
-        let is_safe = is_conditional || self.config().retry.overwrite;
+        let is_conditional = is_permanent_delete || matches!(precondition, Precondition::Match(_));
+        let is_retry_safe = is_conditional || self.config().retry.overwrite;
         let mut attempts = Attempts::new(
             self,
-            if is_safe {
+            if is_retry_safe {
                 RetrySafety::Safe
             } else {
                 RetrySafety::Unsafe
             },
         );
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => http.delete(bucket, key, precondition).await,
                 Route::Rdma(link) => {
@@ -259,7 +267,7 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, call).await {
+        match self.with_retries(&mut attempts, attempt).await {
             Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchKey") => {
                 Ok(Deleted::default())
             }
@@ -279,12 +287,12 @@ impl Client {
         let reply = call
             .wait_for_reply(self.config().answer_deadline)
             .await
-            .map_err(|_| Failure::broken(is_mutation))?;
-        let served = Served {
-            carrier: link.carrier().to_owned(),
-            fabric: reply.fabric,
+            .map_err(|_| Failure::connection_broken(is_mutation))?;
+        let transport_info = Served {
+            carrier: link.transport_name().to_owned(),
+            fabric: reply.node_transport,
         };
-        Ok((reply.result?, served))
+        Ok((reply.result?, transport_info))
     }
 }
 
@@ -293,7 +301,7 @@ impl Client {
 pub(super) fn parse_read_response(
     response: Response,
     capacity: usize,
-    served: Served,
+    transport_info: Served,
 ) -> Result<(Got, [u8; 32]), Failure> {
     let (object, range, digest) = match response {
         Response::Read {
@@ -316,17 +324,21 @@ pub(super) fn parse_read_response(
             object,
             range,
             bytes,
-            served,
+            served: transport_info,
         },
         digest,
     ))
 }
 
-async fn verify_read(response: Response, buffer: &[u8], served: Served) -> Result<Got, Failure> {
-    let (got, digest) = parse_read_response(response, buffer.len(), served)?;
-    let data = buffer.get(..got.bytes).ok_or_else(unexpected_response)?;
+async fn verify_read(
+    response: Response,
+    buffer: &[u8],
+    transport_info: Served,
+) -> Result<Got, Failure> {
+    let (result, digest) = parse_read_response(response, buffer.len(), transport_info)?;
+    let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
     if blake3_digest(data).await == digest {
-        Ok(got)
+        Ok(result)
     } else {
         Err(Failure::not_applied(Error::Corrupt))
     }

@@ -63,10 +63,10 @@ impl Client {
             options.precondition,
             Precondition::Absent | Precondition::Match(_)
         );
-        let is_safe = is_conditional || self.config().retry.overwrite;
+        let is_retry_safe = is_conditional || self.config().retry.overwrite;
         Attempts::new(
             self,
-            if is_safe {
+            if is_retry_safe {
                 RetrySafety::Safe
             } else {
                 RetrySafety::Unsafe
@@ -155,8 +155,8 @@ impl PutCall<'_> {
                 precondition: options.precondition.clone(),
                 content,
             },
-            PutTarget::Part(upload, number) => Operation::UploadPart {
-                upload: upload.to_owned(),
+            PutTarget::Part(upload_id, number) => Operation::UploadPart {
+                upload: upload_id.to_owned(),
                 number,
                 content,
             },
@@ -178,9 +178,9 @@ impl PutAttempt<'_> {
     async fn run(self) -> Result<StoredVersion, Failure> {
         let mode = self.put_call.options.mode;
         if mode != PutMode::Pull
-            && let Some(stored) = self.try_inline().await?
+            && let Some(stored_version) = self.try_inline().await?
         {
-            return Ok(stored);
+            return Ok(stored_version);
         }
         match mode {
             PutMode::Push => self.push().await,
@@ -216,7 +216,7 @@ impl PutAttempt<'_> {
         if self.body.is_host() && self.link.is_device() {
             self.client.inner.record_copy(self.body.len());
         }
-        self.await_stored(&mut call).await.map(Some)
+        self.await_put_response(&mut call).await.map(Some)
     }
 
     async fn pull(&self) -> Result<StoredVersion, Failure> {
@@ -243,65 +243,70 @@ impl PutAttempt<'_> {
         debug_assert!(ranges.len() <= PULL_RANGES_MAX);
         let mut call = self.link.register_call(grants).await?;
         call.send(self.request(TransferMode::Pull(ranges))).await?;
-        self.await_stored(&mut call).await
+        self.await_put_response(&mut call).await
     }
 
     async fn push(&self) -> Result<StoredVersion, Failure> {
         let mut call = self.link.register_call(RequestGrants::default()).await?;
         call.send(self.request(TransferMode::Push)).await?;
-        let mut written = 0;
+        let mut written_bytes = 0;
         loop {
             match call.next_event(self.client.config().answer_deadline).await {
-                Event::ChunkDestination(chunk, remote) => {
-                    let bytes = (remote.bytes as usize).min(self.body.len() - written);
-                    let source = self.body.slice(written..written + bytes);
-                    let destination = remote.sub(0, bytes as u32);
+                Event::ChunkDestination(chunk_index, remote) => {
+                    let bytes = (remote.bytes as usize).min(self.body.len() - written_bytes);
+                    let source = self.body.slice(written_bytes..written_bytes + bytes);
+                    let destination = remote.subrange(0, bytes as u32);
                     let (Some(source), Some(destination)) = (source, destination) else {
                         return Err(unexpected_response());
                     };
-                    let deadline = self.client.config().answer_deadline.scaled();
-                    let sendable =
-                        timeout(deadline, self.client.ensure_sendable(&self.link, source)).await;
-                    let source = sendable.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
-                    written += bytes;
+                    let max_wait = self.client.config().answer_deadline.scaled();
+                    let copy_result =
+                        timeout(max_wait, self.client.ensure_sendable(&self.link, source)).await;
+                    let source =
+                        copy_result.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
+                    written_bytes += bytes;
                     // The gateway commits nothing until it has the last byte.
-                    let write_result = call.write(source, destination, chunk).await;
-                    write_result.map_err(|_| Failure::broken(written == self.body.len()))?;
+                    let write_result = call.write_chunk(source, destination, chunk_index).await;
+                    write_result.map_err(|_| {
+                        Failure::connection_broken(written_bytes == self.body.len())
+                    })?;
                 }
-                Event::Reply(reply) => return parse_stored(&self.link, *reply),
-                Event::Broken(_) => return Err(Failure::broken(written == self.body.len())),
+                Event::Reply(reply) => return parse_put_response(&self.link, *reply),
+                Event::Broken(_) => {
+                    return Err(Failure::connection_broken(written_bytes == self.body.len()));
+                }
                 Event::Entries(_) | Event::Versions(_) => return Err(unexpected_response()),
             }
         }
     }
 
-    async fn await_stored(&self, call: &mut Call) -> Result<StoredVersion, Failure> {
-        await_stored(self.client, &self.link, call, self.body.len()).await
+    async fn await_put_response(&self, call: &mut Call) -> Result<StoredVersion, Failure> {
+        await_put_response(self.client, &self.link, call, self.body.len()).await
     }
 }
 
 /// Waits for the response, after the gateway has been given access to the whole body.
-pub(super) async fn await_stored(
+pub(super) async fn await_put_response(
     client: &Client,
     link: &Link,
     call: &mut Call,
     bytes: usize,
 ) -> Result<StoredVersion, Failure> {
     let reply = call.wait_for_reply(client.response_timeout(bytes)).await;
-    parse_stored(link, reply.map_err(|_| Failure::broken(true))?)
+    parse_put_response(link, reply.map_err(|_| Failure::connection_broken(true))?)
 }
 
-fn parse_stored(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
-    let served = Served {
-        carrier: link.carrier().to_owned(),
-        fabric: reply.fabric,
+fn parse_put_response(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
+    let transport_info = Served {
+        carrier: link.transport_name().to_owned(),
+        fabric: reply.node_transport,
     };
     match reply.result? {
         Response::Stored { etag, checksums } => Ok((
             Stored {
                 etag,
                 checksums,
-                served,
+                served: transport_info,
             },
             None,
         )),
@@ -313,7 +318,7 @@ fn parse_stored(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
             Stored {
                 etag,
                 checksums,
-                served,
+                served: transport_info,
             },
             version,
         )),

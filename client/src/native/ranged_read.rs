@@ -51,14 +51,14 @@ impl PinnedVersion {
             .map(move |start| start..bytes.min(start + max_len))
     }
 
-    fn range(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
+    fn object_range(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
         let start = self.head.range.0;
         (start + chunk.start as u64, start + chunk.end as u64)
     }
 
     /// Returns options that request a chunk of this version only.
     pub(super) fn chunk_options(&self, chunk: &ops::Range<usize>) -> GetOptions {
-        let (start, end) = self.range(chunk);
+        let (start, end) = self.object_range(chunk);
         let if_match = Some(Tag::OneOf(vec![self.head.object.etag]));
         let conditions = Conditions {
             matches: if_match,
@@ -78,13 +78,13 @@ impl PinnedVersion {
         result: Result<Got, Failure>,
     ) -> Result<(), Failure> {
         match result {
-            Ok(result) if result.range == self.range(chunk) => Ok(()),
+            Ok(result) if result.range == self.object_range(chunk) => Ok(()),
             Ok(_) => Err(unexpected_response()),
             // The object was replaced in the meantime, so restart the whole read.
             Err(Failure {
                 error: Error::Refused(error),
                 ..
-            }) if error.code == "PreconditionFailed" => Err(Failure::broken(false)),
+            }) if error.code == "PreconditionFailed" => Err(Failure::connection_broken(false)),
             Err(failure) => Err(failure),
         }
     }
@@ -134,10 +134,10 @@ impl Client {
                 return (None, Err(unexpected_response()));
             };
             let options = version.chunk_options(&chunk);
-            let (returned, result) = self
+            let (returned_buffer, result) = self
                 .get_range(link, bucket_and_key, (destination, chunk.clone()), &options)
                 .await;
-            buffer = returned;
+            buffer = returned_buffer;
             if let Err(failure) = version.check_chunk(&chunk, result) {
                 return (buffer, Err(failure));
             }

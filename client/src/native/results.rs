@@ -104,15 +104,15 @@ impl Got {
     pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, Failure> {
         let size = self.object.size;
         let whole_object = (0, size);
-        let requested = match options.range {
+        let requested_range = match options.range {
             Range::All => whole_object,
             Range::From(start, end) => (start, end.unwrap_or(size).min(size)),
             Range::Last(bytes) => (size.saturating_sub(bytes), size),
             Range::Part(_) => self.range,
         };
         // If `If-Range` does not match, the whole object is returned.
-        let is_expected =
-            self.range == requested || (options.if_range.is_some() && self.range == whole_object);
+        let is_expected = self.range == requested_range
+            || (options.if_range.is_some() && self.range == whole_object);
         if is_expected {
             Ok(self)
         } else {

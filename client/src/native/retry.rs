@@ -51,8 +51,8 @@ pub(super) enum RetrySafety {
 /// Retry state of one call.
 pub(super) struct Attempts {
     safety: RetrySafety,
-    remaining: u32,
-    timeout: Duration,
+    attempts_left: u32,
+    retry_timeout: Duration,
     backoff: Duration,
     /// Time of the first failure.
     failing_since: Option<Instant>,
@@ -76,8 +76,8 @@ impl Attempts {
         };
         Self {
             safety,
-            remaining: policy.attempts_max.max(1),
-            timeout: policy.patience.min(timeout_max).scaled(),
+            attempts_left: policy.attempts_max.max(1),
+            retry_timeout: policy.patience.min(timeout_max).scaled(),
             backoff: policy.pause,
             failing_since: None,
             may_have_applied: false,
@@ -90,14 +90,15 @@ impl Attempts {
     pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
         let is_within_timeout = self
             .failing_since
-            .is_some_and(|since| since.elapsed() < self.timeout);
+            .is_some_and(|since| since.elapsed() < self.retry_timeout);
         self.failing_since.get_or_insert_with(Instant::now);
         // Corrupt data does not indicate a restarting gateway, so it always counts as an attempt.
-        self.remaining -= u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
+        self.attempts_left -=
+            u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
         let may_have_applied = failure.may_have_applied && self.safety != RetrySafety::ReadOnly;
         self.may_have_applied |= may_have_applied;
         let is_unsafe_to_retry = may_have_applied && self.safety == RetrySafety::Unsafe;
-        if self.remaining == 0 || is_unsafe_to_retry || !failure.error.is_retryable() {
+        if self.attempts_left == 0 || is_unsafe_to_retry || !failure.error.is_retryable() {
             self.last_error_code = failure.error.code().map(str::to_owned);
             return Err(if self.may_have_applied {
                 Error::OutcomeUnknown
@@ -124,11 +125,11 @@ impl Client {
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         attempts: &mut Attempts,
-        mut call: impl FnMut(Route<'a>) -> C,
+        mut attempt: impl FnMut(Route<'a>) -> C,
     ) -> Result<T, Error> {
         loop {
             let result = match self.route().await {
-                Ok(route) => call(route).await,
+                Ok(route) => attempt(route).await,
                 Err(failure) => Err(failure),
             };
             match result {

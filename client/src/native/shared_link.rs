@@ -42,7 +42,7 @@ pub(super) struct SharedLink {
     pub(super) replace_at: Option<Instant>,
     /// Index of the endpoint that last accepted a connection.
     endpoint_index: usize,
-    connecting: Option<PendingConnect>,
+    pending_connect: Option<PendingConnect>,
     /// Whether any gateway has ever accepted a connection.
     has_connected: bool,
     /// Time of the last failover from an unhealthy gateway.
@@ -111,13 +111,13 @@ impl SharedLink {
     }
 
     pub(super) fn record_result(&mut self, result: &Result<(Arc<Link>, usize), Error>) {
-        self.connecting = None;
+        self.pending_connect = None;
         match result {
-            Ok((link, endpoint)) => {
+            Ok((link, endpoint_index)) => {
                 self.connections.retain(|core| core.strong_count() > 0);
                 self.connections.push(Arc::downgrade(&link.core));
                 (self.link, self.endpoint_index, self.last_connect_failure) =
-                    (Some(link.clone()), *endpoint, None);
+                    (Some(link.clone()), *endpoint_index, None);
                 (self.replace_at, self.has_connected) =
                     (Some(Instant::now() + REPLACE_AFTER), true);
             }
@@ -135,14 +135,14 @@ impl Inner {
     }
 
     /// Spawns a task that connects. The task stops when no caller waits for its result.
-    fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> PendingConnect {
+    fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
         let (sender, result) = watch::channel(Err(Error::Broken));
-        let connecting = PendingConnect {
+        let pending_connect = PendingConnect {
             started_at: Instant::now(),
             result,
         };
-        shared.connecting = Some(connecting.clone());
-        let endpoints = shared.endpoints_to_try(&self.config.endpoints);
+        shared_link.pending_connect = Some(pending_connect.clone());
+        let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);
         let (domain, config, inner) = (
             self.domain.clone(),
             self.config.clone(),
@@ -159,7 +159,7 @@ impl Inner {
             // There may be no waiters left.
             let _ = sender.send(result.map(|(link, _)| link));
         });
-        connecting
+        pending_connect
     }
 }
 
@@ -168,8 +168,11 @@ impl Client {
     /// fail; later calls reconnect.
     pub async fn disconnect(&self) {
         let (link, connections) = {
-            let mut shared = self.inner.shared_link();
-            (shared.link.take(), std::mem::take(&mut shared.connections))
+            let mut shared_link = self.inner.shared_link();
+            (
+                shared_link.link.take(),
+                std::mem::take(&mut shared_link.connections),
+            )
         };
         let open_connections = connections.iter().filter_map(Weak::upgrade);
         let close_tasks: JoinSet<()> = open_connections
@@ -184,10 +187,10 @@ impl Client {
     /// kept them open, gateways would consider a killed parent alive until the child exits.
     pub fn lifelines(&self) -> Vec<RawFd> {
         // After a fork, the lock may be held by a thread that does not exist in the child.
-        let Ok(shared) = self.inner.shared_link.try_lock() else {
+        let Ok(shared_link) = self.inner.shared_link.try_lock() else {
             return Vec::new();
         };
-        let open_connections = shared.connections.iter().filter_map(Weak::upgrade);
+        let open_connections = shared_link.connections.iter().filter_map(Weak::upgrade);
         open_connections
             .map(|core| core.connection.liveness_fd().as_raw_fd())
             .collect()
@@ -213,52 +216,53 @@ impl Client {
         max_wait: Duration,
     ) -> Result<Route<'_>, Failure> {
         let Inner { config, http, .. } = &*self.inner;
-        let (connecting, fallback, max_wait) = {
-            let mut shared = self.inner.shared_link();
-            drop(shared.link.take_if(|link| !link.is_usable()));
-            shared.fail_over_if_unhealthy(config.endpoints.len());
-            let is_due_for_replacement =
-                shared.replace_at.is_some_and(|time| time <= Instant::now());
-            let fallback = match shared.link.clone() {
+        let (connect_attempt, fallback, max_wait) = {
+            let mut shared_link = self.inner.shared_link();
+            drop(shared_link.link.take_if(|link| !link.is_usable()));
+            shared_link.fail_over_if_unhealthy(config.endpoints.len());
+            let is_due_for_replacement = shared_link
+                .replace_at
+                .is_some_and(|time| time <= Instant::now());
+            let fallback = match shared_link.link.clone() {
                 Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
             };
-            let is_too_soon = shared
+            let is_reconnect_throttled = shared_link
                 .last_connect_failure
                 .is_some_and(|time| time.elapsed() < RECONNECT_INTERVAL);
             // Ignore a connect whose runtime has shut down; it will never finish.
-            let pending_connect = shared
-                .connecting
+            let pending_connect = shared_link
+                .pending_connect
                 .clone()
-                .filter(|connecting| connecting.result.has_changed().is_ok());
+                .filter(|pending| pending.result.has_changed().is_ok());
             match (pending_connect, fallback) {
-                (None, Some(fallback)) if is_too_soon || config.endpoints.is_empty() => {
+                (None, Some(fallback)) if is_reconnect_throttled || config.endpoints.is_empty() => {
                     return Ok(fallback);
                 }
                 (pending_connect, fallback) => {
-                    let max_wait = if shared.last_connect_failure.is_some() {
+                    let max_wait = if shared_link.last_connect_failure.is_some() {
                         Duration::ZERO
                     } else {
                         max_wait
                     };
                     (
-                        pending_connect.unwrap_or_else(|| self.inner.connect(&mut shared)),
+                        pending_connect.unwrap_or_else(|| self.inner.connect(&mut shared_link)),
                         fallback,
                         max_wait,
                     )
                 }
             }
         };
-        let max_wait = max_wait.saturating_sub(connecting.started_at.elapsed());
+        let max_wait = max_wait.saturating_sub(connect_attempt.started_at.elapsed());
         let Some(fallback) = fallback else {
-            return connecting
+            return connect_attempt
                 .wait()
                 .await
                 .map(Route::Rdma)
                 .map_err(Failure::not_applied);
         };
-        match timeout(max_wait, connecting.wait()).await {
+        match timeout(max_wait, connect_attempt.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
             Ok(Err(error)) if is_fatal(&error) => Err(Failure::not_applied(error)),
             Ok(Err(_)) | Err(_) => Ok(fallback),

@@ -23,7 +23,7 @@ impl Client {
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<String, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => http.create_upload(bucket, key, headers, checksum).await,
                 Route::Rdma(link) => {
@@ -36,13 +36,13 @@ impl Client {
                         .await?
                         .0
                     {
-                        Response::UploadCreated { upload } => Ok(upload),
+                        Response::UploadCreated { upload: upload_id } => Ok(upload_id),
                         _ => Err(unexpected_response()),
                     }
                 }
             }
         };
-        self.with_retries(&mut attempts, call).await
+        self.with_retries(&mut attempts, attempt).await
     }
 
     /// Stores `body` as part `number` (1 to 10,000) of an upload.
@@ -50,14 +50,14 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
+        upload_id: &str,
         number: u32,
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
         let put_call = PutCall {
-            target: PutTarget::Part(upload, number),
+            target: PutTarget::Part(upload_id, number),
             bucket,
             key,
             options,
@@ -70,12 +70,12 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
+        upload_id: &str,
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<Completed, Error> {
         Ok(self
-            .complete_resource(bucket, key, upload, parts, options)
+            .complete_resource(bucket, key, upload_id, parts, options)
             .await?
             .0)
     }
@@ -85,21 +85,21 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
+        upload_id: &str,
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => {
-                    http.complete_upload(bucket, key, upload, parts, options)
+                    http.complete_upload(bucket, key, upload_id, parts, options)
                         .await
                 }
                 Route::Rdma(link) => {
                     let mut batches = parts.chunks(PARTS_PER_MESSAGE_MAX);
                     let operation = Operation::CompleteUpload {
-                        upload: upload.to_owned(),
+                        upload: upload_id.to_owned(),
                         count: u32::try_from(parts.len()).unwrap_or(u32::MAX),
                         parts: batches.next().unwrap_or_default().to_vec(),
                         precondition: options.precondition.clone(),
@@ -116,20 +116,20 @@ impl Client {
                         };
                         call.send_followup(&message)
                             .await
-                            .map_err(|_| Failure::broken(false))?;
+                            .map_err(|_| Failure::connection_broken(false))?;
                     }
                     let reply = call.wait_for_reply(self.config().answer_deadline).await;
-                    let reply = reply.map_err(|_| Failure::broken(true))?;
-                    let served = Served {
-                        carrier: link.carrier().to_owned(),
-                        fabric: reply.fabric,
+                    let reply = reply.map_err(|_| Failure::connection_broken(true))?;
+                    let transport_info = Served {
+                        carrier: link.transport_name().to_owned(),
+                        fabric: reply.node_transport,
                     };
                     match reply.result? {
                         Response::Completed { etag, checksum } => Ok((
                             Completed {
                                 etag,
                                 checksum,
-                                served,
+                                served: transport_info,
                             },
                             None,
                         )),
@@ -141,7 +141,7 @@ impl Client {
                             Completed {
                                 etag,
                                 checksum,
-                                served,
+                                served: transport_info,
                             },
                             version,
                         )),
@@ -150,18 +150,23 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, call).await
+        self.with_retries(&mut attempts, attempt).await
     }
 
     /// Aborts an upload and deletes its parts.
-    pub async fn abort_upload(&self, bucket: &str, key: &str, upload: &str) -> Result<(), Error> {
+    pub async fn abort_upload(
+        &self,
+        bucket: &str,
+        key: &str,
+        upload_id: &str,
+    ) -> Result<(), Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
         loop {
-            let aborted = match self.route().await {
-                Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload).await,
+            let abort_result = match self.route().await {
+                Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload_id).await,
                 Ok(Route::Rdma(link)) => {
                     let operation = Operation::AbortUpload {
-                        upload: upload.to_owned(),
+                        upload: upload_id.to_owned(),
                     };
                     self.simple_request(&link, object_request(bucket, key, operation), true)
                         .await
@@ -169,7 +174,9 @@ impl Client {
                 }
                 Err(failure) => Err(failure),
             };
-            let Err(failure) = aborted else { return Ok(()) };
+            let Err(failure) = abort_result else {
+                return Ok(());
+            };
             match attempts.wait_for_retry(failure).await {
                 Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchUpload") => {
                     return Ok(());

@@ -46,7 +46,7 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
-        let resource = VersionSelector::Report.append_to(bucket);
+        let resource = VersionSelector::ReportVersions.append_to(bucket);
         match self.put_resource(&resource, key, body, options).await {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
                 self.put_resource(bucket, key, body, options).await
@@ -61,17 +61,17 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        upload: &str,
+        upload_id: &str,
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
-        let resource = VersionSelector::Report.append_to(bucket);
+        let resource = VersionSelector::ReportVersions.append_to(bucket);
         match self
-            .complete_resource(&resource, key, upload, parts, options)
+            .complete_resource(&resource, key, upload_id, parts, options)
             .await
         {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.complete_resource(bucket, key, upload, parts, options)
+                self.complete_resource(bucket, key, upload_id, parts, options)
                     .await
             }
             result => result,
@@ -84,13 +84,13 @@ impl Client {
         bucket: &str,
         key: &str,
         version: &str,
-        into: Buffer,
+        destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
         self.get_object(
             &VersionSelector::Id(version).append_to(bucket),
             key,
-            into,
+            destination,
             options,
         )
         .await
@@ -122,7 +122,7 @@ impl Client {
         precondition: &Precondition,
     ) -> Result<Deleted, Error> {
         let resource = version
-            .map_or(VersionSelector::Report, VersionSelector::Id)
+            .map_or(VersionSelector::ReportVersions, VersionSelector::Id)
             .append_to(bucket);
         // Deleting the null version is not permanent, since a later PUT can recreate it.
         let is_permanent = version.is_some_and(|version| version != "null");
@@ -145,13 +145,16 @@ impl Client {
         options: &ListOptions,
     ) -> Result<ListedVersions, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let resource = VersionSelector::Report.append_to(bucket);
+        let resource = VersionSelector::ReportVersions.append_to(bucket);
         let resource = &*resource;
-        let call = |route| async move {
+        let attempt = |route| async move {
             match route {
                 Route::Http(http) => {
-                    let (entries, next) = http.list_versions(bucket, options).await?;
-                    Ok(ListedVersions { entries, next })
+                    let (entries, next_token) = http.list_versions(bucket, options).await?;
+                    Ok(ListedVersions {
+                        entries,
+                        next: next_token,
+                    })
                 }
                 Route::Rdma(link) => {
                     let mut entries = Vec::new();
@@ -163,15 +166,18 @@ impl Client {
                         }
                         _ => None,
                     };
-                    let next = self
+                    let next_token = self
                         .stream_over_rdma(&link, resource, options, on_entries)
                         .await?
                         .0;
-                    Ok(ListedVersions { entries, next })
+                    Ok(ListedVersions {
+                        entries,
+                        next: next_token,
+                    })
                 }
             }
         };
-        let result = self.with_retries(&mut attempts, call).await;
+        let result = self.with_retries(&mut attempts, attempt).await;
         result.map_err(|error| translate_unsupported_error(resource, error))
     }
 }
@@ -182,7 +188,7 @@ mod tests {
 
     #[test]
     fn old_gateway_is_distinguished_from_invalid_name() {
-        let rejected = |code: &str| {
+        let rejection = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Error::Refused(Refusal {
                 code,
@@ -190,12 +196,12 @@ mod tests {
                 retry: Retry::Never,
             })
         };
-        let code = |resource: &str, error: &str| {
-            translate_unsupported_error(resource, rejected(error))
+        let translated_code = |resource: &str, error_code: &str| {
+            translate_unsupported_error(resource, rejection(error_code))
                 .code()
                 .map(str::to_owned)
         };
-        for (resource, error, expected) in [
+        for (resource, error_code, expected) in [
             (
                 "photos?versionId=null",
                 "InvalidBucketName",
@@ -207,9 +213,9 @@ mod tests {
             ("photos", "InvalidBucketName", "InvalidBucketName"),
         ] {
             assert_eq!(
-                code(resource, error).as_deref(),
+                translated_code(resource, error_code).as_deref(),
                 Some(expected),
-                "{resource} {error}"
+                "{resource} {error_code}"
             );
         }
     }

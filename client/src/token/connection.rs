@@ -8,7 +8,7 @@ use super::{
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
 use std::ops::Range;
-use tenfour_rdma::{Admits, Buffer, ForeignPair, Frozen, RemoteAddress};
+use tenfour_rdma::{Buffer, ForeignPair, Frozen, PeerAccess, RemoteAddress};
 use tenfour_types::rdma_token::control::{Connect, Connected};
 use tenfour_types::rdma_token::headers::{CONNECT_PATH, DISCONNECT_PATH, REPLY, SESSION, TOKEN};
 use tenfour_types::rdma_token::{Psn, RcToken, SessionId};
@@ -23,22 +23,22 @@ pub struct TokenConnection<'a> {
 impl TokenClient {
     /// Connects a queue pair.
     pub async fn connect(&self) -> Result<TokenConnection<'_>, TokenCallError> {
-        let pair = self.domain.queue_pair(Admits::ReadWrite, None)?;
-        let local = pair.local();
+        let pair = self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?;
+        let local_address = pair.local_address();
         let request = Connect {
-            queue_pair: pair_token(&local),
-            psn: Psn::new(local.psn),
+            queue_pair: pair_token(&local_address),
+            psn: Psn::new(local_address.psn),
         };
         let response = self
             .control_request(CONNECT_PATH, &request.to_headers())
             .await?;
-        let connected = Connected::from_headers(&ResponseHeaders(&response))?;
-        pair.connect(pair_address(&connected.queue_pair, connected.psn))
+        let gateway_end = Connected::from_headers(&ResponseHeaders(&response))?;
+        pair.connect(pair_address(&gateway_end.queue_pair, gateway_end.psn))
             .await?;
         Ok(TokenConnection {
             client: self,
             pair,
-            session: connected.session,
+            session: gateway_end.session,
         })
     }
 }
@@ -75,12 +75,12 @@ impl TokenConnection<'_> {
     pub async fn upload_part(
         &self,
         (bucket, key): (&str, &str),
-        (upload, number): (&str, u32),
+        (upload_id, number): (&str, u32),
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
         let query = vec![
             ("partNumber", number.to_string()),
-            ("uploadId", upload.to_owned()),
+            ("uploadId", upload_id.to_owned()),
         ];
         self.put(object_path(bucket, key)?, query, body, &[]).await
     }
@@ -92,7 +92,7 @@ impl TokenConnection<'_> {
         body: &Frozen,
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
-        let exposed = self.pair.expose_to_read(body.clone())?;
+        let grant = self.pair.expose_for_read(body.clone())?;
         let requested_bytes = body.len() as u64;
         let mut request_headers: Vec<(&str, String)> = headers
             .iter()
@@ -100,18 +100,19 @@ impl TokenConnection<'_> {
             .collect();
         request_headers.push((
             TOKEN,
-            self.token(exposed.place(), requested_bytes).to_string(),
+            self.token(grant.remote_address(), requested_bytes)
+                .to_string(),
         ));
         let response = self
             .client
-            .call(Method::PUT, path, query, &request_headers)
+            .send_request(Method::PUT, path, query, &request_headers)
             .await;
-        exposed.end();
+        grant.revoke();
         let headers = check_rdma_reply(response?)?;
-        let transferred = bytes_transferred(&headers)?;
-        if transferred != requested_bytes {
+        let transferred_bytes = bytes_transferred(&headers)?;
+        if transferred_bytes != requested_bytes {
             return Err(TokenCallError::Length {
-                moved: transferred,
+                moved: transferred_bytes,
                 wanted: requested_bytes,
             });
         }
@@ -127,19 +128,22 @@ impl TokenConnection<'_> {
         &self,
         bucket: &str,
         key: &str,
-        into: Buffer,
+        destination: Buffer,
         range: Option<Range<u64>>,
     ) -> Result<TokenRead, (Option<Buffer>, TokenCallError)> {
-        let capacity = into.len() as u64;
+        let capacity = destination.len() as u64;
         let path = match object_path(bucket, key) {
             Ok(path) => path,
-            Err(error) => return Err((Some(into), error.into())),
+            Err(error) => return Err((Some(destination), error.into())),
         };
-        let exposed = match self.pair.expose_to_write(into) {
-            Ok(exposed) => exposed,
+        let grant = match self.pair.expose_for_write(destination) {
+            Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
         };
-        let mut request_headers = vec![(TOKEN, self.token(exposed.place(), capacity).to_string())];
+        let mut request_headers = vec![(
+            TOKEN,
+            self.token(grant.remote_address(), capacity).to_string(),
+        )];
         request_headers.extend(range.map(|range| {
             (
                 "range",
@@ -148,27 +152,27 @@ impl TokenConnection<'_> {
         }));
         let response = self
             .client
-            .call(Method::GET, path, Vec::new(), &request_headers)
+            .send_request(Method::GET, path, Vec::new(), &request_headers)
             .await;
         // The data is stable only after the gateway's access has been revoked, which makes later
         // writes fail.
-        let buffer = exposed.end();
+        let buffer = grant.revoke();
         let result = response
             .and_then(check_rdma_reply)
             .and_then(|headers| Ok((bytes_transferred(&headers)?, headers)));
         match (result, buffer) {
-            (Ok((transferred, headers)), Some(buffer)) if transferred <= capacity => {
-                let bytes = usize::try_from(transferred).unwrap_or(usize::MAX);
+            (Ok((transferred_bytes, headers)), Some(buffer)) if transferred_bytes <= capacity => {
+                let bytes = usize::try_from(transferred_bytes).unwrap_or(usize::MAX);
                 Ok(TokenRead {
                     buffer,
                     bytes,
                     headers,
                 })
             }
-            (Ok((transferred, _)), buffer) => Err((
+            (Ok((transferred_bytes, _)), buffer) => Err((
                 buffer,
                 TokenCallError::Length {
-                    moved: transferred,
+                    moved: transferred_bytes,
                     wanted: capacity,
                 },
             )),

@@ -12,7 +12,7 @@ use super::{
 use crate::signed::object_path;
 use http::HeaderMap;
 use std::time::Duration;
-use tenfour_rdma::{Admits, Buffer, ForeignPair, Frozen, RemoteAddress};
+use tenfour_rdma::{Buffer, ForeignPair, Frozen, PeerAccess, RemoteAddress};
 use tenfour_types::Scaled;
 use tenfour_types::rdma_token::Psn;
 use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
@@ -35,45 +35,47 @@ impl TokenClient {
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
         let mut target = object_path(bucket, key)?;
-        if let Some((upload, number)) = part {
-            target.push_str(&format!("?partNumber={number}&uploadId={upload}"));
+        if let Some((upload_id, number)) = part {
+            target.push_str(&format!("?partNumber={number}&uploadId={upload_id}"));
         }
         let (pair, cookie) = (
-            self.domain.queue_pair(Admits::ReadWrite, None)?,
+            self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?,
             rand::random(),
         );
-        let requested = body.len() as u64;
-        let connected = self
-            .prepare(&pair, (Op::Put, target, requested, 0), cookie)
+        let requested_bytes = body.len() as u64;
+        let gateway_end = self
+            .prepare(&pair, (Op::Put, target, requested_bytes, 0), cookie)
             .await?;
         let destination = RemoteAddress {
-            address: connected.queue_pair.address,
-            key: connected.queue_pair.key,
+            address: gateway_end.queue_pair.address,
+            key: gateway_end.queue_pair.key,
         };
-        let ready = Ready {
-            session: connected.session,
+        let ready_request = Ready {
+            session: gateway_end.session,
             cookie,
-            queue_pair: Some(pair.local().number),
+            queue_pair: Some(pair.local_address().number),
             address: 0,
             key: 0,
         };
-        let write = async {
+        let write_future = async {
             sleep(CONNECT_GRACE_PERIOD.scaled()).await;
-            let mut write_result = pair
+            let mut posted_write = pair
                 .post_write(body.clone(), destination, Some(cookie))
                 .await?;
-            write_result.done().await
+            posted_write.wait().await
         };
-        let ready_headers = ready.to_headers();
-        let (response, write_result) =
-            tokio::join!(self.control_request(READY_PATH, &ready_headers), write);
+        let ready_headers = ready_request.to_headers();
+        let (response, write_result) = tokio::join!(
+            self.control_request(READY_PATH, &ready_headers),
+            write_future
+        );
         let headers = response?;
         write_result?;
-        let transferred = bytes_transferred(&headers)?;
-        if transferred != requested {
+        let transferred_bytes = bytes_transferred(&headers)?;
+        if transferred_bytes != requested_bytes {
             return Err(TokenCallError::Length {
-                moved: transferred,
-                wanted: requested,
+                moved: transferred_bytes,
+                wanted: requested_bytes,
             });
         }
         Ok(TokenStored {
@@ -86,27 +88,31 @@ impl TokenClient {
     pub async fn get_agreed(
         &self,
         (bucket, key): (&str, &str),
-        into: Buffer,
+        destination: Buffer,
         offset: u64,
     ) -> Result<TokenRead, (Option<Buffer>, TokenCallError)> {
-        let requested = into.len() as u64;
+        let requested_bytes = destination.len() as u64;
         let target = match object_path(bucket, key) {
             Ok(target) => target,
-            Err(error) => return Err((Some(into), error.into())),
+            Err(error) => return Err((Some(destination), error.into())),
         };
-        let pair = match self.domain.queue_pair(Admits::ReadWrite, None) {
+        let pair = match self.domain.create_queue_pair(PeerAccess::ReadWrite, None) {
             Ok(pair) => pair,
-            Err(error) => return Err((Some(into), error.into())),
+            Err(error) => return Err((Some(destination), error.into())),
         };
-        let exposed = match pair.expose_to_write(into) {
-            Ok(exposed) => exposed,
+        let grant = match pair.expose_for_write(destination) {
+            Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
         };
         let result = self
-            .receive(&pair, exposed.place(), (target, requested, offset))
+            .receive(
+                &pair,
+                grant.remote_address(),
+                (target, requested_bytes, offset),
+            )
             .await;
         // The data is stable only once the gateway's access has been revoked.
-        let buffer = exposed.end();
+        let buffer = grant.revoke();
         match (result, buffer) {
             (Ok(headers), Some(buffer)) => {
                 let bytes = buffer.len();
@@ -128,31 +134,31 @@ impl TokenClient {
         &self,
         pair: &ForeignPair,
         remote: RemoteAddress,
-        (target, requested, offset): (String, u64, u64),
+        (target, requested_bytes, offset): (String, u64, u64),
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
         pair.post_receive()?;
-        let connected = self
-            .prepare(pair, (Op::Get, target, requested, offset), cookie)
+        let gateway_end = self
+            .prepare(pair, (Op::Get, target, requested_bytes, offset), cookie)
             .await?;
         let RemoteAddress { address, key } = remote;
-        let ready = Ready {
-            session: connected.session,
+        let ready_request = Ready {
+            session: gateway_end.session,
             cookie,
-            queue_pair: Some(pair.local().number),
+            queue_pair: Some(pair.local_address().number),
             address,
             key,
         };
         let headers = self
-            .control_request(READY_PATH, &ready.to_headers())
+            .control_request(READY_PATH, &ready_request.to_headers())
             .await?;
-        let transferred = bytes_transferred(&headers)?;
-        let arrival = timeout(COMPLETION_TIMEOUT.scaled(), pair.arrival()).await;
-        let arrival = arrival.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
-        if transferred != requested || arrival.value != cookie {
+        let transferred_bytes = bytes_transferred(&headers)?;
+        let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), pair.next_arrival()).await;
+        let completion = wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
+        if transferred_bytes != requested_bytes || completion.value != cookie {
             return Err(TokenCallError::Length {
-                moved: transferred,
-                wanted: requested,
+                moved: transferred_bytes,
+                wanted: requested_bytes,
             });
         }
         Ok(headers)
@@ -165,9 +171,9 @@ impl TokenClient {
         (op, target, bytes, offset): (Op, String, u64, u64),
         cookie: u32,
     ) -> Result<Connected, TokenCallError> {
-        let local = pair.local();
-        let (token, psn) = (pair_token(&local), Psn::new(local.psn));
-        let prepare = Prepare {
+        let local_address = pair.local_address();
+        let (token, psn) = (pair_token(&local_address), Psn::new(local_address.psn));
+        let prepare_request = Prepare {
             queue_pair: token,
             psn,
             cookie,
@@ -177,11 +183,11 @@ impl TokenClient {
             offset,
         };
         let response = self
-            .control_request(PREPARE_PATH, &prepare.to_headers())
+            .control_request(PREPARE_PATH, &prepare_request.to_headers())
             .await?;
-        let connected = Connected::from_headers(&ResponseHeaders(&response))?;
-        pair.connect(pair_address(&connected.queue_pair, connected.psn))
+        let gateway_end = Connected::from_headers(&ResponseHeaders(&response))?;
+        pair.connect(pair_address(&gateway_end.queue_pair, gateway_end.psn))
             .await?;
-        Ok(connected)
+        Ok(gateway_end)
     }
 }

@@ -15,13 +15,13 @@ mod hipobj;
 
 pub use connection::TokenConnection;
 
-use crate::signed::{Call, Service, ServiceConfig};
+use crate::signed::{SignedHttpClient, SignedHttpConfig, UnsignedRequest};
 use crate::{CONNECT_TIMEOUT, ClientError, RESPONSE_TIMEOUT};
 use http::{HeaderMap, Method, StatusCode};
 use std::net::IpAddr;
 use tenfour_rdma::{
     Buffer, ForeignConfig, ForeignDomain, ForeignError, LeaseError, OpenError, OperationError,
-    PairAddress, Tunables,
+    QueuePairAddress, Tunables,
 };
 use tenfour_types::NameError;
 use tenfour_types::rdma_token::control::{ControlError, HeaderList, HeaderLookup};
@@ -165,7 +165,7 @@ pub struct TokenRead {
 /// A client for one gateway, with its own pool of registered memory.
 pub struct TokenClient {
     domain: ForeignDomain,
-    http: Service,
+    http: SignedHttpClient,
 }
 
 impl TokenClient {
@@ -179,14 +179,14 @@ impl TokenClient {
             ..
         } = &config;
         let session_token = config.session_token.as_deref();
-        let service_config = ServiceConfig {
+        let service_config = SignedHttpConfig {
             endpoint,
             region,
             access_key,
             secret_key,
             session_token,
         };
-        let http = Service::new(&service_config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
+        let http = SignedHttpClient::new(&service_config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         let domain = ForeignDomain::open(ForeignConfig {
             name: "client-tokens".to_owned(),
             pool_bytes: config.pool_bytes,
@@ -207,7 +207,7 @@ impl TokenClient {
     }
 
     /// Sends a request without a body, and returns the response headers.
-    async fn call(
+    async fn send_request(
         &self,
         method: Method,
         path: String,
@@ -220,10 +220,10 @@ impl TokenClient {
             .collect();
         match self
             .http
-            .send(Call {
+            .send(UnsignedRequest {
                 query,
                 headers,
-                ..Call::new(method, path)
+                ..UnsignedRequest::new(method, path)
             })
             .await
         {
@@ -241,7 +241,7 @@ impl TokenClient {
         path: &str,
         extra_headers: &HeaderList,
     ) -> Result<HeaderMap, TokenCallError> {
-        self.call(Method::POST, path.to_owned(), Vec::new(), extra_headers)
+        self.send_request(Method::POST, path.to_owned(), Vec::new(), extra_headers)
             .await
     }
 }
@@ -254,12 +254,17 @@ impl HeaderLookup for ResponseHeaders<'_> {
     }
 }
 
-fn pair_token(local: &PairAddress) -> QueuePairToken {
-    QueuePairToken::new(local.number, local.gid, local.port, local.lid)
+fn pair_token(local_address: &QueuePairAddress) -> QueuePairToken {
+    QueuePairToken::new(
+        local_address.number,
+        local_address.gid,
+        local_address.port,
+        local_address.lid,
+    )
 }
 
-fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
-    PairAddress {
+fn pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
+    QueuePairAddress {
         number: token.number,
         gid: token.gid,
         psn: psn.get(),
@@ -271,10 +276,10 @@ fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
 /// Returns the number of bytes transferred, as reported by the gateway.
 fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
-    let number = ResponseHeaders(headers)
+    let byte_count = ResponseHeaders(headers)
         .header(name)
         .and_then(|text| text.parse().ok());
-    number.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
+    byte_count.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }
 
 fn unquoted_header(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {

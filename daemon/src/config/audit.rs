@@ -57,7 +57,7 @@ impl AuditSection {
                 AuditTarget::File(FileTarget {
                     path,
                     rotate_bytes,
-                    keep: self.keep,
+                    max_rotated_files: self.keep,
                 })
             }
             (None, Some(address), None) => {
@@ -94,7 +94,7 @@ impl AuditSection {
     fn on_failure(&self) -> Result<OnFailure> {
         match self.on_failure.as_str() {
             "drop" => Ok(OnFailure::Drop),
-            "refuse" => Ok(OnFailure::Refuse),
+            "refuse" => Ok(OnFailure::Reject),
             other => bail!("audit: `on_failure` must be drop or refuse, not {other:?}"),
         }
     }
@@ -104,30 +104,35 @@ impl AuditSection {
 mod tests {
     use super::*;
 
-    fn config(text: &str) -> Result<AuditConfig> {
+    fn parse_config(text: &str) -> Result<AuditConfig> {
         toml::from_str::<AuditSection>(text)?.config()
     }
 
     #[test]
     fn audit_log_needs_exactly_one_target() {
-        let file =
-            config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"").unwrap();
-        let AuditTarget::File(target) = file.target else {
-            panic!("{file:?}")
+        let file_config =
+            parse_config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"")
+                .unwrap();
+        let AuditTarget::File(target) = file_config.target else {
+            panic!("{file_config:?}")
         };
         assert_eq!(
-            (target.keep, target.rotate_bytes, file.on_failure),
-            (3, 100 << 20, OnFailure::Refuse)
+            (
+                target.max_rotated_files,
+                target.rotate_bytes,
+                file_config.on_failure
+            ),
+            (3, 100 << 20, OnFailure::Reject)
         );
         assert!(matches!(
-            config("syslog = \"/dev/log\"").unwrap().target,
+            parse_config("syslog = \"/dev/log\"").unwrap().target,
             AuditTarget::Syslog(_)
         ));
         assert!(matches!(
-            config("webhook = \"http://h/\"").unwrap().target,
+            parse_config("webhook = \"http://h/\"").unwrap().target,
             AuditTarget::Webhook { .. }
         ));
-        for invalid in [
+        for invalid_text in [
             "",
             "file = \"a\"\nsyslog = \"/dev/log\"",
             "syslog = \"here\"",
@@ -135,11 +140,11 @@ mod tests {
             "file = \"a\"\non_failure = \"ignore\"",
         ] {
             assert!(
-                config(invalid)
+                parse_config(invalid_text)
                     .unwrap_err()
                     .to_string()
                     .starts_with("audit"),
-                "{invalid}"
+                "{invalid_text}"
             );
         }
     }

@@ -24,7 +24,7 @@ pub(crate) fn repair_bandwidth() -> ByteSize {
     ByteSize(tenfour_node::config::REPAIR_BYTES_PER_SECOND_DEFAULT)
 }
 pub(crate) fn compact_bandwidth() -> ByteSize {
-    ByteSize(tenfour_node::config::MOVED_BYTES_PER_SECOND_DEFAULT)
+    ByteSize(tenfour_node::config::COMPACTION_BYTES_PER_SECOND_DEFAULT)
 }
 pub(crate) fn collect_rate() -> u64 {
     tenfour_node::config::COLLECT_COPIES_PER_SECOND_DEFAULT
@@ -36,7 +36,7 @@ pub(crate) fn scrub_bandwidth() -> ByteSize {
     ByteSize(SCRUB_BYTES_PER_SECOND_DEFAULT)
 }
 pub(crate) fn rebalance_bandwidth() -> ByteSize {
-    ByteSize(tenfour_node::config::MOVING_BYTES_PER_SECOND_DEFAULT)
+    ByteSize(tenfour_node::config::REBALANCE_BYTES_PER_SECOND_DEFAULT)
 }
 pub(crate) fn out_after() -> u64 {
     tenfour_types::limits::NODE_OUT_AFTER_MS

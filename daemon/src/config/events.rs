@@ -39,7 +39,7 @@ pub struct EventsSection {
 
 impl EventsSection {
     /// Returns the name and the target. Fails unless exactly one kind of target is configured.
-    pub fn target(&self) -> Result<(String, EventTarget)> {
+    pub fn to_named_target(&self) -> Result<(String, EventTarget)> {
         let target = match self.clone() {
             Self {
                 webhook: Some(url),
@@ -98,14 +98,14 @@ impl EventsSection {
 mod tests {
     use super::*;
 
-    fn target(text: &str) -> Result<EventTarget> {
+    fn parse_target(text: &str) -> Result<EventTarget> {
         let file: EventsFile = toml::from_str(&format!("[[events]]\nname = \"a\"\n{text}"))?;
         Ok(file
             .events
             .into_iter()
             .next()
             .context("no [[events]] section was parsed")?
-            .target()?
+            .to_named_target()?
             .1)
     }
 
@@ -115,20 +115,20 @@ mod tests {
             url: "http://h/".into(),
             token: None,
         };
-        assert_eq!(target("webhook = \"http://h/\"").unwrap(), webhook);
+        assert_eq!(parse_target("webhook = \"http://h/\"").unwrap(), webhook);
         assert_eq!(
-            target("nats = \"nats://h\"\nsubject = \"s3\"")
+            parse_target("nats = \"nats://h\"\nsubject = \"s3\"")
                 .unwrap()
                 .kind(),
             "nats"
         );
         assert_eq!(
-            target("kafka = [\"h:9092\"]\ntopic = \"s3\"")
+            parse_target("kafka = [\"h:9092\"]\ntopic = \"s3\"")
                 .unwrap()
                 .kind(),
             "kafka"
         );
-        for invalid in [
+        for invalid_text in [
             "",
             "subject = \"s3\"",
             "nats = \"nats://h\"",
@@ -138,11 +138,11 @@ mod tests {
             "webhook = \"http://h/\"\ntoken_file = \"/nowhere/token\"",
         ] {
             assert!(
-                target(invalid)
+                parse_target(invalid_text)
                     .unwrap_err()
                     .to_string()
                     .starts_with("events: "),
-                "{invalid}"
+                "{invalid_text}"
             );
         }
     }

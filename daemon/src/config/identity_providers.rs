@@ -23,7 +23,7 @@ pub struct IdentityProviderSection {
 }
 
 /// Validates the sections and the files that they name.
-pub fn identity_providers(
+pub fn identity_provider_configs(
     sections: &[IdentityProviderSection],
 ) -> Result<Vec<IdentityProviderConfig>> {
     let mut configs: Vec<IdentityProviderConfig> = Vec::new();
@@ -34,10 +34,10 @@ pub fn identity_providers(
         jwks_url,
     } in sections.iter().cloned()
     {
-        let section = format!("[[identity_providers]] {url:?}");
+        let section_label = format!("[[identity_providers]] {url:?}");
         ensure!(
             !configs.iter().any(|existing| existing.matches_issuer(&url)),
-            "{section}: the issuer is configured twice"
+            "{section_label}: the issuer is configured twice"
         );
         let config = IdentityProviderConfig {
             url,
@@ -47,7 +47,7 @@ pub fn identity_providers(
         };
         config
             .validate()
-            .map_err(|error| anyhow!("{section}: {error}"))?;
+            .map_err(|error| anyhow!("{section_label}: {error}"))?;
         configs.push(config);
     }
     Ok(configs)
@@ -59,15 +59,15 @@ mod tests {
 
     #[test]
     fn invalid_providers_are_rejected_at_startup() {
-        let check = |texts: &[&str]| {
+        let validate = |texts: &[&str]| {
             let sections: Vec<_> = texts
                 .iter()
                 .map(|text| toml::from_str(text).unwrap())
                 .collect();
-            identity_providers(&sections).map_err(|error| error.to_string())
+            identity_provider_configs(&sections).map_err(|error| error.to_string())
         };
         assert_eq!(
-            check(&["url = 'https://a'", "url = 'https://b'"])
+            validate(&["url = 'https://a'", "url = 'https://b'"])
                 .unwrap()
                 .len(),
             2
@@ -89,7 +89,7 @@ mod tests {
                 "/nowhere/token",
             ),
         ] {
-            let error = check(texts).unwrap_err();
+            let error = validate(texts).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -60,7 +60,7 @@ pub struct KmsSection {
 
 impl KmsSection {
     /// Builds the service configuration. Fails unless exactly one kind of service is configured.
-    pub fn service(&self) -> Result<ServiceConfig> {
+    pub fn to_service_config(&self) -> Result<ServiceConfig> {
         let (url, engine) = match self.clone() {
             Self {
                 vault: Some(url),
@@ -136,15 +136,15 @@ pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
     for path in sections.iter_mut().flat_map(KmsSection::paths_mut) {
         *path = std::path::absolute(&*path)?;
     }
-    services(&sections)?;
+    service_configs(&sections)?;
     Ok(sections)
 }
 
 /// Builds all service configurations, and checks that they are consistent with each other.
-pub fn services(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
+pub fn service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
     let services: Vec<_> = sections
         .iter()
-        .map(KmsSection::service)
+        .map(KmsSection::to_service_config)
         .collect::<Result<_>>()?;
     Services::new(&services)?;
     Ok(services)
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     fn parse_services(text: &str) -> Result<Vec<ServiceConfig>> {
-        services(&toml::from_str::<KmsFile>(text)?.kms)
+        service_configs(&toml::from_str::<KmsFile>(text)?.kms)
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
         assert!(
             matches!(&configs[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit")
         );
-        for (invalid, reason) in [
+        for (invalid_text, reason) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
             (format!("{vault}region = \"r\"\n"), "either `vault`"),
             (format!("{aws}mount = \"m\"\n"), "either `vault`"),
@@ -196,10 +196,10 @@ mod tests {
                 "/nowhere/ca.pem",
             ),
         ] {
-            let error = parse_services(&invalid).unwrap_err().to_string();
+            let error = parse_services(&invalid_text).unwrap_err().to_string();
             assert!(
                 error.starts_with("kms: ") && error.contains(reason),
-                "{invalid}: {error}"
+                "{invalid_text}: {error}"
             );
         }
     }

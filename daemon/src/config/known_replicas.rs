@@ -13,12 +13,12 @@ use tenfour_types::HostPort;
 
 const CACHE_FILE_NAME: &str = "metadata-replicas";
 
-fn cache_path(config: &Path) -> PathBuf {
-    config.with_file_name(CACHE_FILE_NAME)
+fn cache_path(config_path: &Path) -> PathBuf {
+    config_path.with_file_name(CACHE_FILE_NAME)
 }
 
 /// Formats the cache file: the cluster id, then one address per line.
-fn text(cluster: &str, replicas: &[HostPort]) -> String {
+fn format_cache(cluster: &str, replicas: &[HostPort]) -> String {
     let lines = [cluster.to_owned()]
         .into_iter()
         .chain(replicas.iter().map(ToString::to_string));
@@ -27,8 +27,8 @@ fn text(cluster: &str, replicas: &[HostPort]) -> String {
 
 /// Writes the cache if it has changed. Fails if the directory is read-only, as in a container; only
 /// the configured addresses are then used.
-pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
-    let (path, text) = (cache_path(config), text(cluster, replicas));
+pub fn save_replicas(config_path: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
+    let (path, text) = (cache_path(config_path), format_cache(cluster, replicas));
     if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
@@ -37,8 +37,8 @@ pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Res
 
 /// Returns the addresses cached next to `config_path`, or none if the cache belongs to another
 /// cluster.
-pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
-    let text = std::fs::read_to_string(cache_path(config)).unwrap_or_default();
+pub fn known_replicas(config_path: &Path, cluster: &str) -> Vec<HostPort> {
+    let text = std::fs::read_to_string(cache_path(config_path)).unwrap_or_default();
     let mut lines = text.lines();
     let is_same_cluster = lines.next() == Some(cluster);
     lines
@@ -49,14 +49,14 @@ pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
 
 impl ClusterSection {
     /// Prepends the addresses cached next to `config_path` to the configured addresses.
-    pub fn add_known_replicas(&mut self, config: &Path) {
-        let mut replicas = known_replicas(config, &self.id);
-        let configured = self
+    pub fn add_known_replicas(&mut self, config_path: &Path) {
+        let mut replicas = known_replicas(config_path, &self.id);
+        let configured_replicas = self
             .metadata
             .iter()
             .filter(|address| !replicas.contains(address));
-        let configured: Vec<HostPort> = configured.cloned().collect();
-        replicas.extend(configured);
+        let configured_replicas: Vec<HostPort> = configured_replicas.cloned().collect();
+        replicas.extend(configured_replicas);
         self.metadata = replicas;
     }
 }
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn cached_replicas_precede_configured_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let config = dir.path().join("node.toml");
+        let config_path = dir.path().join("node.toml");
         let section = |id: &str| -> ClusterSection {
             let text =
                 format!("id = '{id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']");
@@ -76,7 +76,7 @@ mod tests {
         };
         let replicas_for = |id| {
             let mut section = section(id);
-            section.add_known_replicas(&config);
+            section.add_known_replicas(&config_path);
             section
                 .metadata
                 .iter()
@@ -84,8 +84,9 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(replicas_for("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
-        let discovered = ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
-        save_replicas(&config, "5f", &discovered).unwrap();
+        let discovered_replicas =
+            ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
+        save_replicas(&config_path, "5f", &discovered_replicas).unwrap();
         assert_eq!(
             replicas_for("5f"),
             ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]
@@ -95,7 +96,7 @@ mod tests {
             ["10.0.0.1:9101", "meta-2:9101"],
             "another cluster's cache must be ignored"
         );
-        save_replicas(&config, "5f", &discovered[..1]).unwrap();
+        save_replicas(&config_path, "5f", &discovered_replicas[..1]).unwrap();
         assert_eq!(replicas_for("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }

@@ -1,7 +1,9 @@
 //! Loads the master keys from a file, a systemd credential or the environment, in that order of
 //! precedence.
 
-use super::{KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, services};
+use super::{
+    KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, service_configs,
+};
 use crate::files::PathContext;
 use anyhow::{Context, Result};
 use serde::Deserialize;
@@ -22,12 +24,12 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Loads the master keys from `file` if given, otherwise from the systemd credential or the
 /// environment variable. Returns an empty set if there is no source.
-pub fn master_keys(file: Option<&Path>) -> Result<MasterKeys> {
+pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = file {
-        return read(path);
+        return read_key_file(path);
     }
     if let Some(path) = credential_path()? {
-        return read(&path);
+        return read_key_file(&path);
     }
     match env::var_os(ENV_VAR).map(|text| Zeroizing::new(text.into_encoded_bytes())) {
         Some(text) => MasterKeys::parse(&String::from_utf8_lossy(&text)).context(ENV_VAR),
@@ -49,7 +51,7 @@ impl ProcessFile for GatewayKeys {
 
 /// Reads the key settings from any process's file, or from this host's gateway section in a shared
 /// file.
-pub fn gateway_keys(file: &Path) -> Result<GatewayKeys> {
+pub fn read_gateway_keys(file: &Path) -> Result<GatewayKeys> {
     match read_process_config(file, None) {
         // This host has no gateway, but the environment may still supply master keys.
         Err(_) if SharedConfig::is_shared(&read_table(file)?) => Ok(GatewayKeys::default()),
@@ -59,15 +61,15 @@ pub fn gateway_keys(file: &Path) -> Result<GatewayKeys> {
 
 impl GatewayKeys {
     /// Loads the master keys that the gateway would have with this process's environment.
-    pub fn master_keys(&self) -> Result<MasterKeys> {
-        master_keys(self.master_key_file.as_deref())
+    pub fn load_master_keys(&self) -> Result<MasterKeys> {
+        load_master_keys(self.master_key_file.as_deref())
     }
 
     /// Loads the master keys and validates the key services.
     pub fn config(&self) -> Result<KeysConfig> {
         Ok(KeysConfig {
-            masters: self.master_keys()?,
-            services: services(&self.kms)?,
+            master_keys: self.load_master_keys()?,
+            services: service_configs(&self.kms)?,
             ..KeysConfig::default()
         })
     }
@@ -90,7 +92,7 @@ fn credential_path() -> Result<Option<PathBuf>> {
     }
 }
 
-fn read(path: &Path) -> Result<MasterKeys> {
+fn read_key_file(path: &Path) -> Result<MasterKeys> {
     let context = || format!("failed to read the master key {}", path.display());
     let mut file = File::open(path).with_context(context)?;
     if file.metadata().with_context(context)?.mode() & 0o007 != 0 {
@@ -116,19 +118,19 @@ mod tests {
     fn key_file_is_read_and_errors_name_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("master.key");
-        let reason = || format!("{:#}", master_keys(Some(&path)).unwrap_err());
+        let error_text = || format!("{:#}", load_master_keys(Some(&path)).unwrap_err());
         assert!(
-            reason().contains("master.key") && reason().contains("No such file"),
+            error_text().contains("master.key") && error_text().contains("No such file"),
             "{}",
-            reason()
+            error_text()
         );
         fs::write(&path, "not one").unwrap();
         assert!(
-            reason().contains("master.key") && reason().contains("64 hexadecimal digits"),
+            error_text().contains("master.key") && error_text().contains("64 hexadecimal digits"),
             "{}",
-            reason()
+            error_text()
         );
         fs::write(&path, format!("{}\n{}\n", "0a".repeat(32), "0b".repeat(32))).unwrap();
-        assert_eq!(master_keys(Some(&path)).unwrap().iter().count(), 2);
+        assert_eq!(load_master_keys(Some(&path)).unwrap().iter().count(), 2);
     }
 }

@@ -19,16 +19,18 @@ mod traces;
 
 pub use audit::AuditSection;
 pub use events::{EventsFile, EventsSection};
-pub use identity_providers::{IdentityProviderSection, identity_providers};
-pub use kms::{KmsSection, read_services, services};
+pub use identity_providers::{IdentityProviderSection, identity_provider_configs};
+pub use kms::{KmsSection, read_services, service_configs};
 pub use known_replicas::{known_replicas, save_replicas};
-pub use master_key::{GatewayKeys, gateway_keys, master_keys, master_keys_in_environment};
+pub use master_key::{
+    GatewayKeys, load_master_keys, master_keys_in_environment, read_gateway_keys,
+};
 pub use plan::Plan;
-pub use process::{GatewayFile, LogOptions, MetaFile, NodeFile, TargetSection};
+pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile};
 pub use proxies::ProxiesSection;
 pub use shared::{
     Host, NoConfigFile, ProcessFile, RoleNotOnHost, SHARED_FILE, SharedConfig, default_config_path,
-    expand, hostname, read_cluster_section, read_process_config, read_table,
+    expand_ranges, hostname, read_cluster_section, read_process_config, read_table,
 };
 pub use sign_in::SignInSection;
 pub use traces::TracingSection;
@@ -38,7 +40,7 @@ use anyhow::{Context, Result};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::path::{Path, PathBuf};
-use tenfour_rdma::{ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_class_for_process};
+use tenfour_rdma::{ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_process_qos};
 use tenfour_types::{ClusterId, HostPort, Level, TimeScale, WireEncryption};
 
 /// The `[cluster]` section: the cluster's identity, and how to reach it.
@@ -84,14 +86,14 @@ fn deserialize_service_level<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u8>, D::Error> {
     let level = u8::deserialize(deserializer)?;
-    let text = format!(
+    let message = format!(
         "invalid rdma_service_level = {level}: must be between 0 and {}",
         SERVICE_LEVELS - 1
     );
     if level < SERVICE_LEVELS {
         Ok(Some(level))
     } else {
-        Err(D::Error::custom(text))
+        Err(D::Error::custom(message))
     }
 }
 
@@ -101,8 +103,8 @@ impl ClusterSection {
     pub fn apply_to_process(&self) {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
-        let class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS);
-        set_class_for_process(class, self.rdma_service_level.unwrap_or(0));
+        let traffic_class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS);
+        set_process_qos(traffic_class, self.rdma_service_level.unwrap_or(0));
         if let Some(level) = self.level {
             level.set_process_max();
         }

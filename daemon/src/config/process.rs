@@ -30,7 +30,7 @@ pub struct NodeFile {
     pub listen: Vec<String>,
     /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
-    pub targets: Vec<TargetSection>,
+    pub targets: Vec<DiskSection>,
     /// Registered memory for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
@@ -74,7 +74,7 @@ pub struct NodeFile {
 /// A `[[target]]` section, which configures one disk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TargetSection {
+pub struct DiskSection {
     /// The disk id, unique in the cluster and never reused.
     pub id: u32,
     /// The data directory, on a dedicated file system in production.
@@ -362,32 +362,37 @@ mod tests {
             !toml::to_string(&file).expect("text").contains("encryption"),
             "defaults must be omitted so that older versions can read the file"
         );
-        let encrypted = text.replace(
+        let encrypted_text = text.replace(
             "[cluster]\n",
             "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n",
         );
-        let encrypted: GatewayFile = toml::from_str(&encrypted).expect("valid");
-        let encryption_modes = (encrypted.rdma_encryption, encrypted.cluster.wire_encryption);
+        let encrypted_file: GatewayFile = toml::from_str(&encrypted_text).expect("valid");
+        let encryption_modes = (
+            encrypted_file.rdma_encryption,
+            encrypted_file.cluster.wire_encryption,
+        );
         assert_eq!(
             encryption_modes,
             (WireEncryption::Never, WireEncryption::Always)
         );
-        let traced = format!(
+        let traced_text = format!(
             "log_format = \"json\"\nmetrics = \"127.0.0.1:9015\"\n{text}[tracing]\nendpoint = \
              \"http://c:4318\"\n"
         );
-        let traced: GatewayFile = toml::from_str(&traced).expect("valid");
+        let traced_file: GatewayFile = toml::from_str(&traced_text).expect("valid");
         assert_eq!(
-            (traced.log_format(), traced.log_level()),
+            (traced_file.log_format(), traced_file.log_level()),
             (Some(LogFormat::Json), None)
         );
         assert_eq!(
-            traced.tracing.map(|section| section.config("g").sample),
+            traced_file
+                .tracing
+                .map(|section| section.config("g").sample_rate),
             Some(0.01)
         );
-        let no_backups = format!("metadata_backup_every = 0\n{text}");
+        let no_backups_text = format!("metadata_backup_every = 0\n{text}");
         assert!(
-            toml::from_str::<GatewayFile>(&no_backups)
+            toml::from_str::<GatewayFile>(&no_backups_text)
                 .expect("valid")
                 .metadata_backup_every
                 .0

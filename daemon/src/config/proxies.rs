@@ -17,7 +17,7 @@ pub struct ProxiesSection {
 }
 
 impl ProxiesSection {
-    pub fn proxies(&self) -> Result<Proxies> {
+    pub fn to_proxies(&self) -> Result<Proxies> {
         Proxies::new(&self.trusted, self.end_tls).context("proxies.trusted")
     }
 }
@@ -28,14 +28,15 @@ mod tests {
 
     #[test]
     fn networks_are_checked_when_the_file_is_read() {
-        let proxies = |text: &str| toml::from_str::<ProxiesSection>(text).unwrap().proxies();
+        let parse_proxies =
+            |text: &str| toml::from_str::<ProxiesSection>(text).unwrap().to_proxies();
         assert_eq!(
-            proxies("trusted = [\"10.0.0.2\"]").unwrap(),
+            parse_proxies("trusted = [\"10.0.0.2\"]").unwrap(),
             Proxies::new(&["10.0.0.2"], false).unwrap()
         );
         let error = format!(
             "{:#}",
-            proxies("trusted = [\"10.0.0.0/33\"]\nend_tls = true").unwrap_err()
+            parse_proxies("trusted = [\"10.0.0.0/33\"]\nend_tls = true").unwrap_err()
         );
         assert!(
             error.contains("proxies.trusted") && error.contains("10.0.0.0/33"),

@@ -91,13 +91,13 @@ mod tests {
                 .id,
             "tenfour"
         );
-        let error = |section: SignInSection| section.config().unwrap_err().to_string();
-        assert!(error(section("id.example", role)).contains("https://id.example"));
-        assert!(error(section("https://id.example", "console")).contains("is not a role ARN"));
-        let missing_secret = SignInSection {
+        let error_text = |section: SignInSection| section.config().unwrap_err().to_string();
+        assert!(error_text(section("id.example", role)).contains("https://id.example"));
+        assert!(error_text(section("https://id.example", "console")).contains("is not a role ARN"));
+        let missing_secret_section = SignInSection {
             client_secret_file: Some("/none/secret".into()),
             ..section("https://id.example", role)
         };
-        assert!(error(missing_secret).contains("/none/secret"));
+        assert!(error_text(missing_secret_section).contains("/none/secret"));
     }
 }

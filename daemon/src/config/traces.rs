@@ -25,8 +25,8 @@ impl TracingSection {
         let Self { endpoint, sample } = self.clone();
         TracingConfig {
             endpoint,
-            sample,
-            gateway: gateway.to_owned(),
+            sample_rate: sample,
+            gateway_name: gateway.to_owned(),
         }
     }
 }

@@ -64,17 +64,17 @@ pub fn join_handler(path: PathBuf, file: MetaFile) -> JoinHandler {
 }
 
 fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Result<Vec<u8>> {
-    let mut request: BundleRequest = serde_json::from_slice(&join_request.request).context(
+    let mut request: BundleRequest = serde_json::from_slice(&join_request.body).context(
         "failed to parse the join request: the joining machine may run a different version",
     )?;
     let table = config::read_table(path)?;
-    let shared = SharedConfig::is_shared(&table)
-        .then(|| SharedConfig::read(table))
+    let shared_file = SharedConfig::is_shared(&table)
+        .then(|| SharedConfig::from_table(table))
         .transpose();
-    let shared = shared.with_context(|| path.display().to_string())?;
-    let listed_host = shared
+    let shared_file = shared_file.with_context(|| path.display().to_string())?;
+    let listed_host = shared_file
         .as_ref()
-        .and_then(|shared| shared.host(&request.name).ok());
+        .and_then(|shared_file| shared_file.find_host(&request.name).ok());
     if let Some(host) = listed_host.filter(|_| request.roles.is_empty()) {
         request.roles.extend(host.roles().map(str::to_owned));
     }
@@ -83,19 +83,19 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
     }
     tokens::check(
         &join_request.config,
-        join_request.token,
+        join_request.token_id,
         &request.roles,
         now_ms(),
     )?;
     let runs_gateway = request.roles.iter().any(|role| role == "gateway");
-    let master_key = shared
+    let master_key_path = shared_file
         .as_ref()
         .and_then(SharedConfig::master_key_file)
         .filter(|_| runs_gateway);
-    let text = if shared.is_some() {
+    let text = if shared_file.is_some() {
         fs::read_to_string(path).with_path(path)?
     } else {
-        shared_config(file)?
+        generate_shared_config(file)?
     };
     let key_file = &file.cluster.key_file;
     let bundle = JoinBundle {
@@ -103,13 +103,13 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
         folder: std::path::absolute(parent_dir(path)).with_path(path)?,
         cluster_key: fs::read_to_string(key_file).with_path(key_file)?,
         // Operators may keep the master key off the replicas' hosts.
-        master_key: master_key.and_then(|path| fs::read_to_string(path).ok()),
+        master_key: master_key_path.and_then(|path| fs::read_to_string(path).ok()),
     };
     Ok(serde_json::to_vec(&bundle)?)
 }
 
 /// Generates a shared file, to which hosts can be added, for a cluster that uses per-process files.
-fn shared_config(file: &MetaFile) -> Result<String> {
+fn generate_shared_config(file: &MetaFile) -> Result<String> {
     let mut meta = Table::try_from(file)?;
     let mut cluster = meta
         .remove("cluster")
@@ -139,11 +139,13 @@ mod tests {
         let text = "id = 1\nlisten = '10.0.0.1:9101'\nfolder = '/meta'\nindex_groups = 4\nbootstrap = \
              true\n[peers]\n1 = '10.0.0.1:9101'\n2 = 'meta-2:9101'\n[cluster]\nid = \
              '5f'\nkey_file = '/etc/tenfour/cluster.key'\nmetadata = []\n";
-        let generated = shared_config(&toml::from_str(text).unwrap()).unwrap();
-        let host = "[[host]]\nname = 'new'\nid = 9\naddress = '10.0.0.9'\nmeta = true\n";
-        let shared = SharedConfig::read(format!("{generated}\n{host}").parse().unwrap()).unwrap();
-        let replica_config = shared
-            .process_config(shared.host("new").unwrap(), "meta")
+        let generated_text = generate_shared_config(&toml::from_str(text).unwrap()).unwrap();
+        let host_section = "[[host]]\nname = 'new'\nid = 9\naddress = '10.0.0.9'\nmeta = true\n";
+        let shared_file =
+            SharedConfig::from_table(format!("{generated_text}\n{host_section}").parse().unwrap())
+                .unwrap();
+        let replica_config = shared_file
+            .process_config(shared_file.find_host("new").unwrap(), "meta")
             .unwrap();
         let replica: MetaFile = replica_config.try_into().unwrap();
         assert_eq!(

@@ -31,7 +31,7 @@ fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&
 }
 
 /// Returns the sections of the joined hosts, by host id.
-pub fn hosts(config: &Config) -> BTreeMap<u32, String> {
+pub fn host_sections(config: &Config) -> BTreeMap<u32, String> {
     let host_documents = documents(config, HOST_PREFIX);
     host_documents
         .filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned())))
@@ -44,18 +44,18 @@ pub fn host_document(id: u32, section: &str) -> (String, Option<String>) {
 }
 
 /// Applies the update, or returns `false` if any document has changed since `snapshot` was read.
-pub async fn try_update(
+pub async fn try_update_documents(
     metadata: &Metadata,
     snapshot: &Config,
     documents: DocumentUpdates,
 ) -> Result<bool> {
-    let update = IdentityChange {
+    let change = IdentityChange {
         revision: snapshot.identities.revision,
         documents,
         ..IdentityChange::default()
     };
     match metadata
-        .cluster(ClusterCommand::ChangeIdentities { change: update })
+        .cluster_command(ClusterCommand::ChangeIdentities { change })
         .await?
     {
         Ok(_) => Ok(true),
@@ -66,13 +66,13 @@ pub async fn try_update(
 
 /// Applies the update that `build_change` computes from the current configuration, retrying on
 /// conflicts.
-pub async fn update(
+pub async fn update_documents(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<DocumentUpdates>,
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        if try_update(metadata, &config, build_change(&config)?).await? {
+        if try_update_documents(metadata, &config, build_change(&config)?).await? {
             return Ok(());
         }
     }

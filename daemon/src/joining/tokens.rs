@@ -6,7 +6,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::Config;
-use tenfour_report::units::age;
+use tenfour_report::units::format_age_since;
 
 /// Prefix of the names of token documents; the token id follows.
 const TOKEN_PREFIX: &str = "join-token/";
@@ -27,17 +27,19 @@ pub struct Token {
 
 /// Returns all unrevoked tokens by id.
 pub fn list(config: &Config) -> BTreeMap<u64, Token> {
-    let parse = |(id, text)| {
+    let parse_token = |(id, text)| {
         Some((
             u64::from_str_radix(id, 16).ok()?,
             serde_json::from_str(text).ok()?,
         ))
     };
-    documents(config, TOKEN_PREFIX).filter_map(parse).collect()
+    documents(config, TOKEN_PREFIX)
+        .filter_map(parse_token)
+        .collect()
 }
 
 /// Returns the update that stores a token, or deletes it if `token` is `None`.
-pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
+pub fn document_update(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
     Ok((
         format!("{TOKEN_PREFIX}{id:016x}"),
         token.map(serde_json::to_string).transpose()?,
@@ -53,7 +55,7 @@ pub enum InvalidToken {
     #[error("the token was revoked, or expired long ago: {}", REMEDY)]
     Unknown,
     /// The token expired at this time, in milliseconds since the Unix epoch.
-    #[error("the token expired {} ago: {}", age(*.0), REMEDY)]
+    #[error("the token expired {} ago: {}", format_age_since(*.0), REMEDY)]
     Expired(u64),
     /// The requested role is not among the token's roles.
     #[error("the token is valid for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
@@ -88,7 +90,7 @@ mod tests {
             roles: vec!["node".to_owned()],
         };
         let mut identities = Identities::default();
-        let (name, text) = document(7, Some(&token)).unwrap();
+        let (name, text) = document_update(7, Some(&token)).unwrap();
         identities.documents.insert(name, text.unwrap());
         identities
             .documents
@@ -98,15 +100,15 @@ mod tests {
             ..Config::default()
         };
         assert_eq!(list(&config), BTreeMap::from([(7, token)]));
-        let check = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
-        assert_eq!(check(7, "node", 999), Ok(()));
+        let check_token = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
+        assert_eq!(check_token(7, "node", 999), Ok(()));
         for (id, role, now, reason) in [
             (8, "node", 0, "revoked"),
             (7, "node", 1000, "expired"),
             (7, "gateway", 0, "not for gateway"),
         ] {
             assert!(
-                check(id, role, now)
+                check_token(id, role, now)
                     .unwrap_err()
                     .to_string()
                     .contains(reason),

@@ -9,15 +9,15 @@ use tenfour_report::units::ByteSize;
 const CAPACITY_SHARE: f64 = 0.9;
 
 /// Returns the capacity of each of `node_count` nodes that share the file system of `root`.
-pub fn node_capacity(root: &Path, nodes: u32) -> Result<ByteSize> {
-    let free = free_bytes(root)?;
-    let bytes_per_node = (free as f64 * CAPACITY_SHARE / f64::from(nodes)) as u64;
+pub fn node_capacity(root: &Path, node_count: u32) -> Result<ByteSize> {
+    let available_bytes = free_bytes(root)?;
+    let bytes_per_node = (available_bytes as f64 * CAPACITY_SHARE / f64::from(node_count)) as u64;
     if bytes_per_node < 128 << 20 {
         bail!(
-            "{} has only {} free, not enough for {nodes} nodes (at least 128MiB each); free some \
+            "{} has only {} free, not enough for {node_count} nodes (at least 128MiB each); free some \
              space, or choose another directory with --data",
             root.display(),
-            ByteSize(free)
+            ByteSize(available_bytes)
         );
     }
     Ok(ByteSize(bytes_per_node >> 20 << 20))

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_placement::NodeState;
 use tenfour_report::health::is_unreadable;
@@ -31,7 +31,7 @@ const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct LocalCluster {
     /// The cluster's directory layout.
     pub layout: Layout,
-    pub metas: Vec<Process>,
+    pub meta_replicas: Vec<Process>,
     pub nodes: Vec<Process>,
     pub gateways: Vec<Process>,
     metadata: Metadata,
@@ -42,25 +42,36 @@ impl LocalCluster {
     /// Starts the cluster in `root`, creating it if needed, and waits until S3 is served. A new
     /// cluster needs all its nodes. An existing one starts without failed nodes as long as every
     /// object is readable.
-    pub async fn start(root: &Path, options: ClusterOptions, restart: bool) -> Result<Self> {
+    pub async fn start(
+        root: &Path,
+        options: ClusterOptions,
+        restart_on_exit: bool,
+    ) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
         ensure_no_unfinished_restore(&layout.root, layout.meta_names().len())?;
         // `--level` applies to the processes of the cluster, through their configurations, not to
         // this supervisor.
         Level::NEWEST.set_process_max();
         ensure_metadata_not_lost(&layout.root, &layout.meta_names(), &layout.node_names())?;
-        let (http, rdma) = (layout.s3_addresses(), layout.rdma()?);
-        let rdma: Vec<_> = rdma.iter().map(|endpoints| endpoints.address).collect();
-        if let Some(address) = http.iter().find(|address| rdma.contains(address)) {
+        let (s3_addresses, rdma_endpoints) =
+            (layout.s3_addresses(), layout.gateway_rdma_endpoints()?);
+        let rdma_addresses: Vec<_> = rdma_endpoints
+            .iter()
+            .map(|endpoints| endpoints.address)
+            .collect();
+        if let Some(address) = s3_addresses
+            .iter()
+            .find(|address| rdma_addresses.contains(address))
+        {
             bail!("--s3 and --rdma both use {address}: choose another address for one of them");
         }
         ensure_ports_free(
-            &http,
+            &s3_addresses,
             "cannot serve S3",
             "choose another address with --s3 ADDRESS:PORT",
         )?;
         ensure_ports_free(
-            &rdma,
+            &rdma_addresses,
             "cannot serve S3 over RDMA",
             "choose another address with --rdma ADDRESS:PORT",
         )?;
@@ -78,23 +89,23 @@ impl LocalCluster {
             "a metadata replica cannot listen",
             &hint,
         )?;
-        let spawn_all = |layout: &Layout, kind: &str, names: Vec<String>| -> Vec<Process> {
+        let spawn_all = |layout: &Layout, role: &str, names: Vec<String>| -> Vec<Process> {
             names
                 .into_iter()
-                .map(|name| spawn(layout, kind, name, restart))
+                .map(|name| spawn(layout, role, name, restart_on_exit))
                 .collect()
         };
-        let metas = spawn_all(&layout, "meta", layout.meta_names());
-        wait_for_all(&metas).await?;
+        let meta_replicas = spawn_all(&layout, "meta", layout.meta_names());
+        wait_for_all(&meta_replicas).await?;
         let metadata = connect_within(&layout.cluster_section(), READY_TIMEOUT.scaled()).await?;
         apply_node_removals(&mut layout, &metadata).await?;
         let nodes = spawn_all(&layout, "node", layout.node_names());
         wait_for_enough_nodes(&nodes, &layout.plan.node_ids(), &metadata).await?;
         match metadata
-            .cluster(ClusterCommand::BuildGroups { count: None })
+            .cluster_command(ClusterCommand::BuildGroups { count: None })
             .await?
         {
-            Ok(ClusterDone::Epoch(_) | _) | Err(ClusterRejection::GroupsExist) => {}
+            Ok(ClusterSuccess::Epoch(_) | _) | Err(ClusterRejection::PlacementGroupsExist) => {}
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         let gateways = spawn_all(&layout, "gateway", layout.gateway_names());
@@ -102,11 +113,11 @@ impl LocalCluster {
         layout.mark_bootstrapped()?;
         Ok(Self {
             layout,
-            metas,
+            meta_replicas,
             nodes,
             gateways,
             metadata,
-            restart_on_exit: restart,
+            restart_on_exit,
         })
     }
 
@@ -154,16 +165,16 @@ impl LocalCluster {
     /// Returns the endpoints for S3 over RDMA.
     pub fn rdma_endpoints(&self) -> Vec<String> {
         self.layout
-            .rdma()
+            .gateway_rdma_endpoints()
             .unwrap_or_default()
             .iter()
-            .map(RdmaEndpoints::endpoints)
+            .map(RdmaEndpoints::to_client_string)
             .collect()
     }
 
     /// Returns the ids of all running processes.
     pub fn pids(&self) -> Vec<u32> {
-        self.metas
+        self.meta_replicas
             .iter()
             .chain(&self.nodes)
             .chain(&self.gateways)
@@ -173,14 +184,14 @@ impl LocalCluster {
 
     /// Waits until every placement group has all 14 disks in service.
     pub async fn wait_for_full_width(&self, max_wait: Duration) -> Result<()> {
-        let expires_at = Instant::now() + max_wait;
+        let deadline = Instant::now() + max_wait;
         loop {
             let map = self.metadata.refresh_map().await?;
             let (full_groups, total_groups) = (map.groups_at_full_width(), map.groups.len());
             if full_groups == total_groups {
                 return Ok(());
             }
-            if Instant::now() > expires_at {
+            if Instant::now() > deadline {
                 bail!(
                     "only {full_groups} of {total_groups} placement groups are at full width \
                      after {} s",
@@ -193,7 +204,7 @@ impl LocalCluster {
 
     /// Stops everything in order: gateways finish their requests, nodes flush, metadata last.
     pub async fn stop(self) {
-        for tier in [&self.gateways, &self.nodes, &self.metas] {
+        for tier in [&self.gateways, &self.nodes, &self.meta_replicas] {
             join_all(tier.iter().map(Process::stop)).await;
         }
     }
@@ -203,31 +214,31 @@ impl LocalCluster {
 /// that command has no access to the plan.
 async fn apply_node_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
-    for number in layout.plan.node_ids() {
-        let node = NodeId(number);
+    for node_id in layout.plan.node_ids() {
+        let node = NodeId(node_id);
         if !map.nodes.contains_key(&node) && was_removed(metadata, node).await? {
-            remove_node(&layout.root, number)?;
+            remove_node(&layout.root, node_id)?;
         }
     }
     layout.reload_plan()
 }
 
-fn spawn(layout: &Layout, role: &str, name: String, restart: bool) -> Process {
-    let config = layout.config_file(&name);
+fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Process {
+    let config_path = layout.config_file(&name);
     Process::spawn(ProcessSpec {
         arguments: [
             role,
             "--config",
-            &config.display().to_string(),
+            &config_path.display().to_string(),
             "--end-with-stdin",
         ]
         .map(str::to_owned)
         .to_vec(),
         // The initial configuration of meta-1 lets it bootstrap the cluster, which must not happen
         // twice.
-        config_file: (name != "meta-1").then_some(config),
-        log: layout.log_file(&name),
-        restart,
+        config_file: (name != "meta-1").then_some(config_path),
+        log_path: layout.log_file(&name),
+        restart_on_exit,
         name,
     })
 }
@@ -244,23 +255,23 @@ async fn wait_for_all(processes: &[Process]) -> Result<()> {
 /// restarting them.
 async fn wait_for_enough_nodes(
     nodes: &[Process],
-    numbers: &[u32],
+    node_ids: &[u32],
     metadata: &Metadata,
 ) -> Result<()> {
     if metadata.refresh_map().await?.groups.is_empty() {
         return wait_for_all(nodes).await;
     }
-    let ready = join_all(
+    let ready_results = join_all(
         nodes
             .iter()
             .map(|node| node.wait_ready(NODE_TIMEOUT.scaled())),
     )
     .await;
     let mut map = (*metadata.refresh_map().await?).clone();
-    for (number, ready) in numbers.iter().zip(ready) {
-        let Err(reason) = ready else { continue };
+    for (node_id, ready_result) in node_ids.iter().zip(ready_results) {
+        let Err(reason) = ready_result else { continue };
         tracing::warn!("starting the cluster without one of its nodes: {reason:#}");
-        if let Some(node) = map.nodes.get_mut(&NodeId(*number)) {
+        if let Some(node) = map.nodes.get_mut(&NodeId(*node_id)) {
             node.state = NodeState::Down;
         }
     }
@@ -272,10 +283,10 @@ async fn wait_for_enough_nodes(
 }
 
 /// Detects ports in use before any of the cluster's processes is started.
-fn ensure_ports_free(addresses: &[SocketAddr], problem: &str, help: &str) -> Result<()> {
+fn ensure_ports_free(addresses: &[SocketAddr], problem: &str, hint: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address).with_context(|| {
-            format!("{problem} on {address}; stop the process that uses it, or {help}")
+            format!("{problem} on {address}; stop the process that uses it, or {hint}")
         })?;
     }
     Ok(())

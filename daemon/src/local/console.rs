@@ -18,7 +18,7 @@ pub enum ConsoleListen {
     Disabled,
     /// 127.0.0.1:9001, or the next free port.
     Auto,
-    At(SocketAddr),
+    Address(SocketAddr),
 }
 
 impl FromStr for ConsoleListen {
@@ -27,7 +27,7 @@ impl FromStr for ConsoleListen {
         if text == "none" {
             Ok(Self::Disabled)
         } else {
-            parse_listen_address(text).map(Self::At)
+            parse_listen_address(text).map(Self::Address)
         }
     }
 }
@@ -52,14 +52,19 @@ impl ConsoleListen {
     /// Returns the console's address, with a claim if the port was chosen automatically. Returns
     /// `None` if the console is disabled or no port is free. `reserved_addresses` lists the
     /// cluster's other listen addresses.
-    pub fn address(self, reserved: &[SocketAddr]) -> Option<(SocketAddr, Option<PortClaim>)> {
+    pub fn choose_address(
+        self,
+        reserved_addresses: &[SocketAddr],
+    ) -> Option<(SocketAddr, Option<PortClaim>)> {
         match self {
             Self::Disabled => None,
-            Self::At(address) => Some((address, None)),
+            Self::Address(address) => Some((address, None)),
             Self::Auto => (DEFAULT_PORT..DEFAULT_PORT + PORTS_TO_TRY).find_map(|port| {
                 let socket_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let claim = PortClaim::try_acquire(port)?;
-                let is_free = !reserved.iter().any(|reserved| reserved.port() == port)
+                let is_free = !reserved_addresses
+                    .iter()
+                    .any(|address| address.port() == port)
                     && TcpListener::bind(socket_address).is_ok();
                 is_free.then_some((socket_address, Some(claim)))
             }),
@@ -71,25 +76,25 @@ impl ConsoleListen {
 mod tests {
     use super::*;
 
-    fn address(listen: ConsoleListen, reserved: &[SocketAddr]) -> Option<SocketAddr> {
+    fn address(listen: ConsoleListen, reserved_addresses: &[SocketAddr]) -> Option<SocketAddr> {
         listen
-            .address(reserved)
+            .choose_address(reserved_addresses)
             .map(|(socket_address, _claim)| socket_address)
     }
 
     #[test]
     fn auto_port_avoids_cluster_ports() {
         assert_eq!(address("none".parse().unwrap(), &[]), None);
-        let explicit: ConsoleListen = "127.0.0.1:9100".parse().unwrap();
+        let explicit_listen: ConsoleListen = "127.0.0.1:9100".parse().unwrap();
         assert_eq!(
-            address(explicit, &[]),
+            address(explicit_listen, &[]),
             Some(SocketAddr::from(([127, 0, 0, 1], 9100)))
         );
         assert!("9100".parse::<ConsoleListen>().is_err());
-        let reserved: Vec<SocketAddr> = (DEFAULT_PORT..DEFAULT_PORT + 2)
+        let reserved_addresses: Vec<SocketAddr> = (DEFAULT_PORT..DEFAULT_PORT + 2)
             .map(|port| ([0, 0, 0, 0], port).into())
             .collect();
-        let auto_address = address(ConsoleListen::Auto, &reserved);
+        let auto_address = address(ConsoleListen::Auto, &reserved_addresses);
         assert!(
             auto_address.is_none_or(|socket_address| socket_address.port() >= DEFAULT_PORT + 2
                 && socket_address.ip().is_loopback()),
@@ -99,17 +104,17 @@ mod tests {
 
     #[test]
     fn concurrent_clusters_choose_different_ports() {
-        let chosen: Vec<_> = (0..4)
-            .filter_map(|_| ConsoleListen::Auto.address(&[]))
+        let claims: Vec<_> = (0..4)
+            .filter_map(|_| ConsoleListen::Auto.choose_address(&[]))
             .collect();
-        let mut ports: Vec<u16> = chosen
+        let mut ports: Vec<u16> = claims
             .iter()
             .map(|(socket_address, _)| socket_address.port())
             .collect();
         ports.dedup();
         assert!(
-            !chosen.is_empty() && ports.len() == chosen.len(),
-            "{chosen:?}"
+            !claims.is_empty() && ports.len() == claims.len(),
+            "{claims:?}"
         );
     }
 }

@@ -32,7 +32,7 @@ pub struct FabricArguments {
 impl FabricArguments {
     /// Validates the options before any process starts, and applies the timeout scale and wire
     /// encryption to this process.
-    pub fn check(&self) -> Result<()> {
+    pub fn validate_and_apply(&self) -> Result<()> {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
         self.fabric.providers()?;

@@ -1,8 +1,8 @@
 //! Generates and validates user credentials, and locates or creates the cluster's master key.
 
 use crate::config::{
-    Credentials, GatewayKeys, gateway_keys, master_keys, master_keys_in_environment,
-    read_cluster_section,
+    Credentials, GatewayKeys, load_master_keys, master_keys_in_environment, read_cluster_section,
+    read_gateway_keys,
 };
 use crate::files::{PathContext, parent_dir, write_private_text};
 use crate::log::notice;
@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 /// Generates an access key of 20 characters from the unambiguous base32 alphabet.
-pub fn access_key() -> String {
+pub fn generate_access_key() -> String {
     format!("TF{}", random_text(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 18))
 }
 
 /// Generates a secret key with 238 bits of entropy.
-pub fn secret_key() -> String {
+pub fn generate_secret_key() -> String {
     random_text(
         b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789",
         40,
@@ -25,11 +25,11 @@ pub fn secret_key() -> String {
 }
 
 fn random_text(alphabet: &[u8], length: usize) -> String {
-    let mut random = rand::rng();
+    let mut rng = rand::rng();
     (0..length)
         .filter_map(|_| {
             alphabet
-                .get(random.random_range(0..alphabet.len()))
+                .get(rng.random_range(0..alphabet.len()))
                 .map(|byte| char::from(*byte))
         })
         .collect()
@@ -38,22 +38,25 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
 /// Returns the master key file for the cluster in `root`, in order of precedence: the explicit
 /// file, the file used at the last start, or the cluster's own file, which is created if missing.
 /// Returns `None` if the gateways get the keys from their environment.
-pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<PathBuf>> {
+pub fn resolve_master_key_file(
+    root: &Path,
+    explicit_file: Option<&Path>,
+) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
     let last_key_file = last_gateway_keys(root)
         .ok()
         .and_then(|keys| keys.master_key_file);
-    let external = explicit
-        .map(|explicit| canonicalize_in_root(root, explicit))
+    let external_file = explicit_file
+        .map(|explicit_file| canonicalize_in_root(root, explicit_file))
         .or_else(|| {
             last_key_file
                 .clone()
                 .filter(|last_key_file| *last_key_file != default_path)
         });
-    let file = match external {
+    let file = match external_file {
         Some(file) => file,
         None if default_path.try_exists().with_path(&default_path)? => default_path,
-        None if master_keys_in_environment()? => return master_keys(None).map(|_| None),
+        None if master_keys_in_environment()? => return load_master_keys(None).map(|_| None),
         None => {
             create_master_key(&default_path)?;
             if last_key_file.is_some() {
@@ -67,8 +70,8 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
         }
     };
     // Validate the key now, before the cluster's processes are started.
-    let result = master_keys(Some(&file)).map(|_| Some(file));
-    match explicit {
+    let result = load_master_keys(Some(&file)).map(|_| Some(file));
+    match explicit_file {
         Some(_) => result,
         None => result.context(
             "failed to load the master key used at the last start (if it has moved, pass \
@@ -80,17 +83,17 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
 /// Returns the key settings of the last start of the cluster in `root`. If the master key was
 /// inside the cluster's directory, its path follows that directory when it is moved or copied.
 pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
-    let config = root.join("gateway-1/config.toml");
-    let mut keys = gateway_keys(&config)?;
+    let config_path = root.join("gateway-1/config.toml");
+    let mut keys = read_gateway_keys(&config_path)?;
     // The cluster key is always directly in the cluster's directory, so its path reveals the old
     // location.
-    let old_root = read_cluster_section(&config)
+    let old_root = read_cluster_section(&config_path)
         .ok()
         .and_then(|section| section.key_file.parent().map(Path::to_owned));
     if let Some((file, old_root)) = keys.master_key_file.as_mut().zip(old_root)
-        && let Ok(relative) = file.strip_prefix(old_root)
+        && let Ok(relative_path) = file.strip_prefix(old_root)
     {
-        *file = root.join(relative);
+        *file = root.join(relative_path);
     }
     Ok(keys)
 }
@@ -117,7 +120,7 @@ pub fn create_master_key(file: &Path) -> Result<()> {
 
 /// Validates the root credentials: both keys or neither must be given, and they must be safe in
 /// SigV4 and URLs.
-pub fn root_credentials(
+pub fn validate_root_credentials(
     access_key: Option<&str>,
     secret_key: Option<&str>,
 ) -> Result<Option<Credentials>> {
@@ -157,73 +160,81 @@ mod tests {
 
     #[test]
     fn master_key_is_created_once_and_reused() {
-        let (root, external) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (root, external_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let default_path = root.path().join("master.key");
-        let find =
-            |explicit: Option<&Path>| master_key_file(root.path(), explicit).map(Option::unwrap);
-        assert_eq!(find(None).unwrap(), default_path);
+        let resolve = |explicit_file: Option<&Path>| {
+            resolve_master_key_file(root.path(), explicit_file).map(Option::unwrap)
+        };
+        assert_eq!(resolve(None).unwrap(), default_path);
         let contents = fs::read_to_string(&default_path).unwrap();
         assert!(
             contents.len() == 65 && contents.ends_with('\n'),
             "another line can be appended"
         );
-        assert_eq!(find(None).unwrap(), default_path);
+        assert_eq!(resolve(None).unwrap(), default_path);
         assert_eq!(fs::read_to_string(&default_path).unwrap(), contents);
 
-        let other = external.path().join("key");
+        let other_key_file = external_dir.path().join("key");
         assert!(
-            find(Some(&other))
+            resolve(Some(&other_key_file))
                 .unwrap_err()
                 .to_string()
                 .contains("failed to read the master key")
         );
-        fs::write(&other, &contents).unwrap();
-        assert_eq!(find(Some(&other)).unwrap(), other);
+        fs::write(&other_key_file, &contents).unwrap();
+        assert_eq!(resolve(Some(&other_key_file)).unwrap(), other_key_file);
         // Simulate the configuration left by a previous start.
         fs::create_dir(root.path().join("gateway-1")).unwrap();
-        let text = format!("master_key_file = {:?}\n", other.display().to_string());
+        let text = format!(
+            "master_key_file = {:?}\n",
+            other_key_file.display().to_string()
+        );
         fs::write(root.path().join("gateway-1/config.toml"), text).unwrap();
-        assert_eq!(find(None).unwrap(), other);
-        assert_eq!(find(Some(&default_path)).unwrap(), default_path);
+        assert_eq!(resolve(None).unwrap(), other_key_file);
+        assert_eq!(resolve(Some(&default_path)).unwrap(), default_path);
     }
 
     #[test]
     fn master_key_follows_a_moved_or_copied_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let [old, new, outside] = ["old", "new", "outside.key"].map(|name| dir.path().join(name));
-        for root in [&old, &new] {
+        let [old_root, new_root, outside_key_file] =
+            ["old", "new", "outside.key"].map(|name| dir.path().join(name));
+        for root in [&old_root, &new_root] {
             fs::create_dir_all(root.join("gateway-1")).unwrap();
             create_master_key(&root.join("master.key")).unwrap();
             create_master_key(&root.join("other.key")).unwrap();
         }
-        create_master_key(&outside).unwrap();
-        let find_after = |last: &Path| {
-            let key_file = old.join("cluster.key");
+        create_master_key(&outside_key_file).unwrap();
+        let resolve_after_start_with = |last_key_file: &Path| {
+            let key_file = old_root.join("cluster.key");
             let text = format!(
-                "master_key_file = {last:?}\n[cluster]\nid = '5f'\nkey_file = \
+                "master_key_file = {last_key_file:?}\n[cluster]\nid = '5f'\nkey_file = \
                  {key_file:?}\nmetadata = []\n"
             );
-            fs::write(new.join("gateway-1/config.toml"), text).unwrap();
-            master_key_file(&new, None).map(Option::unwrap)
+            fs::write(new_root.join("gateway-1/config.toml"), text).unwrap();
+            resolve_master_key_file(&new_root, None).map(Option::unwrap)
         };
         assert_eq!(
-            find_after(&old.join("master.key")).unwrap(),
-            new.join("master.key"),
+            resolve_after_start_with(&old_root.join("master.key")).unwrap(),
+            new_root.join("master.key"),
             "copied"
         );
-        fs::remove_dir_all(&old).unwrap();
+        fs::remove_dir_all(&old_root).unwrap();
         assert_eq!(
-            find_after(&old.join("master.key")).unwrap(),
-            new.join("master.key"),
+            resolve_after_start_with(&old_root.join("master.key")).unwrap(),
+            new_root.join("master.key"),
             "moved"
         );
         assert_eq!(
-            find_after(&old.join("other.key")).unwrap(),
-            new.join("other.key")
+            resolve_after_start_with(&old_root.join("other.key")).unwrap(),
+            new_root.join("other.key")
         );
-        assert_eq!(find_after(&outside).unwrap(), outside);
+        assert_eq!(
+            resolve_after_start_with(&outside_key_file).unwrap(),
+            outside_key_file
+        );
         assert!(
-            find_after(&dir.path().join("gone/master.key")).is_err(),
+            resolve_after_start_with(&dir.path().join("gone/master.key")).is_err(),
             "another key must not be used instead"
         );
     }

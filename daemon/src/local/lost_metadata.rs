@@ -8,7 +8,7 @@ use tenfour_node::store::SUPERBLOCK;
 
 /// Counts the nodes that have initialized their disks, which happens only in a bootstrapped
 /// cluster.
-pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
+pub fn initialized_node_count(root: &Path, nodes: &[String]) -> usize {
     nodes
         .iter()
         .filter(|name| root.join(name).join("target").join(SUPERBLOCK).exists())
@@ -17,22 +17,26 @@ pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
 
 /// Fails if all metadata is lost but nodes still have initialized disks, since a new cluster would
 /// know none of their shards. Does blocking I/O.
-pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
-    let initialised = initialised_nodes(root, nodes);
+pub fn ensure_metadata_not_lost(
+    root: &Path,
+    replica_names: &[String],
+    nodes: &[String],
+) -> Result<()> {
+    let initialized_count = initialized_node_count(root, nodes);
     // An unreadable store does not count as missing.
     let is_missing =
         |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
-    if initialised == 0 || !metas.iter().all(is_missing) {
+    if initialized_count == 0 || !replica_names.iter().all(is_missing) {
         return Ok(());
     }
     let dir = root.display();
     bail!(
-        "{dir}: the metadata of this cluster is missing ({} have none), but {initialised} nodes \
+        "{dir}: the metadata of this cluster is missing ({} have none), but {initialized_count} nodes \
          hold its shards. A new metadata service would not know any of the objects. Put the \
          metadata directories back, or restore them from the newest backup on the nodes: `tenfour \
          admin restore-metadata --replace --data {dir}`. To start an empty cluster, remove \
          {dir} or choose another directory with --data",
-        metas.join(", ")
+        replica_names.join(", ")
     );
 }
 
@@ -40,16 +44,16 @@ pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String])
 /// data. Does blocking I/O.
 pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
     // An unreadable store does not count as intact.
-    let is_present: Vec<bool> = dirs
+    let has_store: Vec<bool> = dirs
         .map(|dir| !is_uninitialised(dir).unwrap_or(true))
         .collect();
-    let (present, total) = (
-        is_present.iter().filter(|is_present| **is_present).count(),
-        is_present.len(),
+    let (intact_count, total) = (
+        has_store.iter().filter(|has_store| **has_store).count(),
+        has_store.len(),
     );
-    if present > total / 2 {
+    if intact_count > total / 2 {
         bail!(
-            "{present} of {total} metadata replicas still have their data, which is a majority: \
+            "{intact_count} of {total} metadata replicas still have their data, which is a majority: \
              nothing is lost, so just start the cluster. To restore from a single replica anyway, \
              pass --replace"
         );
@@ -69,13 +73,13 @@ mod tests {
                 .map(|number| format!("{role}-{number}"))
                 .collect::<Vec<_>>()
         };
-        let (metas, nodes) = (names("meta"), names("node"));
-        let check = || ensure_metadata_not_lost(dir.path(), &metas, &nodes);
+        let (replica_names, nodes) = (names("meta"), names("node"));
+        let check = || ensure_metadata_not_lost(dir.path(), &replica_names, &nodes);
         check().unwrap();
-        let target = dir.path().join("node-2/target");
-        std::fs::create_dir_all(&target).unwrap();
+        let disk_dir = dir.path().join("node-2/target");
+        std::fs::create_dir_all(&disk_dir).unwrap();
         check().unwrap();
-        std::fs::write(target.join(SUPERBLOCK), b"x").unwrap();
+        std::fs::write(disk_dir.join(SUPERBLOCK), b"x").unwrap();
         let reason = check().unwrap_err().to_string();
         assert!(
             reason.contains("meta-1, meta-2, meta-3 have none") && reason.contains("1 nodes hold"),

@@ -20,25 +20,28 @@ impl RdmaEndpoints {
     }
 
     /// Formats the endpoints as clients specify them.
-    pub fn endpoints(&self) -> String {
+    pub fn to_client_string(&self) -> String {
         format!("tcp:{}  shm:{}", self.address, self.socket.display())
     }
 }
 
 /// Returns the endpoints of the named gateways, or none if `first_address` is `None`.
 pub fn rdma_endpoints(
-    first: Option<SocketAddr>,
+    first_address: Option<SocketAddr>,
     gateways: &[String],
-    sockets: &Path,
+    socket_dir: &Path,
 ) -> Vec<RdmaEndpoints> {
-    let Some(first) = first else {
+    let Some(first_address) = first_address else {
         return Vec::new();
     };
-    let endpoints = |(offset, name): (u16, &String)| RdmaEndpoints {
-        address: SocketAddr::new(first.ip(), first.port().saturating_add(offset)),
-        socket: sockets.join(name).with_extension("s3"),
+    let endpoints_of = |(offset, name): (u16, &String)| RdmaEndpoints {
+        address: SocketAddr::new(
+            first_address.ip(),
+            first_address.port().saturating_add(offset),
+        ),
+        socket: socket_dir.join(name).with_extension("s3"),
     };
-    (0..).zip(gateways).map(endpoints).collect()
+    (0..).zip(gateways).map(endpoints_of).collect()
 }
 
 #[cfg(test)]
@@ -48,15 +51,15 @@ mod tests {
     #[test]
     fn ports_increment_and_sockets_are_named_after_gateways() {
         let names = ["gateway-1".to_owned(), "gateway-2".to_owned()];
-        let first = "127.0.0.1:9100".parse().unwrap();
+        let first_address = "127.0.0.1:9100".parse().unwrap();
         assert_eq!(rdma_endpoints(None, &names, Path::new("/run")), []);
-        let endpoints = rdma_endpoints(Some(first), &names, Path::new("/run"));
+        let endpoints = rdma_endpoints(Some(first_address), &names, Path::new("/run"));
         assert_eq!(
             endpoints[1].to_config(),
             ["127.0.0.1:9101", "/run/gateway-2.s3"]
         );
         assert_eq!(
-            endpoints[0].endpoints(),
+            endpoints[0].to_client_string(),
             "tcp:127.0.0.1:9100  shm:/run/gateway-1.s3"
         );
     }

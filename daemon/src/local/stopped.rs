@@ -2,7 +2,7 @@
 
 use crate::config::{self, Plan};
 use crate::files::PathContext;
-use crate::local::layout::{lock, meta_dir, target_dir};
+use crate::local::layout::{disk_dir, lock_cluster_dir, meta_dir};
 use anyhow::{Result, bail};
 use std::fs::File;
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use tenfour_metadata::restore::is_unfinished;
 
 /// Fails if an interrupted metadata restore may have replaced only some of the replicas.
-pub fn ensure_no_unfinished_restore(root: &Path, replicas: usize) -> Result<()> {
-    if (1..=replicas as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
+pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result<()> {
+    if (1..=replica_count as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
         bail!(
             "the restore of the metadata was interrupted: run `tenfour admin restore-metadata \
              --data {}` again or, if all replicas are in place, remove its leftovers \
@@ -34,17 +34,17 @@ impl StoppedCluster {
         let root = root.canonicalize().with_path(root)?;
         Ok(Self {
             plan: config::read(&root.join("cluster.toml"))?,
-            _lock: lock(&root)?,
+            _lock: lock_cluster_dir(&root)?,
             root,
         })
     }
 
     /// Returns the id, address and data directory of each metadata replica.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
-        let replica = |(number, address): (u64, &SocketAddr)| {
+        let replica_info = |(number, address): (u64, &SocketAddr)| {
             (number, *address, meta_dir(&self.root, number))
         };
-        (1..).zip(&self.plan.metadata).map(replica).collect()
+        (1..).zip(&self.plan.metadata).map(replica_info).collect()
     }
 
     /// Returns the directories of all disks.
@@ -52,7 +52,7 @@ impl StoppedCluster {
         self.plan
             .node_ids()
             .into_iter()
-            .map(|number| target_dir(&self.root, number))
+            .map(|number| disk_dir(&self.root, number))
             .collect()
     }
 }

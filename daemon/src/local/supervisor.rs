@@ -40,9 +40,9 @@ pub struct ProcessSpec {
     /// Arguments for the `tenfour` binary.
     pub arguments: Vec<String>,
     /// File that the child's standard error is appended to.
-    pub log: PathBuf,
+    pub log_path: PathBuf,
     /// Whether to restart the process when it dies.
-    pub restart: bool,
+    pub restart_on_exit: bool,
     /// The process's configuration file. If it is missing at a restart, it is recreated with its
     /// original contents.
     pub config_file: Option<PathBuf>,
@@ -63,7 +63,7 @@ enum State {
     },
 }
 
-enum Control {
+enum ControlMessage {
     Start,
     Kill(oneshot::Sender<()>),
     Stop(oneshot::Sender<()>),
@@ -72,17 +72,17 @@ enum Control {
 /// Handle to a supervised process.
 pub struct Process {
     pub name: String,
-    restart: bool,
-    control: mpsc::Sender<Control>,
+    restart_on_exit: bool,
+    control: mpsc::Sender<ControlMessage>,
     state: watch::Receiver<State>,
 }
 
 impl Process {
     /// Starts the process and its supervisor task.
     pub fn spawn(spec: ProcessSpec) -> Self {
-        let (control, inbox) = mpsc::channel(8);
+        let (control, control_receiver) = mpsc::channel(8);
         let (state_sender, state) = watch::channel(State::Starting);
-        let (name, restart) = (spec.name.clone(), spec.restart);
+        let (name, restart_on_exit) = (spec.name.clone(), spec.restart_on_exit);
         let config_file = spec
             .config_file
             .clone()
@@ -93,11 +93,11 @@ impl Process {
                 config_file,
                 state: state_sender,
             }
-            .run(inbox),
+            .run(control_receiver),
         );
         Self {
             name,
-            restart,
+            restart_on_exit,
             control,
             state,
         }
@@ -115,17 +115,17 @@ impl Process {
     /// be restarted. Otherwise the timeout error includes the reason for its last exit.
     pub async fn wait_ready(&self, max_wait: Duration) -> Result<u32> {
         let mut state = self.state.clone();
-        let mut reason = None;
-        let outcome = async {
+        let mut last_exit_reason = None;
+        let wait_until_ready = async {
             loop {
                 match state.borrow_and_update().clone() {
                     State::Ready { pid } => return Ok(pid),
-                    State::Died { reason } if !self.restart => {
+                    State::Died { reason } if !self.restart_on_exit => {
                         bail!("{} exited: {reason}", self.name)
                     }
                     State::Died {
-                        reason: last_reason,
-                    } => reason = Some(last_reason),
+                        reason: exit_reason,
+                    } => last_exit_reason = Some(exit_reason),
                     State::Starting | State::Stopped => {}
                 }
                 state
@@ -134,9 +134,10 @@ impl Process {
                     .with_context(|| format!("{}: its supervisor stopped", self.name))?;
             }
         };
-        let outcome = timeout(max_wait, outcome).await;
+        let outcome = timeout(max_wait, wait_until_ready).await;
         outcome.unwrap_or_else(|_| {
-            let reason = reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
+            let reason =
+                last_exit_reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
             bail!(
                 "{} is not ready after {} s{reason}",
                 self.name,
@@ -147,20 +148,20 @@ impl Process {
 
     /// Sends SIGKILL. The process is not restarted until `start` is called.
     pub async fn kill(&self) {
-        self.send_control(Control::Kill).await;
+        self.send_control(ControlMessage::Kill).await;
     }
 
     /// Stops the process gracefully.
     pub async fn stop(&self) {
-        self.send_control(Control::Stop).await;
+        self.send_control(ControlMessage::Stop).await;
     }
 
     /// Restarts the process after `kill` or `stop`.
     pub async fn start(&self) {
-        let _ = self.control.send(Control::Start).await;
+        let _ = self.control.send(ControlMessage::Start).await;
     }
 
-    async fn send_control(&self, make_control: impl FnOnce(oneshot::Sender<()>) -> Control) {
+    async fn send_control(&self, make_control: impl FnOnce(oneshot::Sender<()>) -> ControlMessage) {
         let (done_sender, done_receiver) = oneshot::channel();
         if self.control.send(make_control(done_sender)).await.is_ok() {
             let _ = done_receiver.await;
@@ -180,12 +181,14 @@ enum ExitCause {
 }
 
 impl Supervisor {
-    async fn run(self, mut inbox: mpsc::Receiver<Control>) {
+    async fn run(self, mut control_receiver: mpsc::Receiver<ControlMessage>) {
         let mut backoff = RESTART_BACKOFF.0;
         loop {
             let started = Instant::now();
             let cause = match self.launch() {
-                Ok((child, log_offset)) => self.watch(child, log_offset, &mut inbox).await,
+                Ok((child, log_offset)) => {
+                    self.watch(child, log_offset, &mut control_receiver).await
+                }
                 Err(error) => ExitCause::Unexpected(format!("{error:#}")),
             };
             let should_restart = match cause {
@@ -200,7 +203,7 @@ impl Supervisor {
                         "a process exited unexpectedly"
                     );
                     self.state.send_replace(State::Died { reason });
-                    self.spec.restart
+                    self.spec.restart_on_exit
                 }
             };
             backoff = if started.elapsed() > Duration::from_secs(60) {
@@ -208,7 +211,7 @@ impl Supervisor {
             } else {
                 backoff
             };
-            if !wait_for_start(&mut inbox, should_restart.then_some(backoff)).await {
+            if !wait_for_start(&mut control_receiver, should_restart.then_some(backoff)).await {
                 return;
             }
             backoff = (backoff * 2).min(RESTART_BACKOFF.1);
@@ -227,11 +230,12 @@ impl Supervisor {
         let log = File::options()
             .create(true)
             .append(true)
-            .open(&self.spec.log);
-        let log = log.with_context(|| format!("failed to open {}", self.spec.log.display()))?;
-        let log_offset = log.metadata().with_path(&self.spec.log)?.len();
+            .open(&self.spec.log_path);
+        let log =
+            log.with_context(|| format!("failed to open {}", self.spec.log_path.display()))?;
+        let log_offset = log.metadata().with_path(&self.spec.log_path)?.len();
         let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
-        let child = command(
+        let child = build_command(
             std::env::var_os(LAUNCHER_VARIABLE),
             &self.spec.name,
             program,
@@ -251,7 +255,7 @@ impl Supervisor {
         &self,
         mut child: Child,
         log_offset: u64,
-        inbox: &mut mpsc::Receiver<Control>,
+        control_receiver: &mut mpsc::Receiver<ControlMessage>,
     ) -> ExitCause {
         let pid = child.id().unwrap_or(0);
         // Take stdin out of the child, because `Child::wait` would close it.
@@ -264,22 +268,22 @@ impl Supervisor {
             tokio::select! {
                 status = child.wait() => {
                     let exit_status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                    return ExitCause::Unexpected(format!("{exit_status}; {}", describe_last_log_line(&self.spec.log, log_offset)));
+                    return ExitCause::Unexpected(format!("{exit_status}; {}", describe_last_log_line(&self.spec.log_path, log_offset)));
                 }
                 line = next_line(&mut lines) => match line {
                     Some(line) if line == READY_LINE => { self.state.send_replace(State::Ready { pid }); }
                     Some(_) => {}
                     None => lines = None,
                 },
-                control = inbox.recv() => match control {
-                    Some(Control::Start) => {}
-                    Some(Control::Kill(done_sender)) => {
+                control = control_receiver.recv() => match control {
+                    Some(ControlMessage::Start) => {}
+                    Some(ControlMessage::Kill(done_sender)) => {
                         let _ = child.kill().await;
                         self.state.send_replace(State::Stopped);
                         let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
-                    Some(Control::Stop(done_sender)) => {
+                    Some(ControlMessage::Stop(done_sender)) => {
                         drop(stdin.take());
                         self.wait_or_kill(&mut child).await;
                         self.state.send_replace(State::Stopped);
@@ -311,7 +315,7 @@ impl Supervisor {
     }
 }
 
-fn command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Command {
+fn build_command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Command {
     let Some(launcher) = launcher else {
         return Command::new(program);
     };
@@ -331,20 +335,23 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
 
 /// Waits for `ControlMessage::Start` or for the restart delay. Returns `false` if the control
 /// channel is closed.
-async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, backoff: Option<Duration>) -> bool {
+async fn wait_for_start(
+    control_receiver: &mut mpsc::Receiver<ControlMessage>,
+    backoff: Option<Duration>,
+) -> bool {
     let mut backoff = backoff;
     loop {
-        let elapsed = async {
+        let backoff_timer = async {
             match backoff {
                 Some(backoff) => sleep(backoff).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = elapsed => return true,
-            control = inbox.recv() => match control {
-                Some(Control::Start) => return true,
-                Some(Control::Kill(done_sender) | Control::Stop(done_sender)) => {
+            () = backoff_timer => return true,
+            control = control_receiver.recv() => match control {
+                Some(ControlMessage::Start) => return true,
+                Some(ControlMessage::Kill(done_sender) | ControlMessage::Stop(done_sender)) => {
                     backoff = None;
                     let _ = done_sender.send(());
                 }
@@ -357,20 +364,23 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, backoff: Option<Dur
 /// Describes the last log line after `log_offset`, which usually says why the process exited.
 /// Earlier bytes belong to a previous run.
 fn describe_last_log_line(log: &Path, log_offset: u64) -> String {
-    let (tail, log_path) = (tail(log, log_offset).unwrap_or_default(), log.display());
+    let (tail, log_path) = (
+        read_tail(log, log_offset).unwrap_or_default(),
+        log.display(),
+    );
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
         Some(line) => format!("{log_path} ends with: {}", line.trim()),
         None => format!("it wrote nothing to {log_path}"),
     };
     match free_bytes(log) {
-        Ok(free) if free < LOG_TAIL_BYTES => {
+        Ok(available_bytes) if available_bytes < LOG_TAIL_BYTES => {
             format!("{summary}; the file system of {log_path} is full")
         }
         _ => summary,
     }
 }
 
-fn tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
+fn read_tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     // A log shorter than `log_offset` has been truncated.

@@ -19,12 +19,12 @@ impl EncodeMetric for Histograms {
             .iter()
             .map(|micros| *micros as f64 / 1e6)
             .chain([f64::INFINITY]);
-        for (labels, times) in &self.0 {
-            let buckets: Vec<(f64, u64)> = bounds.clone().zip(times.counts).collect();
+        for (labels, histogram) in &self.0 {
+            let buckets: Vec<(f64, u64)> = bounds.clone().zip(histogram.counts).collect();
             let mut encoder = encoder.encode_family(labels)?;
             encoder.encode_histogram::<NoLabelSet>(
-                times.seconds(),
-                times.count(),
+                histogram.seconds(),
+                histogram.count(),
                 &buckets,
                 None,
             )?;
@@ -46,30 +46,30 @@ impl MetricsPage {
         &mut self,
         name: &str,
         help: &str,
-        times: impl IntoIterator<Item = (Labels, HistogramSnapshot)>,
+        histograms: impl IntoIterator<Item = (Labels, HistogramSnapshot)>,
     ) {
         self.0.register(
             format!("tenfour_{name}"),
             help,
-            Histograms(times.into_iter().collect()),
+            Histograms(histograms.into_iter().collect()),
         );
     }
 
     /// Adds the request metrics of each named gateway.
     pub fn add_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
-        let completed = gateways.iter().flat_map(|(gateway, metrics)| {
-            metrics.requests.iter().map(move |completed| {
+        let durations = gateways.iter().flat_map(|(gateway, metrics)| {
+            metrics.requests.iter().map(move |request_series| {
                 let mut labels = gateway_labels(gateway);
-                labels.push(("operation", completed.operation.clone()));
-                labels.push(("status", completed.status.clone()));
-                labels.push(("transport", completed.transport.clone()));
-                (labels, completed.times.clone())
+                labels.push(("operation", request_series.operation.clone()));
+                labels.push(("status", request_series.status.clone()));
+                labels.push(("transport", request_series.transport.clone()));
+                (labels, request_series.times.clone())
             })
         });
         let help = "Time from the request headers to the last byte of the response";
-        self.add_histograms("gateway_request_duration_seconds", help, completed);
-        let flows: Vec<_> = gateways
+        self.add_histograms("gateway_request_duration_seconds", help, durations);
+        let flow_series: Vec<_> = gateways
             .iter()
             .flat_map(|(gateway, metrics)| {
                 metrics.flows.iter().map(move |flow| {
@@ -81,25 +81,25 @@ impl MetricsPage {
             })
             .collect();
         let help = "Time from the request headers to the first byte of the response";
-        let first_bytes = flows
+        let first_byte_times = flow_series
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
-        self.add_histograms("gateway_request_first_byte_seconds", help, first_bytes);
-        let received = flows
+        self.add_histograms("gateway_request_first_byte_seconds", help, first_byte_times);
+        let received_bytes = flow_series
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.received as f64));
         self.add_counters(
             "gateway_request_received_bytes",
             "Request body bytes received",
-            received,
+            received_bytes,
         );
-        let sent = flows
+        let sent_bytes = flow_series
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.sent as f64));
         self.add_counters(
             "gateway_request_sent_bytes",
             "Response body bytes sent",
-            sent,
+            sent_bytes,
         );
         let errors = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
@@ -129,98 +129,106 @@ impl MetricsPage {
         }
         let help =
             "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
-        let times = series().map(|(labels, metrics)| (labels, metrics.times.clone()));
-        self.add_histograms("gateway_bucket_request_duration_seconds", help, times);
-        let values = |value: fn(&BucketMetrics) -> u64| {
+        let durations = series().map(|(labels, metrics)| (labels, metrics.times.clone()));
+        self.add_histograms("gateway_bucket_request_duration_seconds", help, durations);
+        let series_of = |select: fn(&BucketMetrics) -> u64| {
             series()
-                .map(|(labels, metrics)| (labels, value(metrics) as f64))
+                .map(|(labels, metrics)| (labels, select(metrics) as f64))
                 .collect::<Vec<_>>()
         };
         let help = "Failed requests per bucket";
         self.add_counters(
             "gateway_bucket_request_errors",
             help,
-            values(|metrics| metrics.errors),
+            series_of(|metrics| metrics.errors),
         );
         let help = "Request body bytes received per bucket";
         self.add_counters(
             "gateway_bucket_request_received_bytes",
             help,
-            values(|metrics| metrics.received),
+            series_of(|metrics| metrics.received),
         );
         let help = "Response body bytes sent per bucket";
         self.add_counters(
             "gateway_bucket_request_sent_bytes",
             help,
-            values(|metrics| metrics.sent),
+            series_of(|metrics| metrics.sent),
         );
     }
 
     /// Adds the disk metrics that the nodes reported.
     pub fn add_disks(&mut self, status: &ClusterStatus) {
         let series = || {
-            let reported = status.figures.iter();
-            reported
+            let node_disks = status.disk_metrics.iter();
+            node_disks
                 .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
                 .map(|(node, disk)| {
                     (
                         vec![
                             ("node", node.to_string()),
-                            ("target", disk.target.0.to_string()),
+                            ("target", disk.disk.0.to_string()),
                         ],
                         disk,
                     )
                 })
         };
-        let times = |select: fn(&DiskMetrics) -> &HistogramSnapshot| {
+        let histograms = |select: fn(&DiskMetrics) -> &HistogramSnapshot| {
             series()
                 .map(|(labels, disk)| (labels, select(disk).clone()))
                 .collect::<Vec<_>>()
         };
         let help = "Time a disk takes to write a batch of shards";
-        self.add_histograms("target_write_seconds", help, times(|disk| &disk.writes));
+        self.add_histograms(
+            "target_write_seconds",
+            help,
+            histograms(|disk| &disk.writes),
+        );
         let help = "Time a disk takes to flush a batch of shards";
-        self.add_histograms("target_flush_seconds", help, times(|disk| &disk.flushes));
+        self.add_histograms(
+            "target_flush_seconds",
+            help,
+            histograms(|disk| &disk.flushes),
+        );
         let help = "Time a disk takes to read a batch of shards";
-        self.add_histograms("target_read_seconds", help, times(|disk| &disk.reads));
-        let waiting = series().map(|(labels, disk)| (labels, disk.waiting as f64));
+        self.add_histograms("target_read_seconds", help, histograms(|disk| &disk.reads));
+        let queue_depths = series().map(|(labels, disk)| (labels, disk.waiting as f64));
         self.add_gauges(
             "target_waiting",
             "Shards queued for writing to or reading from a disk",
-            waiting,
+            queue_depths,
         );
         let help = "Duration so far of the disk's current write, flush or read; several seconds mean \
              that the disk is hung";
-        let busy = series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
-        self.add_gauges("target_busy_seconds", help, busy);
+        let busy_seconds = series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
+        self.add_gauges("target_busy_seconds", help, busy_seconds);
         let errors = series().map(|(labels, disk)| (labels, disk.errors as f64));
         self.add_counters(
             "target_errors",
             "Failed disk writes, flushes and reads",
             errors,
         );
-        let unread = series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
+        let unread_segments = series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
         let help = "Segments left to scan while the disk's index is being rebuilt";
-        self.add_gauges("target_unread_segments", help, unread);
+        self.add_gauges("target_unread_segments", help, unread_segments);
     }
 
     /// Adds the flush and commit latencies of each metadata replica.
     pub fn add_replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
-        let replica = |id: &u64| ("replica", id.to_string());
+        let replica_label = |id: &u64| ("replica", id.to_string());
         let flushes = replicas
             .iter()
-            .map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));
+            .map(|(id, metrics)| (vec![replica_label(id)], metrics.flushes.clone()));
         let help = "Time a metadata replica takes to write and flush its log";
         self.add_histograms("metadata_log_flush_seconds", help, flushes);
         let commits = replicas.iter().flat_map(|(id, metrics)| {
             let led_groups = metrics
                 .commits
                 .iter()
-                .filter(|(_, times)| times.count() > 0);
-            led_groups.map(move |(group, times)| {
+                .filter(|(_, histogram)| histogram.count() > 0);
+            led_groups.map(move |(group, histogram)| {
                 (
-                    vec![replica(id), ("group", group.0.to_string())],
-                    times.clone(),
+                    vec![replica_label(id), ("group", group.0.to_string())],
+                    histogram.clone(),
                 )
             })
         });
@@ -237,10 +245,10 @@ mod tests {
         CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
     };
     use tenfour_types::metrics::Histogram;
-    use tenfour_types::{MetaGroupId, NodeId, TargetId};
+    use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
     /// Returns the value of a metric, given its name and labels.
-    fn value(page: &str, metric: &str) -> Option<f64> {
+    fn metric_value_in(page: &str, metric: &str) -> Option<f64> {
         page.lines()
             .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
     }
@@ -250,7 +258,7 @@ mod tests {
         let requests = RequestCounters::default();
         requests.set_bucket_limit(1);
         let bucket = requests.bucket_counters("b", |_| true);
-        let completed = CompletedRequest {
+        let request = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
             status: Some(404),
@@ -261,31 +269,35 @@ mod tests {
             bytes_sent: 300,
             bucket: bucket.as_deref(),
         };
-        requests.record(&completed, SlowRequest::default);
+        requests.record(&request, SlowRequest::default);
         let mut page = MetricsPage::default();
         page.add_requests(&[("g\"1".to_owned(), requests.metrics())]);
         let page = page.into_text();
         let metric_value = |metric: &str, labels: &str| {
-            value(
+            metric_value_in(
                 &page,
                 &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"),
             )
         };
-        let get = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
+        let get_labels = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
         assert_eq!(
-            metric_value("request_duration_seconds_count", get),
+            metric_value("request_duration_seconds_count", get_labels),
             Some(1.0),
             "{page}"
         );
-        let bucket = |bound: &str| {
-            let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get}");
-            value(
+        let bucket_count = |bound: &str| {
+            let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get_labels}");
+            metric_value_in(
                 &page,
                 &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"),
             )
         };
         assert_eq!(
-            (bucket("0.0025"), bucket("0.005"), bucket("+Inf")),
+            (
+                bucket_count("0.0025"),
+                bucket_count("0.005"),
+                bucket_count("+Inf")
+            ),
             (Some(0.0), Some(1.0), Some(1.0)),
             "{page}"
         );
@@ -311,14 +323,14 @@ mod tests {
         let histogram = Histogram::default();
         histogram.record(Duration::from_millis(200));
         let disk = DiskMetrics {
-            target: TargetId(70),
+            disk: DiskId(70),
             flushes: histogram.snapshot(),
             busy_ms: 1500,
             unread_segments: 9,
             ..DiskMetrics::default()
         };
         let status = ClusterStatus {
-            figures: [(NodeId(7), vec![disk])].into(),
+            disk_metrics: [(NodeId(7), vec![disk])].into(),
             ..ClusterStatus::default()
         };
         let replica = ReplicaMetrics {
@@ -329,29 +341,35 @@ mod tests {
         page.add_disks(&status);
         page.add_replicas(&[(3, replica)].into());
         let page = page.into_text();
-        let disk = "{node=\"7\",target=\"70\"}";
+        let disk_labels = "{node=\"7\",target=\"70\"}";
         assert_eq!(
-            value(&page, &format!("tenfour_target_flush_seconds_sum{disk}")),
+            metric_value_in(
+                &page,
+                &format!("tenfour_target_flush_seconds_sum{disk_labels}")
+            ),
             Some(0.2),
             "{page}"
         );
         assert_eq!(
-            value(&page, &format!("tenfour_target_busy_seconds{disk}")),
+            metric_value_in(&page, &format!("tenfour_target_busy_seconds{disk_labels}")),
             Some(1.5)
         );
         assert_eq!(
-            value(&page, &format!("tenfour_target_unread_segments{disk}")),
+            metric_value_in(
+                &page,
+                &format!("tenfour_target_unread_segments{disk_labels}")
+            ),
             Some(9.0)
         );
         assert_eq!(
-            value(
+            metric_value_in(
                 &page,
                 "tenfour_metadata_log_flush_seconds_count{replica=\"3\"}"
             ),
             Some(1.0)
         );
         assert_eq!(
-            value(
+            metric_value_in(
                 &page,
                 "tenfour_metadata_commit_seconds_sum{replica=\"3\",group=\"1\"}"
             ),

@@ -13,15 +13,16 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use tokio::net::TcpListener;
 
-const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Serves `/metrics` until the future is dropped.
-pub async fn serve(listener: &TcpListener, page: impl AsyncFn() -> MetricsPage) {
+pub async fn serve(listener: &TcpListener, build_page: impl AsyncFn() -> MetricsPage) {
     let respond = async || {
-        let mut response = text_reply(StatusCode::OK, page().await.into_text());
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static(FORMAT));
+        let mut response = text_reply(StatusCode::OK, build_page().await.into_text());
+        response.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static(OPENMETRICS_CONTENT_TYPE),
+        );
         response
     };
     http_server::serve(listener, "/metrics", "metrics are at /metrics\n", respond).await;

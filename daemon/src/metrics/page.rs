@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::Backups;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::index::Backlog;
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_report::lifecycle::Lifecycle;
+use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::Health;
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_report::usage::BucketUsageReport;
@@ -70,7 +70,7 @@ impl MetricsPage {
     }
 
     /// Records whether the metadata service responded.
-    pub fn metadata_up(&mut self, is_up: bool) {
+    pub fn add_metadata_up(&mut self, is_up: bool) {
         let help = "1 if the metadata service responded to this scrape; otherwise only gateway metrics \
              are present";
         self.add_gauge("metadata_answers", help, f64::from(u8::from(is_up)));
@@ -90,18 +90,18 @@ impl MetricsPage {
         self.add_nodes(&health.status, &health.effective_map);
         self.add_disk_usage(&health.status);
         self.add_disks(&health.status);
-        self.add_events(&health.events);
+        self.add_events(&health.event_backlogs);
         self.add_redundancy(health);
     }
 
     /// Adds the age of the newest backup.
     pub fn add_backups(&mut self, backups: &Backups) {
-        if let Some(newest) = backups.newest() {
+        if let Some(newest_backup) = backups.newest() {
             let now = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
                 .as_secs_f64();
-            let age = now - newest.taken_ms as f64 / 1e3;
+            let age = now - newest_backup.taken_ms as f64 / 1e3;
             self.add_gauge(
                 "metadata_backup_age_seconds",
                 "Age of the newest backup of the metadata",
@@ -111,7 +111,7 @@ impl MetricsPage {
     }
 
     /// Adds lifecycle progress. Adds nothing if no bucket has ever had rules.
-    pub fn add_lifecycle(&mut self, lifecycle: &Lifecycle) {
+    pub fn add_lifecycle(&mut self, lifecycle: &LifecycleProgress) {
         let Some(midnight_ms) = lifecycle.midnight_ms() else {
             return;
         };
@@ -131,47 +131,55 @@ impl MetricsPage {
 
     /// Adds the backlog metrics of each event target.
     fn add_events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
-        let series = |value: fn(&Backlog) -> f64| {
+        let series = |select: fn(&Backlog) -> f64| {
             backlogs
                 .iter()
-                .map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
+                .map(move |(target, backlog)| (vec![("target", target.clone())], select(backlog)))
         };
         self.add_gauges(
             "events_waiting",
             "Events waiting for delivery to a target",
-            series(|of| of.waiting as f64),
+            series(|backlog| backlog.pending as f64),
         );
         let help =
             "Events dropped because the target's backlog was full or the target rejected them";
-        self.add_counters("events_dropped", help, series(|of| of.dropped as f64));
+        self.add_counters(
+            "events_dropped",
+            help,
+            series(|backlog| backlog.dropped as f64),
+        );
         let help = "1 while delivery to a target is failing; `tenfour status` shows the error";
         self.add_gauges(
             "event_target_failing",
             help,
-            series(|of| f64::from(u8::from(!of.error.is_empty()))),
+            series(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
         );
     }
 
     /// Adds the usage and quotas of each bucket.
     pub fn add_buckets(&mut self, buckets: &[BucketUsageReport]) {
-        let series = |value: fn(&BucketUsageReport) -> Option<u64>| {
-            let labels_of = |usage: &BucketUsageReport| {
+        let series = |select: fn(&BucketUsageReport) -> Option<u64>| {
+            let to_sample = |usage: &BucketUsageReport| {
                 Some((
                     vec![("bucket", usage.bucket.name.to_string())],
-                    value(usage)? as f64,
+                    select(usage)? as f64,
                 ))
             };
-            buckets.iter().filter_map(labels_of).collect::<Vec<_>>()
+            buckets.iter().filter_map(to_sample).collect::<Vec<_>>()
         };
         let help = "Objects in the bucket, including all versions and delete markers";
         self.add_gauges(
             "bucket_objects",
             help,
-            series(|usage| Some(usage.used.objects)),
+            series(|usage| Some(usage.usage.objects)),
         );
         let help =
             "Bytes in the bucket, including all versions and the parts of incomplete uploads";
-        self.add_gauges("bucket_bytes", help, series(|usage| Some(usage.used.bytes)));
+        self.add_gauges(
+            "bucket_bytes",
+            help,
+            series(|usage| Some(usage.usage.bytes)),
+        );
         let help = "The bucket's object quota, if it has one";
         self.add_gauges(
             "bucket_quota_objects",
@@ -230,7 +238,7 @@ impl MetricsPage {
         self.add_gauge(
             "stripes_counted_all",
             help,
-            f64::from(u8::from(stripes.complete)),
+            f64::from(u8::from(stripes.is_complete)),
         );
         let help = "Number of further metadata replicas that may be lost; -1 if a metadata group is \
              unavailable now";
@@ -269,11 +277,11 @@ impl MetricsPage {
                 .iter()
                 .map(|(id, node)| (vec![("node", id.0.to_string())], id, node))
         };
-        let up = nodes().map(|(mut labels, _, node)| {
+        let up_flags = nodes().map(|(mut labels, _, node)| {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
-        self.add_gauges("node_up", "1 if the node is up", up);
+        self.add_gauges("node_up", "1 if the node is up", up_flags);
         let heartbeat_ages = nodes()
             .filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
         self.add_gauges(
@@ -281,22 +289,25 @@ impl MetricsPage {
             "Time since the node was last heard from",
             heartbeat_ages,
         );
-        let repair =
+        let repair_series =
             || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
-        let shards_left = repair().map(|(labels, repair)| (labels, repair.shards_left as f64));
+        let shards_left =
+            repair_series().map(|(labels, repair)| (labels, repair.shards_left as f64));
         self.add_gauges(
             "repair_shards_left",
             "Shards that the node still has to find or rebuild",
             shards_left,
         );
-        let rebuilt = repair().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
+        let rebuilt_bytes =
+            repair_series().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
         self.add_counters(
             "repair_rebuilt_bytes",
             "Bytes of shards rebuilt since the node started",
-            rebuilt,
+            rebuilt_bytes,
         );
-        let scrub = nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
-        let bad_shards = scrub.map(|(labels, scrub)| {
+        let scrub_series =
+            nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
+        let bad_shards = scrub_series.map(|(labels, scrub)| {
             (
                 labels,
                 (scrub.damaged + scrub.unreadable + scrub.missing) as f64,
@@ -310,42 +321,46 @@ impl MetricsPage {
     }
 
     fn add_disk_usage(&mut self, status: &ClusterStatus) {
-        let reported = || {
-            let reported = status.targets.iter();
-            reported
-                .flat_map(|(node, targets)| targets.iter().map(|target| (node.0, target)))
-                .map(|(node, target)| {
+        let disk_series = || {
+            let node_disks = status.disks.iter();
+            node_disks
+                .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
+                .map(|(node, disk)| {
                     (
                         vec![
                             ("node", node.to_string()),
-                            ("target", target.target.0.to_string()),
+                            ("target", disk.disk.0.to_string()),
                         ],
-                        target,
+                        disk,
                     )
                 })
         };
-        let healthy =
-            reported().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
-        self.add_gauges("target_healthy", "1 if the disk is in service", healthy);
-        let is_opening = |target| {
+        let health_flags =
+            disk_series().map(|(labels, disk)| (labels, f64::from(u8::from(disk.healthy))));
+        self.add_gauges(
+            "target_healthy",
+            "1 if the disk is in service",
+            health_flags,
+        );
+        let is_opening = |disk_id| {
             status
-                .disks_out
+                .offline_disks
                 .values()
                 .flatten()
-                .any(|disk| disk.is_late && disk.target == target)
+                .any(|disk| disk.is_opening && disk.disk == disk_id)
         };
-        let opening = reported()
-            .map(|(labels, target)| (labels, f64::from(u8::from(is_opening(target.target)))));
+        let opening_flags = disk_series()
+            .map(|(labels, disk)| (labels, f64::from(u8::from(is_opening(disk.disk)))));
         let help =
             "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
-        self.add_gauges("target_late", help, opening);
-        let used = reported().map(|(labels, target)| (labels, target.used_bytes as f64));
+        self.add_gauges("target_late", help, opening_flags);
+        let used_bytes = disk_series().map(|(labels, disk)| (labels, disk.used_bytes as f64));
         self.add_gauges(
             "target_used_bytes",
             "Bytes used by shards on the disk",
-            used,
+            used_bytes,
         );
-        let capacity = reported().map(|(labels, target)| (labels, target.capacity_bytes as f64));
+        let capacity = disk_series().map(|(labels, disk)| (labels, disk.capacity_bytes as f64));
         self.add_gauges(
             "target_capacity_bytes",
             "Capacity of the disk for shards, in bytes",
@@ -361,12 +376,16 @@ impl MetricsPage {
         );
         let remaining_capacity = object_bytes_left(status);
         let help = "Bytes of objects that can still be stored before PUTs are rejected";
-        self.add_gauge("object_bytes_left", help, remaining_capacity.total as f64);
+        self.add_gauge(
+            "object_bytes_left",
+            help,
+            remaining_capacity.total_bytes as f64,
+        );
         let help = "Bytes that can still be stored with the full node loss tolerance";
         self.add_gauge(
             "object_bytes_left_at_full_width",
             help,
-            remaining_capacity.at_full_width as f64,
+            remaining_capacity.full_width_bytes as f64,
         );
     }
 
@@ -377,11 +396,14 @@ impl MetricsPage {
             .into_iter()
             .flat_map(|(_, counters)| counters.keys());
         for name in names {
-            let value = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
-            let values = |unit: f64| {
+            let value_in = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
+            let values = |scale: f64| {
                 let values = gateways.iter();
                 values.map(move |(gateway, counters)| {
-                    (vec![("gateway", gateway.clone())], value(counters) * unit)
+                    (
+                        vec![("gateway", gateway.clone())],
+                        value_in(counters) * scale,
+                    )
                 })
             };
             let help = "See `Counters` in api/ops/src/counters.rs";

@@ -17,14 +17,18 @@ pub(super) async fn monitor(
     own_address: &HostPort,
     readiness: &Readiness,
 ) -> Infallible {
-    let mut previous = None;
+    let mut previous_status = None;
     loop {
         let status = running_replicas(config).await;
         readiness.set(match &status {
-            Some(status) => check(status, previous.as_ref().unwrap_or(status), own_address),
+            Some(status) => check_caught_up(
+                status,
+                previous_status.as_ref().unwrap_or(status),
+                own_address,
+            ),
             None => Err(NotReady::NoReplicas),
         });
-        previous = status;
+        previous_status = status;
         sleep(POLL_INTERVAL.scaled()).await;
     }
 }
@@ -32,9 +36,9 @@ pub(super) async fn monitor(
 /// Under load a follower is always a few entries behind, so it counts as caught up once it has
 /// applied everything that its leader had applied in `previous_status`, the result of the previous
 /// poll.
-fn check(
+fn check_caught_up(
     status: &MetadataStatus,
-    previous: &MetadataStatus,
+    previous_status: &MetadataStatus,
     own_address: &HostPort,
 ) -> Result<(), NotReady> {
     let entry = status
@@ -47,7 +51,7 @@ fn check(
         status
             .replicas
             .iter()
-            .any(|(_, other)| other.replica == *voter)
+            .any(|(_, other_replica)| other_replica.replica == *voter)
     };
     for leader_view in status.groups() {
         let GroupStatus {
@@ -73,9 +77,9 @@ fn check(
             .iter()
             .find(|view| view.group == *group && view.leader == Some(leader));
         let own_view = own_view.ok_or(NotReady::NotFollowing(group.0))?;
-        let previous_view = previous
+        let previous_view = previous_status
             .leader(*group)
-            .and_then(|_| previous.group(*group))
+            .and_then(|_| previous_status.group(*group))
             .unwrap_or(leader_view);
         if own_view.applied_index < previous_view.applied_index.min(leader_view.applied_index) {
             let lag = leader_view.applied_index - own_view.applied_index;
@@ -99,9 +103,9 @@ mod tests {
 
     /// Builds the status of replicas with the given ids and applied indexes. Replica 1 leads both
     /// groups; `group_1_voters` vote in group 1.
-    fn status(applied: &[(u64, u64)], index_voters: &[u64]) -> MetadataStatus {
-        let replica = |&(id, applied_index): &(u64, u64)| {
-            let view = |group, voters: &[u64]| GroupStatus {
+    fn status(applied_indexes: &[(u64, u64)], group_1_voters: &[u64]) -> MetadataStatus {
+        let replica_status = |&(id, applied_index): &(u64, u64)| {
+            let group_status = |group, voters: &[u64]| GroupStatus {
                 group: MetaGroupId(group),
                 leader: Some(1),
                 term: 1,
@@ -115,23 +119,23 @@ mod tests {
                 address(id),
                 ReplicaStatus {
                     replica: id,
-                    groups: vec![view(0, &[1, 2, 3]), view(1, index_voters)],
+                    groups: vec![group_status(0, &[1, 2, 3]), group_status(1, group_1_voters)],
                 },
             )
         };
         MetadataStatus {
-            replicas: applied.iter().map(replica).collect(),
+            replicas: applied_indexes.iter().map(replica_status).collect(),
             unreachable: Vec::new(),
         }
     }
 
     #[test]
     fn follower_is_ready_at_leaders_previous_index() {
-        let previous = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
-        let is_ready = |applied| {
-            check(
-                &status(&[(1, 150), (2, applied)], &[1, 2, 3]),
-                &previous,
+        let previous_status = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
+        let is_ready = |applied_index| {
+            check_caught_up(
+                &status(&[(1, 150), (2, applied_index)], &[1, 2, 3]),
+                &previous_status,
                 &address(2),
             )
             .is_ok()
@@ -141,19 +145,20 @@ mod tests {
 
     #[test]
     fn replica_without_a_leader_or_a_vote_is_not_ready() {
-        let is_ready = |status: MetadataStatus, id| check(&status, &status, &address(id)).is_ok();
-        let all = [(1, 9), (2, 9), (3, 9), (4, 9)];
+        let is_ready =
+            |status: MetadataStatus, id| check_caught_up(&status, &status, &address(id)).is_ok();
+        let replicas = [(1, 9), (2, 9), (3, 9), (4, 9)];
         assert!(
-            !is_ready(status(&all[1..3], &[1, 2, 3]), 2),
+            !is_ready(status(&replicas[1..3], &[1, 2, 3]), 2),
             "the leader is gone"
         );
-        assert!(!is_ready(status(&all, &[1, 2, 3]), 4), "not a member");
+        assert!(!is_ready(status(&replicas, &[1, 2, 3]), 4), "not a member");
         assert!(
-            !is_ready(status(&all[..3], &[1, 2, 7]), 3),
+            !is_ready(status(&replicas[..3], &[1, 2, 7]), 3),
             "still replacing replica 7"
         );
         assert!(
-            is_ready(status(&all, &[1, 2, 4]), 3),
+            is_ready(status(&replicas, &[1, 2, 4]), 3),
             "group 1 is on other replicas"
         );
     }

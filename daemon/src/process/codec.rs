@@ -13,36 +13,38 @@ pub struct Encoder {
 }
 
 /// Checks that the codec is available on this machine, before any process is started.
-pub fn check(name: &str) -> Result<()> {
+pub fn check_available(name: &str) -> Result<()> {
     match name {
         "auto" | "cpu" => Ok(()),
         "gpu" => Gpu::look().map(drop).context("codec = gpu"),
-        name => by_name(name).map(drop),
+        name => cpu_codec_by_name(name).map(drop),
     }
 }
 
 /// Opens the named codec. A GPU found by `auto` is used only after [`Encoder::calibrate`].
 pub fn open(name: &str) -> Result<Encoder> {
-    let cpu = tenfour_erasure::best;
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let best_cpu_codec = tenfour_erasure::best;
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
     let gpu_encoder = |gpu: Gpu| Encoder {
         codec: gpu.codec(),
         gpu: Some(gpu),
     };
     match name {
-        "cpu" => Ok(cpu_encoder(cpu(), "codec = cpu")),
-        "gpu" => Gpu::open(cpu(), When::Always, processors)
+        "cpu" => Ok(cpu_encoder(best_cpu_codec(), "codec = cpu")),
+        "gpu" => Gpu::open(best_cpu_codec(), When::Always, cpu_count)
             .map(gpu_encoder)
             .context("codec = gpu"),
-        "auto" => Ok(match Gpu::open(cpu(), When::Measured, processors) {
-            Ok(gpu) => gpu_encoder(gpu),
-            Err(error) => cpu_encoder(cpu(), &format!("no GPU: {}", error.reason)),
-        }),
-        name => Ok(cpu_encoder(by_name(name)?, "configured")),
+        "auto" => Ok(
+            match Gpu::open(best_cpu_codec(), When::Measured, cpu_count) {
+                Ok(gpu) => gpu_encoder(gpu),
+                Err(error) => cpu_encoder(best_cpu_codec(), &format!("no GPU: {}", error.reason)),
+            },
+        ),
+        name => Ok(cpu_encoder(cpu_codec_by_name(name)?, "configured")),
     }
 }
 
-fn by_name(name: &str) -> Result<Arc<dyn Codec>> {
+fn cpu_codec_by_name(name: &str) -> Result<Arc<dyn Codec>> {
     tenfour_erasure::by_name(name).with_context(|| {
         let names: Vec<_> = tenfour_erasure::all()
             .iter()
@@ -71,7 +73,7 @@ impl Encoder {
     pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();
-        let addresses = pool.addresses();
+        let addresses = pool.address_range();
         if let Err(error) = gpu.register(pool, addresses.start, addresses.len()) {
             tracing::warn!(
                 %error,
@@ -118,14 +120,14 @@ mod tests {
     #[test]
     fn codec_names_are_validated() {
         for name in ["auto", "cpu", "scalar"] {
-            check(name).unwrap();
+            check_available(name).unwrap();
         }
         assert_eq!(open("scalar").unwrap().codec().name(), "scalar");
         assert_eq!(
             open("cpu").unwrap().codec().name(),
             tenfour_erasure::best().name()
         );
-        let error = check("abacus").unwrap_err().to_string();
+        let error = check_available("abacus").unwrap_err().to_string();
         assert!(
             error.contains("auto, cpu, gpu") && error.contains("scalar"),
             "{error}"
@@ -136,8 +138,8 @@ mod tests {
     #[test]
     fn gpu_opens_or_error_names_what_is_missing() {
         let has_gpu = Gpu::look().is_ok();
-        assert_eq!(check("gpu").is_ok(), has_gpu);
-        if let Err(error) = check("gpu") {
+        assert_eq!(check_available("gpu").is_ok(), has_gpu);
+        if let Err(error) = check_available("gpu") {
             let message = format!("{error:#}");
             assert!(
                 tenfour_gpu::LOOKED_FOR

@@ -23,9 +23,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// disabled. Virtual-hosted-style requests are turned off.
 pub fn config(
     file: &GatewayFile,
-    s3: &HttpConfig,
+    s3_config: &HttpConfig,
     admin: &AdminConfig,
-    port: u16,
+    s3_port: u16,
 ) -> Result<Option<(HttpConfig, AdminConfig)>> {
     let Some(listen) = &file.console else {
         return Ok(None);
@@ -39,13 +39,10 @@ pub fn config(
         listen: listen_address(listen).context("console")?,
         domain: None,
         connections_max: CONNECTIONS_MAX,
-        tokens: TokenConfig::default(),
-        ..s3.clone()
+        rdma_tokens: TokenConfig::default(),
+        ..s3_config.clone()
     };
-    let console = Some(ConsoleConfig {
-        s3_port: port,
-        sign_in,
-    });
+    let console = Some(ConsoleConfig { s3_port, sign_in });
     Ok(Some((
         http,
         AdminConfig {

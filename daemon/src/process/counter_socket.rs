@@ -55,13 +55,13 @@ impl CounterSocket {
     /// Serves clients one at a time. Never returns.
     pub async fn serve<T: Serialize>(&self, snapshot: impl Fn() -> T) {
         loop {
-            let Ok((mut reader, _)) = self.listener.accept().await else {
+            let Ok((mut stream, _)) = self.listener.accept().await else {
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
             let text = serde_json::to_vec(&snapshot()).unwrap_or_default();
             // A failed or timed-out write affects only that client.
-            let _ = timeout(READ_TIMEOUT.scaled(), reader.write_all(&text)).await;
+            let _ = timeout(READ_TIMEOUT.scaled(), stream.write_all(&text)).await;
         }
     }
 }

@@ -8,10 +8,12 @@ use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
 use super::waiting::connect_when_ready;
 use super::{
-    ProcessArguments, Shutdown, ShutdownSignals, announce_ready, console, logging,
+    ProcessArguments, ShutdownKind, ShutdownSignals, announce_ready, console, logging,
     raise_descriptor_limit, replicas,
 };
-use crate::config::{EventsSection, GatewayFile, ProxiesSection, defaults, master_keys, services};
+use crate::config::{
+    EventsSection, GatewayFile, ProxiesSection, defaults, load_master_keys, service_configs,
+};
 use crate::connect::{READY_TIMEOUT, connect_scope_within};
 use crate::hosts::{cluster_listen_address, listen_address, parse_ip};
 use anyhow::{Context, Result, bail};
@@ -48,7 +50,7 @@ const STARTING_MESSAGE: &str =
 
 /// Runs the gateway until shutdown is requested.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, mut file) = arguments.file::<GatewayFile>()?;
+    let (path, mut file) = arguments.read_config_file::<GatewayFile>()?;
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
     file.cluster.apply_to_process();
@@ -58,8 +60,8 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let mut encoder = codec::open(&file.codec)?;
     let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
     let admin = admin_config(&file)?;
-    let audit = audit_log(&file)?;
-    let tracer = tracer(&file)?;
+    let audit = open_audit_log(&file)?;
+    let tracer = open_tracer(&file)?;
     let http = HttpConfig {
         audit: audit.clone(),
         tracer: tracer.clone(),
@@ -67,7 +69,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     };
     let socket = ListenSocket::bind(&http).await?;
     let console = console::config(&file, &http, &admin, socket.local_addr().port())?;
-    let monitoring = MonitoringEndpoints::open(&file, name(&file)).await?;
+    let monitoring = MonitoringEndpoints::open(&file, gateway_name(&file)).await?;
     let gateway = tokio::select! {
         start_result = start(&file, config, &mut signals) => start_result?,
         () = socket.serve_not_ready(STARTING_MESSAGE) => None,
@@ -123,7 +125,12 @@ async fn start(
     signals: &mut ShutdownSignals,
 ) -> Result<Option<Gateway>> {
     let connect = async || {
-        connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await
+        connect_scope_within(
+            &file.cluster,
+            ConfigScope::RoutingOnly,
+            READY_TIMEOUT.scaled(),
+        )
+        .await
     };
     tokio::select! {
         _ = signals.recv() => return Ok(None),
@@ -174,7 +181,7 @@ async fn open_listeners(
                 backend,
                 RdmaConfig {
                     audit,
-                    requests,
+                    request_counters: requests,
                     ..config
                 },
             )
@@ -195,11 +202,11 @@ async fn serve(
     signals: &mut ShutdownSignals,
 ) {
     let backup_interval = file.metadata_backup_every.0;
-    let backups = gateway.schedule_backups(backup_interval, file.metadata_backups_kept.0);
-    let repacker = gateway.start_repacking(backup_interval);
-    let lifecycle = gateway.start_lifecycle();
-    let events = gateway.deliver_events();
-    let counters = &|| {
+    let backup_task = gateway.schedule_backups(backup_interval, file.metadata_backups_kept.0);
+    let repack_task = gateway.start_repacking(backup_interval);
+    let lifecycle_task = gateway.start_lifecycle();
+    let event_delivery_task = gateway.deliver_events();
+    let counters_fn = &|| {
         let counters = gateway
             .counters()
             .snapshot()
@@ -215,18 +222,18 @@ async fn serve(
     let (stop_sender, stop_receiver) = watch::channel(false);
     let until_stopped = || {
         let mut stop_receiver = stop_receiver.clone();
-        async move { drop(stop_receiver.wait_for(|stop_sender| *stop_sender).await) }
+        async move { drop(stop_receiver.wait_for(|should_stop| *should_stop).await) }
     };
     let (http_stopped, rdma_stopped, console_stopped) =
         (until_stopped(), until_stopped(), until_stopped());
     let until_shutdown = async {
         tokio::select! {
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
-            () = monitoring.run(gateway, counters) => {}
+            () = monitoring.run(gateway, counters_fn) => {}
         }
         let _ = stop_sender.send(true);
     };
-    let serving_rdma = async {
+    let serve_rdma = async {
         if let Some(rdma) = rdma {
             rdma.run(rdma_stopped).await;
         }
@@ -234,42 +241,47 @@ async fn serve(
     tokio::join!(
         until_shutdown,
         http.run(http_stopped),
-        serving_rdma,
+        serve_rdma,
         console::serve(gateway, console, console_stopped)
     );
-    drop((backups, lifecycle, repacker, events));
+    drop((
+        backup_task,
+        lifecycle_task,
+        repack_task,
+        event_delivery_task,
+    ));
 }
 
 /// Resolves when the gateway should stop. After SIGTERM it first waits for `drain_period`, so that
 /// load balancers can move traffic away; a second signal ends the wait.
-async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
+async fn wait_for_drain(gateway: &Gateway, drain_period: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();
-    if signal == Shutdown::Immediate || drain.is_zero() {
+    if signal == ShutdownKind::Immediate || drain_period.is_zero() {
         return;
     }
     tracing::info!(
-        ?drain,
+        drain = ?drain_period,
         "draining: the gateway now reports not ready, and keeps serving for the drain period \
          before it exits"
     );
     tokio::select! {
-        () = sleep(drain) => {}
+        () = sleep(drain_period) => {}
         _ = signals.recv() => {}
     }
 }
 
 /// Opens the request tracer, if tracing is configured.
-fn tracer(file: &GatewayFile) -> Result<Tracer> {
+fn open_tracer(file: &GatewayFile) -> Result<Tracer> {
     match &file.tracing {
-        Some(section) => Ok(Tracer::open(section.config(&name(file)))?),
+        Some(section) => Ok(Tracer::open(section.config(&gateway_name(file)))?),
         None => Ok(Tracer::default()),
     }
 }
 
 /// Returns the gateway's name in the cluster.
-fn name(file: &GatewayFile) -> String {
-    let host = || {
+fn gateway_name(file: &GatewayFile) -> String {
+    let host_name = || {
         rustix::system::uname()
             .nodename()
             .to_string_lossy()
@@ -277,12 +289,12 @@ fn name(file: &GatewayFile) -> String {
     };
     file.name
         .clone()
-        .unwrap_or_else(|| format!("{}/{}", host(), file.listen))
+        .unwrap_or_else(|| format!("{}/{}", host_name(), file.listen))
 }
 
 /// Opens the audit log. Called before the lease is taken, so that a failure disturbs no other
 /// gateway. With a console, recent requests are also kept for display.
-fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
+fn open_audit_log(file: &GatewayFile) -> Result<AuditLog> {
     let log = match &file.audit {
         Some(section) => AuditLog::open(section.config()?)?,
         None => AuditLog::default(),
@@ -296,27 +308,27 @@ fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
 
 fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
-        name: name(file),
+        name: gateway_name(file),
         pool_bytes: file.pool.as_usize(),
         cache_bytes: file.cache.as_usize(),
         codec: encoder.codec(),
-        etag: etag(&file.etag)?,
+        etag: parse_etag_kind(&file.etag)?,
         fabric: file.fabric.parse()?,
         node_down_after: Duration::from_millis(file.node_down_after_ms),
-        lifecycle_day: lifecycle_day(file.lifecycle_day)?,
-        encryption: encryption(file),
+        lifecycle_day: validate_lifecycle_day(file.lifecycle_day)?,
+        encryption: encryption_settings(file),
         events: EventsConfig {
             region: file.region.clone(),
             targets: file
                 .events
                 .iter()
-                .map(EventsSection::target)
+                .map(EventsSection::to_named_target)
                 .collect::<Result<_>>()?,
         },
         keys: KeysConfig {
-            masters: master_keys(file.master_key_file.as_deref())?,
+            master_keys: load_master_keys(file.master_key_file.as_deref())?,
             region: file.region.clone(),
-            services: services(&file.kms)?,
+            services: service_configs(&file.kms)?,
         },
         ..GatewayConfig::new(
             file.cluster.cluster_id()?,
@@ -327,7 +339,7 @@ fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig
 }
 
 /// Returns the rules for default encryption and for SSE-C without TLS.
-fn encryption(file: &GatewayFile) -> EncryptionSettings {
+fn encryption_settings(file: &GatewayFile) -> EncryptionSettings {
     if file.sse_c_without_tls && file.tls.is_none() {
         tracing::warn!(
             "sse_c_without_tls = true: customer-provided encryption keys (SSE-C) are accepted \
@@ -336,13 +348,13 @@ fn encryption(file: &GatewayFile) -> EncryptionSettings {
         );
     }
     EncryptionSettings {
-        by_default: file.encrypt,
+        encrypt_by_default: file.encrypt,
         allow_sse_c_over_http: file.sse_c_without_tls,
     }
 }
 
 /// Validates the configured length of a lifecycle day.
-pub fn lifecycle_day(day: Period) -> Result<Duration> {
+pub fn validate_lifecycle_day(day: Period) -> Result<Duration> {
     if day.0 < LIFECYCLE_DAY_MIN || day.0 > defaults::lifecycle_day().0 {
         bail!(
             "invalid lifecycle_day = {day}: must be between 1s and 24h; set it only to test \
@@ -366,7 +378,7 @@ fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
         encryption: file.rdma_encryption,
         ..RdmaConfig::new(
             Fabric::Auto
-                .endpoints(&file.rdma_listen)
+                .listen_endpoints(&file.rdma_listen)
                 .context("rdma_listen")?,
         )
     }))
@@ -376,7 +388,7 @@ fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
 /// zero without an RDMA device.
 fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     let bytes = file.rdma_token_memory.as_usize();
-    if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.available().is_err() {
+    if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.check_available().is_err() {
         return Ok(0);
     }
     if bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
@@ -396,7 +408,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     }
     token_memory_bytes(file)?;
     let endpoints = Fabric::Auto
-        .endpoints(&file.rdma_listen)
+        .listen_endpoints(&file.rdma_listen)
         .context("rdma_listen")?;
     let listen_ip = endpoints
         .iter()
@@ -416,13 +428,13 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     // Set even without a device, so that requests are rejected for the missing device and not as
     // disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
-    let default = TokenConfig::default();
-    let dc_key = file.rdma_dc_key.unwrap_or(default.dc_key);
+    let default_config = TokenConfig::default();
+    let dc_key = file.rdma_dc_key.unwrap_or(default_config.dc_key);
     Ok(TokenConfig {
         memory_bytes,
         address: address.or(listen_ip),
         dc_key,
-        ..default
+        ..default_config
     })
 }
 
@@ -442,11 +454,11 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         proxies: file
             .proxies
             .as_ref()
-            .map(ProxiesSection::proxies)
+            .map(ProxiesSection::to_proxies)
             .transpose()?
             .unwrap_or_default(),
-        tokens: token_config(file)?,
-        bucket_log_interval: bucket_logs_every(file.bucket_logs_every)?,
+        rdma_tokens: token_config(file)?,
+        bucket_log_interval: validate_bucket_log_interval(file.bucket_logs_every)?,
         ..HttpConfig::default()
     })
 }
@@ -454,12 +466,12 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
 fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
     Ok(AdminConfig {
         local_identity_providers: file.local_identity_providers,
-        identity_providers: crate::config::identity_providers(&file.identity_providers)?,
+        identity_providers: crate::config::identity_provider_configs(&file.identity_providers)?,
         console: None,
     })
 }
 
-fn bucket_logs_every(period: Period) -> Result<Duration> {
+fn validate_bucket_log_interval(period: Period) -> Result<Duration> {
     if period.0 < BUCKET_LOGS_INTERVAL_MIN {
         bail!("invalid bucket_logs_every = {period}: must be at least 1s");
     }
@@ -467,7 +479,7 @@ fn bucket_logs_every(period: Period) -> Result<Duration> {
 }
 
 /// Parses the `etag` option.
-pub fn etag(name: &str) -> Result<EtagKind> {
+pub fn parse_etag_kind(name: &str) -> Result<EtagKind> {
     match name {
         "md5" => Ok(EtagKind::Md5),
         "fast" => Ok(EtagKind::Fast),

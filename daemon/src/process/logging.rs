@@ -22,7 +22,7 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
     let (mut hangups, arguments) = (signal(SignalKind::hangup())?, arguments.clone());
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
-            let reload_result = arguments.file::<T>().and_then(|(path, file)| {
+            let reload_result = arguments.read_config_file::<T>().and_then(|(path, file)| {
                 log::reconfigure(file.log_level(), file.log_format())?;
                 Ok((path, file.log_level().unwrap_or_default().to_owned()))
             });

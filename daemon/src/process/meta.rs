@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 use tenfour_metadata::restore::is_vacant;
-use tenfour_metadata::{MetadataServer, MetadataServerConfig, index_groups};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig, count_index_groups};
 use tenfour_metadata_client::MetadataConfig;
 use tenfour_metadata_client::api::User;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
@@ -28,13 +28,13 @@ const DESCRIPTORS_PER_GROUP: usize = 950;
 /// Returns the file descriptors needed for a replica's groups: the initial ones, those created by
 /// splits, and one more split.
 pub fn required_descriptors(file: &MetaFile) -> usize {
-    let groups = index_groups(&file.folder).max(usize::from(file.index_groups));
+    let groups = count_index_groups(&file.folder).max(usize::from(file.index_groups));
     (groups + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
 
 /// Runs the replica until shutdown is requested, or its Raft core or store fails.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, file) = arguments.file::<MetaFile>()?;
+    let (path, file) = arguments.read_config_file::<MetaFile>()?;
     let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
     tokio::select! {
         biased;
@@ -72,7 +72,7 @@ async fn run_replica(
     config.bootstrap_markers = markers.into();
     config.discovered_peers = config::known_replicas(&path, &file.cluster.id);
     config.join_handler = Some(join_handler(path.clone(), file.clone()));
-    let peers = MetadataConfig::new(
+    let client_config = MetadataConfig::new(
         config.cluster,
         config.cluster_key.clone(),
         config.peers.values().cloned().collect(),
@@ -95,9 +95,9 @@ async fn run_replica(
     }
     let fatal_reason = tokio::select! {
         result = shutdown => { result?; None }
-        reason = server.fatal() => Some(reason),
+        reason = server.wait_for_fatal_error() => Some(reason),
         never = replicas::record_addresses_from_server(&server, &path, &file.cluster.id) => match never {},
-        never = caught_up::monitor(&peers, own_address, readiness), if file.ready_listen.is_some() => match never {},
+        never = caught_up::monitor(&client_config, own_address, readiness), if file.ready_listen.is_some() => match never {},
     };
     readiness.set(Err(NotReady::Stopping));
     server.shutdown().await;
@@ -108,8 +108,8 @@ async fn run_replica(
 
 /// Returns the marker files that record that the cluster was bootstrapped: one next to the
 /// configuration file, and one next to the data directory.
-pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
-    [config, dir].map(|path| {
+pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
+    [config_path, dir].map(|path| {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(".founded");
         path.with_file_name(name)
@@ -117,11 +117,11 @@ pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
 }
 
 fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
-    let number = |(number, address): (&String, &HostPort)| {
-        let number = number
+    let parse_peer = |(number, address): (&String, &HostPort)| {
+        let replica_id = number
             .parse::<u64>()
             .with_context(|| format!("peers: {number:?} is not a valid replica id"))?;
-        Ok((number, address.clone()))
+        Ok((replica_id, address.clone()))
     };
     if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
         bail!(
@@ -131,19 +131,19 @@ fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerC
             file.node_down_after_ms
         );
     }
-    let credentials = file.credentials_file.as_ref().filter(|_| may_bootstrap);
-    let root_user = credentials
+    let credentials_path = file.credentials_file.as_ref().filter(|_| may_bootstrap);
+    let root_user = credentials_path
         .map(|path| config::read::<Credentials>(path))
         .transpose()?;
     let peers = file
         .peers
         .iter()
-        .map(number)
+        .map(parse_peer)
         .collect::<Result<BTreeMap<_, _>>>()?;
     let (cluster, key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
     let listen = cluster_listen_address(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {
-        index_groups: file.index_groups,
+        index_group_count: file.index_groups,
         bootstrap: file.bootstrap,
         replace_lost: file.replace_lost,
         root_user: root_user.map(|keys| User {
@@ -179,15 +179,15 @@ mod tests {
     use super::*;
 
     /// Returns the configuration of a replica in `dir`, with its key file next to it.
-    fn file(dir: &Path) -> MetaFile {
-        let key = dir.with_extension("key");
-        crate::files::write_private_text(&key, &"5e".repeat(32)).unwrap();
+    fn meta_file(dir: &Path) -> MetaFile {
+        let key_path = dir.with_extension("key");
+        crate::files::write_private_text(&key_path, &"5e".repeat(32)).unwrap();
         let text = format!(
             "id = 1\nlisten = '127.0.0.1:9101'\nfolder = '{}'\ncredentials_file = \
              '/nowhere'\npeers = {{}}\n[cluster]\nid = '{}'\nkey_file = '{}'\nmetadata = []\n",
             dir.display(),
             "00".repeat(16),
-            key.display()
+            key_path.display()
         );
         toml::from_str(&text).unwrap()
     }
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn descriptor_count_includes_split_groups() {
         let dir = tempfile::tempdir().unwrap();
-        let file = file(&dir.path().join("meta"));
+        let file = meta_file(&dir.path().join("meta"));
         assert_eq!(
             required_descriptors(&file),
             3 * DESCRIPTORS_PER_GROUP,
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn root_credentials_are_read_only_for_bootstrap() {
         let dir = tempfile::tempdir().unwrap();
-        let mut file = file(&dir.path().join("meta"));
+        let mut file = meta_file(&dir.path().join("meta"));
         file.bootstrap = true;
         server_config(&file, false).unwrap();
         assert!(

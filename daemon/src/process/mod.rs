@@ -5,6 +5,7 @@ mod caught_up;
 pub mod codec;
 pub mod console;
 mod counter_socket;
+mod disks;
 mod duplicate_id;
 pub mod gateway;
 mod logging;
@@ -15,12 +16,11 @@ mod readiness;
 mod registration;
 pub mod removed;
 mod replicas;
-mod targets;
-mod unconfigured_targets;
+mod unconfigured_disks;
 mod waiting;
 mod without_metadata;
 
-pub use targets::check_capacity;
+pub use disks::check_capacity;
 
 use crate::config::{ProcessFile, default_config_path, read_process_config};
 use anyhow::Result;
@@ -55,7 +55,7 @@ pub struct ProcessArguments {
 
 impl ProcessArguments {
     /// Returns the path and contents of the process's configuration file.
-    fn file<T: ProcessFile>(&self) -> Result<(PathBuf, T)> {
+    fn read_config_file<T: ProcessFile>(&self) -> Result<(PathBuf, T)> {
         let path = self
             .config
             .clone()
@@ -93,11 +93,11 @@ fn raise_descriptor_limit(own_descriptors: usize) {
     ) {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
-    let needed = (own_descriptors + CONNECTION_DESCRIPTORS) as u64;
-    if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < needed) {
+    let required_limit = (own_descriptors + CONNECTION_DESCRIPTORS) as u64;
+    if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < required_limit) {
         tracing::warn!(
             most = hard_limit,
-            needed,
+            needed = required_limit,
             "the open file limit is lower than this process may need: raise its hard limit"
         );
     }
@@ -111,7 +111,7 @@ pub fn announce_ready() {
 
 /// The kind of shutdown that was requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Shutdown {
+pub enum ShutdownKind {
     /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so traffic may
     /// need to be drained first.
     Graceful,
@@ -135,12 +135,12 @@ impl ShutdownSignals {
             signal(SignalKind::terminate())?,
         );
         let stdin_closed = end_with_stdin.then(|| {
-            let (closed, stdin_closed) = oneshot::channel();
+            let (closed_sender, stdin_closed) = oneshot::channel();
             // Use a dedicated thread: reading standard input cannot be cancelled, and must not
             // block runtime shutdown.
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-                let _ = closed.send(());
+                let _ = closed_sender.send(());
             });
             stdin_closed
         });
@@ -152,19 +152,19 @@ impl ShutdownSignals {
     }
 
     /// Waits for a shutdown request, including one received since the last call.
-    pub async fn recv(&mut self) -> Shutdown {
-        let closed = async {
+    pub async fn recv(&mut self) -> ShutdownKind {
+        let wait_for_stdin_close = async {
             match self.stdin_closed.as_mut() {
-                Some(closed) => drop(closed.await),
+                Some(receiver) => drop(receiver.await),
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            _ = self.interrupt.recv() => Shutdown::Immediate,
-            _ = self.terminate.recv() => Shutdown::Graceful,
-            () = closed => {
+            _ = self.interrupt.recv() => ShutdownKind::Immediate,
+            _ = self.terminate.recv() => ShutdownKind::Graceful,
+            () = wait_for_stdin_close => {
                 self.stdin_closed = None;
-                Shutdown::Immediate
+                ShutdownKind::Immediate
             }
         }
     }

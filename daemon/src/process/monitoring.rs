@@ -16,16 +16,16 @@ use tokio::net::TcpListener;
 pub(super) struct MonitoringEndpoints {
     name: String,
     buckets_max: usize,
-    counters: Option<CounterSocket>,
-    request_metrics: Option<CounterSocket>,
-    metrics: Option<TcpListener>,
+    counters_socket: Option<CounterSocket>,
+    request_metrics_socket: Option<CounterSocket>,
+    metrics_listener: Option<TcpListener>,
 }
 
 impl MonitoringEndpoints {
     /// Opens the configured listeners for the gateway `name`.
     pub(super) async fn open(file: &GatewayFile, name: String) -> Result<Self> {
-        let counters = file.counters.as_deref();
-        let metrics = match &file.metrics {
+        let counters_path = file.counters.as_deref();
+        let metrics_listener = match &file.metrics {
             Some(address) => Some(
                 listen(address)
                     .await
@@ -36,11 +36,11 @@ impl MonitoringEndpoints {
         Ok(Self {
             name,
             buckets_max: file.metrics_buckets,
-            counters: counters.map(CounterSocket::open).transpose()?,
-            request_metrics: counters
+            counters_socket: counters_path.map(CounterSocket::open).transpose()?,
+            request_metrics_socket: counters_path
                 .map(|path| CounterSocket::open(&metrics_socket(path)))
                 .transpose()?,
-            metrics,
+            metrics_listener,
         })
     }
 
@@ -48,23 +48,23 @@ impl MonitoringEndpoints {
     pub(super) async fn run(&self, gateway: &Gateway, counters_fn: &impl Fn() -> Counters) {
         let requests = &gateway.counters().requests;
         requests.set_bucket_limit(self.buckets_max);
-        let metrics = || requests.metrics();
-        let page = async || {
+        let request_metrics = || requests.metrics();
+        let build_page = async || {
             let mut page = MetricsPage::default();
             page.add_gateway_counters(&[(self.name.clone(), counters_fn())]);
-            page.add_requests(&[(self.name.clone(), metrics())]);
+            page.add_requests(&[(self.name.clone(), request_metrics())]);
             page
         };
         let serve_page = async {
-            match &self.metrics {
-                Some(listener) => metrics::serve(listener, page).await,
+            match &self.metrics_listener {
+                Some(listener) => metrics::serve(listener, build_page).await,
                 None => pending().await,
             }
         };
         tokio::join!(
             counter_socket::log_periodically(counters_fn),
-            serve_socket(self.counters.as_ref(), counters_fn),
-            serve_socket(self.request_metrics.as_ref(), metrics),
+            serve_socket(self.counters_socket.as_ref(), counters_fn),
+            serve_socket(self.request_metrics_socket.as_ref(), request_metrics),
             serve_page
         );
     }

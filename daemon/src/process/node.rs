@@ -1,12 +1,12 @@
 //! `tenfour node`: a storage server. Opens its disks, registers in the cluster map, sends
 //! heartbeats, and runs repair, garbage collection and scrub in the background.
 
+use super::disks::{ConfiguredDisk, resolve_configured_disks};
 use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReady, Readiness};
 use super::registration::Registration;
 use super::removed::{NodeRemoved, was_removed};
-use super::targets::{ConfiguredTarget, configured_targets};
-use super::unconfigured_targets::{UnconfiguredTargets, configured_ids};
+use super::unconfigured_disks::{UnconfiguredDisks, configured_ids};
 use super::waiting::{connect_when_ready, retry_until_response};
 use super::{
     ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas, shutdown_signal,
@@ -22,18 +22,18 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::{
-    Collector, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig, StartError,
-    TargetConfig, wait_for_any_disk,
+    Collector, DiskConfig, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig,
+    StartError, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{Fabric, ListenEndpoint};
 use tenfour_report::units::now_ms;
 use tenfour_types::limits::NODE_HEARTBEAT_MS;
-use tenfour_types::{Level, LogLimiter, NodeId, Scaled, TargetId};
+use tenfour_types::{DiskId, Level, LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
 /// File descriptors per disk: 64 segments, 64 index files, and a few for journals and other files.
-pub const DESCRIPTORS_PER_TARGET: usize = 150;
+pub const DESCRIPTORS_PER_DISK: usize = 150;
 /// How often an idle node checks whether it was marked out or returned to service.
 const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node starts sending heartbeats once it has been opening its disks for this long. The delay
@@ -44,7 +44,7 @@ const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 /// running, so that its supervisor does not restart it, and resumes when an operator returns it to
 /// service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (path, file) = arguments.file::<NodeFile>()?;
+    let (path, file) = arguments.read_config_file::<NodeFile>()?;
     let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
     tokio::select! {
         biased;
@@ -63,13 +63,18 @@ async fn run_node(
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
     file.cluster.apply_to_process();
-    raise_descriptor_limit(file.targets.len() * DESCRIPTORS_PER_TARGET);
+    raise_descriptor_limit(file.targets.len() * DESCRIPTORS_PER_DISK);
     let id = NodeId(file.id);
     let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
     let connect = async || {
-        connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await
+        connect_scope_within(
+            &file.cluster,
+            ConfigScope::RoutingOnly,
+            READY_TIMEOUT.scaled(),
+        )
+        .await
     };
-    let connected = async {
+    let connect_or_shutdown = async {
         tokio::select! {
             shutdown_result = shutdown.as_mut() => Err(shutdown_result),
             metadata = connect_when_ready(connect) => Ok(metadata),
@@ -78,7 +83,7 @@ async fn run_node(
     let metadata = match super::without_metadata::serve_backups_until(
         &file,
         &listen_endpoints(&file)?,
-        connected,
+        connect_or_shutdown,
     )
     .await
     {
@@ -133,28 +138,28 @@ async fn serve(
     mut shutdown: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<StopReason> {
     readiness.set(Err(NotReady::OpeningDisks));
-    let started = tokio::select! {
-        shutdown = shutdown.as_mut() => return shutdown.map(|()| StopReason::Shutdown),
+    let start_result = tokio::select! {
+        shutdown_result = shutdown.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
         started = start(file, metadata, map) => started?,
     };
-    let Some(mut running_node) = started else {
+    let Some(mut running_node) = start_result else {
         return Ok(StopReason::DiskAppeared);
     };
     let node = &running_node.node;
     let tasks = BackgroundTasks {
-        repair: node.repair(metadata.clone()),
-        collector: node.collect(metadata.clone()),
-        scrub: node.scrub(metadata),
+        repair: node.start_repair(metadata.clone()),
+        collector: node.start_gc(metadata.clone()),
+        scrub: node.start_scrub(metadata),
     };
-    let backups = node.retain_backups(metadata.clone());
-    let topology = node.record_topology(metadata.clone());
+    let backup_retention_task = node.start_backup_retention(metadata.clone());
+    let topology_task = node.start_topology_recorder(metadata.clone());
     announce_ready();
     let outcome = tokio::select! {
-        shutdown = shutdown => shutdown.map(|()| StopReason::Shutdown),
+        shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
         result = heartbeat_loop(metadata, file, &mut running_node, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReady::Stopping));
-    drop((tasks, backups, topology));
+    drop((tasks, backup_retention_task, topology_task));
     running_node.node.shutdown().await;
     outcome
 }
@@ -162,7 +167,7 @@ async fn serve(
 /// A registered node that is serving its disks.
 struct RunningNode<'a> {
     node: Node,
-    targets: Vec<ConfiguredTarget<'a>>,
+    disks: Vec<ConfiguredDisk<'a>>,
     registration: Registration,
     missing_disk_timeout: Duration,
 }
@@ -174,31 +179,31 @@ async fn start<'a>(
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
 ) -> Result<Option<RunningNode<'a>>> {
-    let fabric = listen_endpoints(file)?;
-    reject_duplicate_id(file, map, &fabric).await?;
-    let configured_disks = configured_targets(file, map, metadata).await?;
+    let fabric_endpoints = listen_endpoints(file)?;
+    reject_duplicate_id(file, map, &fabric_endpoints).await?;
+    let configured_disks = resolve_configured_disks(file, map, metadata).await?;
     let config = NodeConfig {
-        fabric,
+        fabric: fabric_endpoints,
         ..node_config(file, &configured_disks, map)?
     };
-    for target in config.targets.iter().filter(|target| target.create) {
-        tenfour_metadata_client::dir::create(&target.dir)
+    for disk in config.disks.iter().filter(|target| target.may_create) {
+        tenfour_metadata_client::dir::create(&disk.dir)
             .context("failed to create the directory of a new disk")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
-    let (targets, timeout) = (config.targets.clone(), config.missing_disk_timeout);
-    let as_opening = |target: &TargetConfig| OfflineDisk {
-        target: target.id,
-        folder: target.dir.display().to_string(),
-        is_late: true,
-        why: "opening".to_owned(),
+    let (disk_configs, missing_disk_timeout) = (config.disks.clone(), config.missing_disk_timeout);
+    let as_opening = |disk: &DiskConfig| OfflineDisk {
+        disk: disk.id,
+        dir: disk.dir.display().to_string(),
+        is_opening: true,
+        reason: "opening".to_owned(),
     };
-    let offline_disks = targets.iter().map(as_opening).collect();
+    let offline_disks = disk_configs.iter().map(as_opening).collect();
     let opening_heartbeat = Heartbeat {
         node: id,
         epoch,
         is_opening: true,
-        disks_out: offline_disks,
+        offline_disks,
         ..Heartbeat::default()
     };
     let send_heartbeat = || {
@@ -207,13 +212,13 @@ async fn start<'a>(
             ..opening_heartbeat.clone()
         })
     };
-    let join = async {
+    let open_and_register = async {
         let node = match Node::start(config).await {
             Err(error) if should_wait_for_disks(&error, file) => return Ok(None),
             node => node.context("failed to start the node")?,
         };
-        reject_reinitialised_metadata(
-            retry_until_response(|| node.unknown_to_metadata(metadata)).await?,
+        reject_reinitialized_metadata(
+            retry_until_response(|| node.find_disk_unknown_to_metadata(metadata)).await?,
         )?;
         let mut registration = Registration::default();
         registration
@@ -221,14 +226,18 @@ async fn start<'a>(
             .await?;
         anyhow::Ok(Some((node, registration)))
     };
-    if let Some((node, registration)) =
-        heartbeat_until(OPENING_HEARTBEAT_DELAY.scaled(), send_heartbeat, join).await?
+    if let Some((node, registration)) = heartbeat_until(
+        OPENING_HEARTBEAT_DELAY.scaled(),
+        send_heartbeat,
+        open_and_register,
+    )
+    .await?
     {
         return Ok(Some(RunningNode {
             node,
-            targets: configured_disks,
+            disks: configured_disks,
             registration,
-            missing_disk_timeout: timeout,
+            missing_disk_timeout,
         }));
     }
     tracing::error!(
@@ -236,7 +245,7 @@ async fn start<'a>(
          was copied from another node, this node and its disks need their own `id`s"
     );
     tokio::select! {
-        () = wait_for_any_disk(&targets) => tracing::info!("a disk has appeared; starting the node"),
+        () = wait_for_any_disk(&disk_configs) => tracing::info!("a disk has appeared; starting the node"),
         () = wait_for_out_state(metadata, id, true) => {}
     }
     Ok(None)
@@ -245,14 +254,14 @@ async fn start<'a>(
 /// Whether the error means that all disks are missing, and the node should wait for them to be
 /// mounted.
 fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
-    error.is_missing() && !file.targets.iter().any(|target| target.replace_lost)
+    error.is_missing() && !file.targets.iter().any(|section| section.replace_lost)
 }
 
 /// Sends heartbeats, starting after a delay, until the given future resolves. Opening large disks
 /// can take longer than the timeout after which a node without heartbeats is marked out.
 async fn heartbeat_until<T, B: Future>(
     initial_delay: Duration,
-    send: impl Fn() -> B,
+    send_heartbeat: impl Fn() -> B,
     work: impl Future<Output = T>,
 ) -> T {
     let period = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
@@ -261,13 +270,13 @@ async fn heartbeat_until<T, B: Future>(
         interval_at(Instant::now() + initial_delay, period),
     );
     loop {
-        let send = async {
+        let send_next = async {
             ticks.tick().await;
-            send().await
+            send_heartbeat().await
         };
         tokio::select! {
-            work = &mut work => return work,
-            _ = send => {}
+            result = &mut work => return result,
+            _ = send_next => {}
         }
     }
 }
@@ -287,10 +296,14 @@ fn check_caught_up(
     map: &ClusterMap,
     id: NodeId,
 ) -> Result<(), NotReady> {
-    if let Some(disk) = node.offline_disks().into_iter().find(|disk| disk.is_late) {
-        return Err(NotReady::DiskLate {
-            path: disk.folder,
-            reason: disk.why,
+    if let Some(disk) = node
+        .offline_disks()
+        .into_iter()
+        .find(|disk| disk.is_opening)
+    {
+        return Err(NotReady::DiskOpening {
+            path: disk.dir,
+            reason: disk.reason,
         });
     }
     if map
@@ -301,13 +314,13 @@ fn check_caught_up(
         return Err(NotReady::NotUp);
     }
     match node
-        .targets()
+        .disk_statuses()
         .iter()
-        .filter(|target| target.healthy)
+        .filter(|disk| disk.healthy)
         .count()
     {
         0 => Err(NotReady::NoDisks),
-        healthy if repair.targets_checked() < healthy => Err(NotReady::Repairing {
+        healthy_disks if repair.disks_checked() < healthy_disks => Err(NotReady::Repairing {
             shards_left: repair.progress().shards_left,
         }),
         _ => Ok(()),
@@ -329,22 +342,22 @@ async fn wait_for_out_state(metadata: &Metadata, id: NodeId, expect_out: bool) {
 
 fn node_config(
     file: &NodeFile,
-    targets: &[ConfiguredTarget<'_>],
+    disks: &[ConfiguredDisk<'_>],
     map: &Arc<ClusterMap>,
 ) -> Result<NodeConfig> {
     Ok(NodeConfig {
-        targets: targets.iter().map(|target| target.config(map)).collect(),
+        disks: disks.iter().map(|disk| disk.to_disk_config(map)).collect(),
         map: Arc::clone(map),
         staging_bytes: file.staging.as_usize(),
         segment_bytes: u32::try_from(file.segment.0).context("segment must be less than 4GiB")?,
         repair: RepairConfig {
             memory_bytes: file.repair_memory.as_usize(),
             bytes_per_second: file.repair_bandwidth.0,
-            moving_bytes_per_second: file.rebalance_bandwidth.0,
+            rebalance_bytes_per_second: file.rebalance_bandwidth.0,
         },
-        collect: GcConfig {
+        gc: GcConfig {
             copies_per_second: file.collect_rate,
-            moved_bytes_per_second: file.compact_bandwidth.0,
+            compaction_bytes_per_second: file.compact_bandwidth.0,
             ..GcConfig::default()
         },
         scrub: ScrubConfig {
@@ -368,7 +381,7 @@ fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     let endpoints = file
         .fabric
         .parse::<Fabric>()?
-        .endpoints(&file.listen)
+        .listen_endpoints(&file.listen)
         .context("listen")?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint
@@ -385,10 +398,12 @@ fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
 }
 
 /// Fails if the metadata service was bootstrapped again, empty, since `unknown_disk` last served.
-fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
-    let Some(target) = target else { return Ok(()) };
+fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
+    let Some(disk) = unknown_disk else {
+        return Ok(());
+    };
     bail!(
-        "disk {target} has served this cluster, but the metadata service does not know it: the \
+        "disk {disk} has served this cluster, but the metadata service does not know it: the \
          metadata was reinitialised and is empty. Stop its replicas and put their original \
          directories back (check that their disks are mounted), or restore a backup with `tenfour \
          admin restore-metadata`. To discard all stored data, run `tenfour admin collect resume`"
@@ -405,9 +420,9 @@ async fn heartbeat_loop(
     file: &NodeFile,
     RunningNode {
         node,
-        targets,
+        disks,
         registration,
-        missing_disk_timeout: timeout,
+        missing_disk_timeout,
     }: &mut RunningNode<'_>,
     tasks: &BackgroundTasks,
     readiness: &Readiness,
@@ -415,20 +430,21 @@ async fn heartbeat_loop(
     let id = NodeId(file.id);
     let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut poisoned, mut opened) = (node.poisoned(), node.open_targets());
-    let (mut unconfigured, mut log_limiter) = (
-        UnconfiguredTargets::new(id, *timeout),
+    let (mut poisoned_disks, mut open_disks) =
+        (node.watch_poisoned_disks(), node.watch_open_disks());
+    let (mut unconfigured_disks, mut log_limiter) = (
+        UnconfiguredDisks::new(id, *missing_disk_timeout),
         LogLimiter::default(),
     );
     loop {
         // Report a lost disk, or a disk that opened late, without waiting for the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
-            Ok(()) = poisoned.changed() => {}
-            Ok(()) = opened.changed() => {
+            Ok(()) = poisoned_disks.changed() => {}
+            Ok(()) = open_disks.changed() => {
                 // Ignoring errors is safe: a disk that served before this metadata service was
                 // bootstrapped does not trust that service for garbage collection.
-                reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
+                reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
                 true => return Ok(StopReason::DiskAppeared),
@@ -436,20 +452,20 @@ async fn heartbeat_loop(
             },
         }
         registration
-            .register_if_needed(metadata, file, targets, node)
+            .register_if_needed(metadata, file, disks, node)
             .await?;
-        let mut lost_disks: Vec<TargetId> = poisoned.borrow_and_update().clone();
+        let mut lost_disks: Vec<DiskId> = poisoned_disks.borrow_and_update().clone();
         // The restarted process reports the loss together with the replacement, so that the slots
         // move only once.
-        let disk_to_replace = targets
+        let disk_to_replace = disks
             .iter()
-            .find(|target| lost_disks.contains(&target.id) && target.needs_replacement());
-        if let Some(target) = disk_to_replace {
-            let dir = target.section.folder.display();
+            .find(|disk| lost_disks.contains(&disk.id) && disk.needs_replacement());
+        if let Some(disk) = disk_to_replace {
+            let dir = disk.section.folder.display();
             bail!(
                 "the directory {dir} of disk {} is missing: after a restart it is initialised as \
                  a new disk",
-                target.id
+                disk.id
             );
         }
         let map = metadata.map();
@@ -467,49 +483,50 @@ async fn heartbeat_loop(
                     id.0
                 );
             }
-            lost_disks.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
+            lost_disks
+                .extend(unconfigured_disks.lost_disks(&map, &configured_ids(disks, node, &map)));
         }
         node.set_map(&map);
-        node.set_level(metadata.level());
+        node.set_feature_level(metadata.level());
         // Once ready, a node stays ready during later repairs, so that they do not hold up a
         // rolling restart.
         if !readiness.is_ready() && registration.is_current_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, id));
         }
-        let (repair, collect) = (tasks.repair.progress(), tasks.collector.progress());
-        let scrub = tasks.scrub.progress();
+        let (repair_progress, gc_progress) = (tasks.repair.progress(), tasks.collector.progress());
+        let scrub_progress = tasks.scrub.progress();
         let heartbeat = Heartbeat {
             node: id,
             epoch: map.epoch,
-            poisoned: lost_disks,
-            repair,
-            collect,
-            scrub,
+            poisoned_disks: lost_disks,
+            repair: repair_progress,
+            gc: gc_progress,
+            scrub: scrub_progress,
             // `Level::FIRST` does not support this field.
             is_opening: node.is_opening() && metadata.level() > Level::FIRST,
-            targets: node
-                .targets()
+            disks: node
+                .disk_statuses()
                 .into_iter()
-                .chain(unconfigured.statuses())
+                .chain(unconfigured_disks.statuses())
                 .collect(),
-            disks_out: node
+            offline_disks: node
                 .offline_disks()
                 .into_iter()
-                .chain(unconfigured.offline_disks())
+                .chain(unconfigured_disks.offline_disks())
                 .collect(),
             clock_ms: now_ms(),
             metrics: node.metrics(),
         };
         match metadata.heartbeat(heartbeat).await {
             Err(error) => {
-                if let Some(unconfigured) =
+                if let Some(suppressed_count) =
                     log_limiter.admit(&error.to_string(), Instant::now().into_std())
                 {
-                    tracing::warn!(%error, left_out = unconfigured, "failed to send a heartbeat");
+                    tracing::warn!(%error, left_out = suppressed_count, "failed to send a heartbeat");
                 }
             }
             Ok(response) => {
-                tasks.scrub.request_cycle(response.scrub);
+                tasks.scrub.request_cycle(response.latest_scrub_request);
                 if response.epoch > metadata.map().epoch {
                     // The new map has not been announced here yet. Errors are ignored: the next
                     // heartbeat tries again.
@@ -517,8 +534,10 @@ async fn heartbeat_loop(
                 } else if response.epoch < map.epoch {
                     // The replica lags behind, or the metadata service was bootstrapped again after
                     // a loss. Errors are ignored, as above.
-                    reject_reinitialised_metadata(
-                        node.unknown_to_metadata(metadata).await.unwrap_or(None),
+                    reject_reinitialized_metadata(
+                        node.find_disk_unknown_to_metadata(metadata)
+                            .await
+                            .unwrap_or(None),
                     )?;
                 }
             }
@@ -534,7 +553,7 @@ mod tests {
 
     #[tokio::test]
     async fn opening_heartbeats_start_after_delay_and_repeat() {
-        let (started, after) = (Instant::now(), Duration::from_millis(300));
+        let (started, initial_delay) = (Instant::now(), Duration::from_millis(300));
         let (heartbeat_times, done) = (Mutex::new(Vec::new()), Notify::new());
         let send_heartbeat = async || {
             let mut heartbeat_times = heartbeat_times.lock().unwrap();
@@ -543,13 +562,13 @@ mod tests {
                 done.notify_one();
             }
         };
-        heartbeat_until(after, send_heartbeat, done.notified()).await;
+        heartbeat_until(initial_delay, send_heartbeat, done.notified()).await;
         assert!(
             heartbeat_times
                 .into_inner()
                 .unwrap()
                 .iter()
-                .all(|elapsed| *elapsed >= after)
+                .all(|elapsed| *elapsed >= initial_delay)
         );
     }
 }

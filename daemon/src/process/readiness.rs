@@ -32,7 +32,7 @@ pub(super) enum NotReady {
     )]
     TakenOut(u32),
     #[error("disk {path}: {reason}")]
-    DiskLate { path: String, reason: String },
+    DiskOpening { path: String, reason: String },
     #[error("repair is running, {shards_left} shards left")]
     Repairing { shards_left: u64 },
     #[error("no metadata replica responds")]
@@ -69,16 +69,24 @@ impl Readiness {
     pub(super) async fn serve(&self, address: Option<&HostPort>) -> Result<Infallible> {
         if let Some(address) = address {
             let context = || format!("failed to listen on ready_listen = {address}");
-            let resolved = listen_address(address).with_context(context)?;
-            let listener = TcpListener::bind(resolved).await.with_context(context)?;
-            let page = async || match &*self.0.borrow() {
+            let socket_address = listen_address(address).with_context(context)?;
+            let listener = TcpListener::bind(socket_address)
+                .await
+                .with_context(context)?;
+            let render_page = async || match &*self.0.borrow() {
                 Ok(()) => text_reply(StatusCode::OK, "ready\n"),
                 Err(reason) => text_reply(
                     StatusCode::SERVICE_UNAVAILABLE,
                     format!("not ready: {reason}\n"),
                 ),
             };
-            http_server::serve(&listener, "/-/ready", "readiness is at /-/ready\n", page).await;
+            http_server::serve(
+                &listener,
+                "/-/ready",
+                "readiness is at /-/ready\n",
+                render_page,
+            )
+            .await;
         }
         pending().await
     }

@@ -4,24 +4,24 @@
 //! for a lost disk. A node does not register while none of its disks is open, because registering
 //! marks the node as up.
 
-use super::targets::ConfiguredTarget;
+use super::disks::ConfiguredDisk;
 use super::waiting::retry_until_response;
 use crate::config::NodeFile;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_node::Node;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, reachable_addresses};
 use tenfour_types::level::HOST_NAMES_LEVEL;
-use tenfour_types::{Epoch, Level, NodeId, TargetId};
+use tenfour_types::{DiskId, Epoch, Level, NodeId};
 
 /// The node's most recent registration.
 #[derive(Default)]
 pub(super) struct Registration {
-    targets: BTreeSet<TargetId>,
+    disk_ids: BTreeSet<DiskId>,
     epoch: Option<Epoch>,
 }
 
@@ -36,74 +36,75 @@ impl Registration {
         &mut self,
         metadata: &Metadata,
         file: &NodeFile,
-        targets: &[ConfiguredTarget<'_>],
+        disks: &[ConfiguredDisk<'_>],
         node: &Node,
     ) -> Result<()> {
         let map = metadata.map();
-        let exists = |target: &&ConfiguredTarget<'_>| {
-            map.targets.contains_key(&target.id) || node.target(target.id).is_some()
+        let is_known_or_open = |disk: &&ConfiguredDisk<'_>| {
+            map.disks.contains_key(&disk.id) || node.disk(disk.id).is_some()
         };
-        let existing: Vec<&ConfiguredTarget<'_>> = targets.iter().filter(exists).collect();
+        let existing_disks: Vec<&ConfiguredDisk<'_>> =
+            disks.iter().filter(is_known_or_open).collect();
         let is_up_to_date = self.epoch.is_some()
-            && existing
+            && existing_disks
                 .iter()
-                .all(|target| self.targets.contains(&target.id));
+                .all(|disk| self.disk_ids.contains(&disk.id));
         if is_up_to_date || node.is_opening() {
             return Ok(());
         }
         let command = ClusterCommand::RegisterNode {
             node: NodeId(file.id),
-            endpoints: advertised(node.endpoints(), metadata.level()).await?,
+            endpoints: advertised_endpoints(node.endpoints(), metadata.level()).await?,
             rack: file.rack.clone(),
-            targets: existing
+            disks: existing_disks
                 .iter()
-                .map(|target| (target.id, target.weight()))
+                .map(|disk| (disk.id, disk.weight()))
                 .collect(),
         };
-        let response = retry_until_response(|| metadata.cluster(command.clone())).await;
+        let response = retry_until_response(|| metadata.cluster_command(command.clone())).await;
         match response.context("failed to register the node")? {
-            Ok(ClusterDone::Epoch(epoch)) => self.epoch = Some(epoch),
+            Ok(ClusterSuccess::Epoch(epoch)) => self.epoch = Some(epoch),
             Ok(other) => bail!("unexpected response {other:?} to the node's registration"),
             Err(error) => bail!("the cluster rejected this node: {error}"),
         }
-        self.targets = existing.iter().map(|target| target.id).collect();
+        self.disk_ids = existing_disks.iter().map(|disk| disk.id).collect();
         Ok(())
     }
 }
 
 /// Returns the endpoints to advertise. Host names are kept, so that peers find the node after its
 /// address changes. Older cluster feature levels support only IP addresses.
-async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
-    let mut advertised = Vec::new();
+async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> Result<Vec<String>> {
+    let mut endpoint_texts = Vec::new();
     for endpoint in endpoints {
-        let supported = if level < HOST_NAMES_LEVEL {
+        let supported_endpoints = if feature_level < HOST_NAMES_LEVEL {
             numeric_endpoints(endpoint).await?
         } else {
             vec![endpoint.clone()]
         };
-        advertised.extend(
-            supported
+        endpoint_texts.extend(
+            supported_endpoints
                 .into_iter()
                 .map(|endpoint| AdvertisedEndpoint::local(endpoint).to_string()),
         );
     }
-    Ok(advertised)
+    Ok(endpoint_texts)
 }
 
 /// Resolves an endpoint to the addresses at which other machines can reach it. Fails if this
 /// machine resolves its own name only to a loopback address.
 async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
-    let resolved = endpoint.resolved().await?;
+    let resolved_endpoints = endpoint.resolved().await?;
     let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else {
-        return Ok(resolved);
+        return Ok(resolved_endpoints);
     };
-    let reachable = reachable_addresses(
+    let reachable_ips = reachable_addresses(
         name.name(),
-        resolved.iter().filter_map(Endpoint::ip).collect(),
+        resolved_endpoints.iter().filter_map(Endpoint::ip).collect(),
     )?;
-    Ok(resolved
+    Ok(resolved_endpoints
         .into_iter()
-        .filter(|candidate| candidate.ip().is_some_and(|ip| reachable.contains(&ip)))
+        .filter(|candidate| candidate.ip().is_some_and(|ip| reachable_ips.contains(&ip)))
         .collect())
 }
 
@@ -115,15 +116,15 @@ mod tests {
     async fn host_names_are_advertised_only_at_supporting_levels() {
         let endpoints =
             ["shm:/run/tenfour/node.sock", "tcp:localhost:9201"].map(|text| text.parse().unwrap());
-        let advertised_at = async |level| advertised(&endpoints, level).await.unwrap();
+        let advertised_at = async |level| advertised_endpoints(&endpoints, level).await.unwrap();
         assert_eq!(
             advertised_at(HOST_NAMES_LEVEL).await[1],
             "tcp:localhost:9201"
         );
-        let numeric = advertised_at(Level(HOST_NAMES_LEVEL.0 - 1)).await;
+        let ip_endpoints = advertised_at(Level(HOST_NAMES_LEVEL.0 - 1)).await;
         assert!(
-            numeric[0].ends_with(":/run/tenfour/node.sock")
-                && numeric.contains(&"tcp:127.0.0.1:9201".to_owned())
+            ip_endpoints[0].ends_with(":/run/tenfour/node.sock")
+                && ip_endpoints.contains(&"tcp:127.0.0.1:9201".to_owned())
         );
     }
 }

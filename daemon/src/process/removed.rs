@@ -33,7 +33,7 @@ pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
         // The query is unsupported until an upgrade completes. A removed node still detects its
         // removal when it restarts.
-        Err(MetadataError::Level { .. }) => Ok(false),
+        Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }

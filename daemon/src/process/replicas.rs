@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves the replicas' addresses now, and after each change that the metadata client reports.
 pub(super) async fn record_addresses(
-    config: PathBuf,
+    config_path: PathBuf,
     cluster: String,
     mut replicas: watch::Receiver<Replicas>,
 ) {
@@ -29,7 +29,7 @@ pub(super) async fn record_addresses(
             .values()
             .cloned()
             .collect();
-        save_addresses(&config, &cluster, addresses).await;
+        save_addresses(&config_path, &cluster, addresses).await;
         if replicas.changed().await.is_err() {
             return;
         }
@@ -39,23 +39,23 @@ pub(super) async fn record_addresses(
 /// Saves the replicas' addresses from a replica's own view of the membership.
 pub(super) async fn record_addresses_from_server(
     server: &MetadataServer,
-    config: &Path,
+    config_path: &Path,
     cluster: &str,
 ) -> Infallible {
     let mut addresses = Vec::new();
     loop {
         addresses = server.wait_for_replica_change(&addresses).await;
-        save_addresses(config, cluster, addresses.clone()).await;
+        save_addresses(config_path, cluster, addresses.clone()).await;
     }
 }
 
-async fn save_addresses(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
+async fn save_addresses(config_path: &Path, cluster: &str, replicas: Vec<HostPort>) {
     if replicas.is_empty() {
         return;
     }
-    let (config, cluster) = (config.to_owned(), cluster.to_owned());
+    let (config_path, cluster) = (config_path.to_owned(), cluster.to_owned());
     let save_task =
-        tokio::task::spawn_blocking(move || save_replicas(&config, &cluster, &replicas));
+        tokio::task::spawn_blocking(move || save_replicas(&config_path, &cluster, &replicas));
     if let Ok(Err(error)) = save_task.await {
         tracing::info!(
             "failed to save the metadata replicas' addresses; the configured ones will be used: \
@@ -72,7 +72,7 @@ pub(super) async fn replace_with_retries(
     old_replica: u64,
 ) {
     let mut log_limiter = LogLimiter::default();
-    while let Err(error) = replace(&cluster, &address, old_replica).await {
+    while let Err(error) = replace_voter(&cluster, &address, old_replica).await {
         let reason = format!("{error:#}");
         if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
             tracing::warn!(
@@ -84,7 +84,11 @@ pub(super) async fn replace_with_retries(
     }
 }
 
-async fn replace(cluster: &ClusterSection, address: &HostPort, old_replica: u64) -> Result<()> {
+async fn replace_voter(
+    cluster: &ClusterSection,
+    address: &HostPort,
+    old_replica: u64,
+) -> Result<()> {
     let metadata = connect(cluster).await?;
     let status = metadata.status().await?;
     // Only a group's leader knows its current voters.
@@ -96,14 +100,14 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old_replica: u64)
     }
     // If groups can move, `old_replica` may be a learner that only hosts moved groups.
     let has_locations = metadata.locations().await?.is_some();
-    let has_old = |group: &GroupStatus| {
+    let has_old_replica = |group: &GroupStatus| {
         group.voters.contains(&old_replica)
             || (has_locations && group.learners.contains(&old_replica))
     };
-    if !status.groups().any(has_old) {
+    if !status.groups().any(has_old_replica) {
         return Ok(());
     }
-    let new_replica = metadata.replica_at(address.clone()).await?;
+    let new_replica = metadata.replica_id_at(address.clone()).await?;
     metadata
         .replace_replica(old_replica, new_replica, address.clone())
         .await?;

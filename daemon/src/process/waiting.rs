@@ -84,13 +84,13 @@ mod tests {
 
     #[tokio::test]
     async fn only_transient_errors_are_retried() {
-        let unavailable =
+        let unavailable_error =
             || Err(MetadataError::Unavailable("no such host".to_owned())).context("at meta-1:9101");
         let outcomes = Mutex::new(vec![
             Err(anyhow!("no key")),
-            unavailable(),
+            unavailable_error(),
             Err(NotBootstrapped.into()),
-            unavailable(),
+            unavailable_error(),
         ]);
         let result = connect_when_ready(async || outcomes.lock().unwrap().pop().unwrap()).await;
         assert_eq!(result.err().unwrap().to_string(), "no key");
@@ -99,16 +99,16 @@ mod tests {
 
     #[tokio::test]
     async fn timeouts_are_retried_and_rejections_are_returned() {
-        let unavailable = || MetadataError::Unavailable("no leader".to_owned());
-        let rejected = MetadataError::Rejected("never".to_owned());
+        let unavailable_error = || MetadataError::Unavailable("no leader".to_owned());
+        let rejection = MetadataError::Rejected("never".to_owned());
         let responses = Mutex::new(vec![
             Ok(7),
-            Err(unavailable()),
-            Err(rejected.clone()),
-            Err(unavailable()),
+            Err(unavailable_error()),
+            Err(rejection.clone()),
+            Err(unavailable_error()),
         ]);
         let request = async || responses.lock().unwrap().pop().unwrap();
-        assert_eq!(retry_until_response(request).await, Err(rejected));
+        assert_eq!(retry_until_response(request).await, Err(rejection));
         assert_eq!(retry_until_response(request).await, Ok(7));
     }
 }

@@ -4,13 +4,13 @@
 //! If all metadata is lost, those backups are the only remaining copy. A node that started before
 //! the loss keeps serving normally, and does not need this mode.
 
-use crate::config::{NodeFile, TargetSection};
+use crate::config::{DiskSection, NodeFile};
 use anyhow::{Context, Result};
 use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
-use tenfour_node::store::superblock_of;
-use tenfour_node::{Node, NodeConfig, STAGING_BYTES_MIN, TargetConfig};
+use tenfour_node::store::read_superblock_in;
+use tenfour_node::{DiskConfig, Node, NodeConfig, STAGING_BYTES_MIN};
 use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -23,28 +23,28 @@ const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 pub(super) async fn serve_backups_until<T>(
     file: &NodeFile,
     fabric: &[ListenEndpoint],
-    metadata: impl Future<Output = T>,
+    connect_future: impl Future<Output = T>,
 ) -> T {
-    let (mut metadata, mut log_limiter) = (pin!(metadata), LogLimiter::default());
+    let (mut connect_future, mut log_limiter) = (pin!(connect_future), LogLimiter::default());
     loop {
-        let started = async {
+        let delayed_start = async {
             sleep(BACKUPS_ONLY_DELAY.scaled()).await;
             start_backup_only_node(file, fabric).await
         };
-        let started = tokio::select! {
-            connected = metadata.as_mut() => return connected,
-            started = started => started,
+        let start_result = tokio::select! {
+            connect_result = connect_future.as_mut() => return connect_result,
+            started = delayed_start => started,
         };
-        match started {
+        match start_result {
             Ok(None) => {}
             Ok(Some(node)) => {
                 tracing::warn!(
                     "the metadata service is not available: until it is, this node serves only \
                      its metadata backups, to `tenfour admin restore-metadata`"
                 );
-                let connected = metadata.await;
+                let connect_result = connect_future.await;
                 node.shutdown().await;
-                return connected;
+                return connect_result;
             }
             Err(error) => {
                 let reason = format!("{error:#}");
@@ -66,25 +66,25 @@ async fn start_backup_only_node(
     fabric: &[ListenEndpoint],
 ) -> Result<Option<Node>> {
     let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
-    let target = |section: &TargetSection| {
-        let superblock = superblock_of(&section.folder).ok().flatten();
+    let disk_config = |section: &DiskSection| {
+        let superblock = read_superblock_in(&section.folder).ok().flatten();
         let superblock = superblock
             .filter(|superblock| (superblock.cluster, superblock.node) == (cluster, id))?;
         let (dir, capacity_bytes) = (section.folder.clone(), section.capacity.0);
-        Some(TargetConfig {
-            id: superblock.target,
+        Some(DiskConfig {
+            id: superblock.disk_id,
             dir,
             capacity_bytes,
-            create: false,
+            may_create: false,
         })
     };
-    let targets: Vec<TargetConfig> = file.targets.iter().filter_map(target).collect();
-    if targets.is_empty() {
+    let disks: Vec<DiskConfig> = file.targets.iter().filter_map(disk_config).collect();
+    if disks.is_empty() {
         return Ok(None);
     }
     let config = NodeConfig {
         fabric: fabric.to_vec(),
-        targets,
+        disks,
         staging_bytes: STAGING_BYTES_MIN,
         segment_bytes: u32::try_from(file.segment.0).context("segment must be less than 4GiB")?,
         backups_only: true,

@@ -20,15 +20,15 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 pub type Counters = BTreeMap<String, u64>;
 
 /// Returns the counters summed over all gateways that respond, or `None` if none does.
-pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
-    let mut sums: Option<Counters> = None;
+pub async fn read_totals(sockets: &[PathBuf]) -> Option<Counters> {
+    let mut totals: Option<Counters> = None;
     for (_, counters) in read_per_gateway(sockets).await {
-        let sums = sums.get_or_insert_default();
+        let totals = totals.get_or_insert_default();
         counters
             .into_iter()
-            .for_each(|(name, value)| *sums.entry(name).or_default() += value);
+            .for_each(|(name, value)| *totals.entry(name).or_default() += value);
     }
-    sums
+    totals
 }
 
 /// Returns the counters of each gateway that responds, with its socket's name.
@@ -42,8 +42,8 @@ pub async fn request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(S
 }
 
 /// Returns the path of a gateway's request metrics socket, next to its counters socket.
-pub fn metrics_socket(counters: &Path) -> PathBuf {
-    counters.with_extension("figures")
+pub fn metrics_socket(counters_socket: &Path) -> PathBuf {
+    counters_socket.with_extension("figures")
 }
 
 async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)> {
@@ -97,12 +97,12 @@ const STAGES: [&str; 7] = [
 ];
 
 /// Returns the time spent in each stage between two readings, omitting stages that did not run.
-pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
+pub fn stage_usage(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     let increase = |name: String| {
         let value_in = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
         value_in(after).saturating_sub(value_in(before))
     };
-    let stage = |name: &'static str| StageUsage {
+    let usage_of = |name: &'static str| StageUsage {
         name,
         count: increase(format!("{name}_times")),
         busy_seconds: increase(format!("{name}_busy_nanos")) as f64 / 1e9,
@@ -110,7 +110,7 @@ pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     };
     STAGES
         .into_iter()
-        .map(stage)
+        .map(usage_of)
         .filter(|stage| stage.count > 0)
         .collect()
 }
@@ -139,7 +139,7 @@ mod tests {
             ("encode_wall_nanos".to_owned(), 3_000_000_000),
             ("gather_times".to_owned(), 0),
         ]);
-        let [encode] = stages(&before, &after)[..] else {
+        let [encode] = stage_usage(&before, &after)[..] else {
             panic!("expected exactly one stage")
         };
         assert_eq!((encode.name, encode.count), ("encode", 2));

@@ -2,7 +2,7 @@
 
 use super::counters::Counters;
 use tenfour_kms::key_id_from_name;
-use tenfour_kms::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
+use tenfour_kms::keyring::{DEFAULT_KEY_ID, KeyState, Keyring, KeyringKey};
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::encryption::bucket_default::Rule;
@@ -10,8 +10,13 @@ use tenfour_ops::encryption::bucket_default::Rule;
 /// Returns the buckets whose default encryption uses this key.
 pub fn buckets_using_key(config: &Config, id: &str) -> Vec<String> {
     let uses_key = |bucket: &&Bucket| {
-        let rule = Rule::from_settings(&config.settings_of(bucket.id));
-        rule.is_some_and(|rule| rule.key_id.as_deref().map_or(DEFAULT_KEY, key_id_from_name) == id)
+        let rule = Rule::from_settings(&config.bucket_settings(bucket.id));
+        rule.is_some_and(|rule| {
+            rule.key_id
+                .as_deref()
+                .map_or(DEFAULT_KEY_ID, key_id_from_name)
+                == id
+        })
     };
     config
         .buckets
@@ -25,7 +30,7 @@ pub fn buckets_using_key(config: &Config, id: &str) -> Vec<String> {
 /// key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
-    let (total, pending_deletion) = (
+    let (total, pending_deletion_count) = (
         keyring.keys().count(),
         keyring.keys().filter(is_pending_deletion).count(),
     );
@@ -36,16 +41,16 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
             .into_iter()
             .collect::<Vec<_>>()
             .join(" and ");
-        let pending_deletion = if pending_deletion > 0 {
-            format!("; {pending_deletion} pending deletion")
+        let pending_deletion_text = if pending_deletion_count > 0 {
+            format!("; {pending_deletion_count} pending deletion")
         } else {
             String::new()
         };
         lines.push(format!(
-            "encryption keys: {total}, wrapped by the master key {master_key_ids}{pending_deletion}"
+            "encryption keys: {total}, wrapped by the master key {master_key_ids}{pending_deletion_text}"
         ));
     }
-    let count = |name: &str| {
+    let counter_value = |name: &str| {
         counters
             .and_then(|counters| counters.get(name))
             .copied()
@@ -55,10 +60,10 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
         ("master_key_missing", "no master key"),
         ("master_key_wrong", "the wrong master key"),
     ] {
-        let gateways = count(name);
-        if gateways > 0 {
+        let gateway_count = counter_value(name);
+        if gateway_count > 0 {
             lines.push(format!(
-                "gateways with {problem}: {gateways}; they reject requests that need the cluster's \
+                "gateways with {problem}: {gateway_count}; they reject requests that need the cluster's \
                  encryption keys"
             ));
         }
@@ -68,30 +73,30 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
 
 /// Describes the keys restored from a backup: which master key wraps them, and whether it is
 /// available.
-pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Option<String> {
+pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -> Option<String> {
     let keyring = Keyring::from_config(config);
     let count = keyring.keys().count();
     let master_key_ids = keyring.master_key_names();
-    let missing = available.map(|keys| {
+    let missing_count = available_keys.map(|keys| {
         master_key_ids
             .iter()
             .filter(|name| keys.find(name).is_none())
             .count()
     });
-    let needed = master_key_ids
+    let required_key_names = master_key_ids
         .iter()
         .copied()
         .collect::<Vec<_>>()
         .join(" and ");
-    let text = match (count, missing) {
+    let text = match (count, missing_count) {
         (0, _) => return None,
         (_, Some(0)) => format!("restored {count} encryption keys; the master key can unwrap them"),
         (_, None) => format!(
-            "restored {count} encryption keys, wrapped by the master key {needed}: without it, \
+            "restored {count} encryption keys, wrapped by the master key {required_key_names}: without it, \
              gateways cannot read the objects that they encrypt"
         ),
         (_, Some(_)) => format!(
-            "restored {count} encryption keys, but THE MASTER KEY {needed} IS MISSING, which \
+            "restored {count} encryption keys, but THE MASTER KEY {required_key_names} IS MISSING, which \
              wraps them: put your copy of it in place before you start the cluster. Without it, \
              the objects that they encrypt can never be read again; all other objects can"
         ),
@@ -99,7 +104,7 @@ pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Opt
     Some(text)
 }
 
-fn is_pending_deletion(key: &&RingKey) -> bool {
+fn is_pending_deletion(key: &&KeyringKey) -> bool {
     key.state == KeyState::PendingDeletion
 }
 

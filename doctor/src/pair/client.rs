@@ -43,7 +43,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
              and UDP to that port"
         )
     })?;
-    let (local, peer) = (
+    let (local_ip, peer) = (
         stream.local_addr()?.ip().to_canonical(),
         stream.peer_addr()?,
     );
@@ -57,8 +57,8 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     let peer_info = peer_info
         .with_context(|| format!("{address} closed the connection: see its log for the reason"))?;
     let mut findings = check_clocks(&mut session, peer.ip()).await?;
-    findings.extend(check_mtu(root, local, peer, &peer_info, host_config.needs_rdma).await?);
-    findings.push(check_roce_port(local, peer.ip(), &peer_info).await?);
+    findings.extend(check_mtu(root, local_ip, peer, &peer_info, host_config.needs_rdma).await?);
+    findings.push(check_roce_port(local_ip, peer.ip(), &peer_info).await?);
     if peer_info.offers.is_empty() {
         let text = format!(
             "no process is configured on {}, so its ports were not checked",
@@ -106,17 +106,17 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     samples.sort_unstable();
     // The sample with the shortest round trip gives the most accurate skew.
     let (min_round_trip, skew) = samples.first().copied().unwrap_or_default();
-    let median = samples
+    let median_round_trip = samples
         .get(CLOCK_SAMPLES / 2)
         .map_or(min_round_trip, |(round_trip, _)| *round_trip);
-    let ms = |time: Duration| time.as_secs_f64() * 1e3;
+    let to_ms = |time: Duration| time.as_secs_f64() * 1e3;
     let text = format!(
         "round trip to {peer}: {:.3} ms median, {:.3} ms best",
-        ms(median),
-        ms(min_round_trip)
+        to_ms(median_round_trip),
+        to_ms(min_round_trip)
     );
-    let latency = match median {
-        _ if median > LATENCY_WARNING.scaled() => Finding::warning(
+    let latency_finding = match median_round_trip {
+        _ if median_round_trip > LATENCY_WARNING.scaled() => Finding::warning(
             TOPIC,
             format!(
                 "{text}: the host is too distant or too busy, and every PUT and GET waits for it"
@@ -125,7 +125,7 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
         _ => Finding::ok(TOPIC, text),
     };
     Ok(vec![
-        latency,
+        latency_finding,
         skew_finding(Duration::from_micros(skew), min_round_trip, peer),
     ])
 }
@@ -150,30 +150,30 @@ fn skew_finding(skew: Duration, min_round_trip: Duration, peer: IpAddr) -> Findi
 
 async fn check_mtu(
     root: &HostRoot,
-    local: IpAddr,
+    local_ip: IpAddr,
     peer: SocketAddr,
     peer_info: &PeerInfo,
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
-    let interface = interface_to(root, local, peer.ip());
+    let interface = interface_to(root, local_ip, peer.ip());
     let (Some(local_mtu), Some(peer_mtu)) =
         (interface_mtu(root, interface.as_deref()), peer_info.mtu)
     else {
         return Ok(vec![Finding::unchecked(
             TOPIC,
             format!(
-                "cannot determine the interfaces between {local} and {}, or their MTU",
+                "cannot determine the interfaces between {local_ip} and {}, or their MTU",
                 peer.ip()
             ),
         )]);
     };
-    let path_max = local_mtu.min(peer_mtu);
-    let largest = probe_path_mtu(local, peer, peer_info.token, path_max).await?;
+    let min_host_mtu = local_mtu.min(peer_mtu);
+    let largest_echoed = probe_path_mtu(local_ip, peer, peer_info.token, min_host_mtu).await?;
     Ok(mtu_findings(
         &interface.unwrap_or_default(),
         peer.ip(),
         (local_mtu, peer_mtu),
-        largest,
+        largest_echoed,
         needs_rdma,
     ))
 }
@@ -183,18 +183,18 @@ fn mtu_findings(
     interface: &str,
     peer: IpAddr,
     (local_mtu, peer_mtu): (usize, usize),
-    largest: Option<usize>,
+    largest_echoed: Option<usize>,
     needs_rdma: bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let path_max = local_mtu.min(peer_mtu);
+    let min_host_mtu = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
         let text = format!(
             "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are \
              dropped"
         );
         // Only RDMA breaks: TCP negotiates its segment size.
-        let finding = if needs_rdma && (path_max as u64) < MTU_MIN {
+        let finding = if needs_rdma && (min_host_mtu as u64) < MTU_MIN {
             Finding::fatal(TOPIC, text)
         } else {
             Finding::warning(TOPIC, text)
@@ -204,21 +204,21 @@ fn mtu_findings(
             false => finding.with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {local_mtu}")),
         });
     }
-    let probe_limit = path_max.min(usize::from(u16::MAX));
-    findings.push(match largest {
-        Some(largest) if largest >= probe_limit => Finding::ok(
+    let probe_limit = min_host_mtu.min(usize::from(u16::MAX));
+    findings.push(match largest_echoed {
+        Some(largest_echoed) if largest_echoed >= probe_limit => Finding::ok(
             TOPIC,
             format!("packets of {probe_limit} bytes pass unfragmented in both directions"),
         ),
-        Some(largest) => {
+        Some(largest_echoed) => {
             let text = format!(
-                "packets larger than {largest} bytes are dropped on the path, but both hosts send \
-                 up to {path_max}: raise the MTU of the switches between them, or lower that of \
+                "packets larger than {largest_echoed} bytes are dropped on the path, but both hosts send \
+                 up to {min_host_mtu}: raise the MTU of the switches between them, or lower that of \
                  the hosts"
             );
             Finding::fatal(TOPIC, text)
-                .with_fix(format!("ip link set dev {interface} mtu {largest}"))
-                .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {largest}"))
+                .with_fix(format!("ip link set dev {interface} mtu {largest_echoed}"))
+                .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {largest_echoed}"))
         }
         None => Finding::unchecked(
             TOPIC,
@@ -230,7 +230,7 @@ fn mtu_findings(
     findings
 }
 
-async fn check_roce_port(local: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
+async fn check_roce_port(local_ip: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
     if !peer_info.returns_roce {
         let text = format!(
             "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its \
@@ -241,7 +241,7 @@ async fn check_roce_port(local: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> R
     let destination = SocketAddr::new(peer, ROCE_PORT);
     let probe_bytes = super::datagrams::PACKET_BYTES_MIN;
     Ok(
-        match probe_path_mtu(local, destination, peer_info.token, probe_bytes).await? {
+        match probe_path_mtu(local_ip, destination, peer_info.token, probe_bytes).await? {
             Some(_) => Finding::ok(
                 TOPIC,
                 format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}"),
@@ -307,13 +307,14 @@ mod tests {
             (dropped_finding.verdict, &*dropped_finding.commands[0]),
             (Severity::Stops, "ip link set dev eth1 mtu 1500")
         );
-        for (needs_rdma, verdict) in [(false, Severity::Warning), (true, Severity::Stops)] {
+        for (needs_rdma, severity) in [(false, Severity::Warning), (true, Severity::Stops)] {
             let mismatch_findings =
                 mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
-            let mismatch = find_by_prefix(&mismatch_findings, "this host has an MTU of 1500");
+            let mismatch_finding =
+                find_by_prefix(&mismatch_findings, "this host has an MTU of 1500");
             assert_eq!(
-                (mismatch.verdict, &*mismatch.commands[0]),
-                (verdict, "ip link set dev eth1 mtu 9000")
+                (mismatch_finding.verdict, &*mismatch_finding.commands[0]),
+                (severity, "ip link set dev eth1 mtu 9000")
             );
             assert_eq!(
                 find_by_prefix(&mismatch_findings, "packets of 1500 bytes pass").verdict,
@@ -329,10 +330,14 @@ mod tests {
     #[test]
     fn clocks_are_compared() {
         let (peer, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
-        let severity =
+        let severity_for_skew =
             |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer).verdict;
         assert_eq!(
-            (severity(0), severity(5), severity(1000)),
+            (
+                severity_for_skew(0),
+                severity_for_skew(5),
+                severity_for_skew(1000)
+            ),
             (Severity::Well, Severity::Warning, Severity::Stops)
         );
     }

@@ -17,8 +17,8 @@ const PACKET_BYTES_MAX: usize = 65_535;
 /// A packet size that every network carries.
 pub const PACKET_BYTES_MIN: usize = 576;
 /// Combined size of the IP and UDP headers.
-const HEADERS_V4: usize = 28;
-const HEADERS_V6: usize = 48;
+const HEADER_BYTES_V4: usize = 28;
+const HEADER_BYTES_V6: usize = 48;
 /// Attempts per size, since a datagram may be lost by chance.
 const ATTEMPTS: usize = 3;
 const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
@@ -48,13 +48,13 @@ pub async fn echo_datagrams(
     let mut datagram = vec![0; PACKET_BYTES_MAX];
     loop {
         match socket.recv_from(&mut datagram).await {
-            Ok((bytes, from))
-                if from.ip().to_canonical() == peer && datagram.starts_with(&token) =>
+            Ok((bytes, source))
+                if source.ip().to_canonical() == peer && datagram.starts_with(&token) =>
             {
                 // If the datagram is too large for this host, the missing echo is the correct
                 // result.
                 let _ = socket
-                    .send_to(datagram.get(..bytes).unwrap_or_default(), from)
+                    .send_to(datagram.get(..bytes).unwrap_or_default(), source)
                     .await;
             }
             Ok(_) => {}
@@ -66,14 +66,18 @@ pub async fn echo_datagrams(
 /// Returns the size of the largest packet that is echoed, up to `max_bytes`, or `None` if even a
 /// small packet is not echoed.
 pub async fn probe_path_mtu(
-    from: IpAddr,
-    to: SocketAddr,
+    source: IpAddr,
+    destination: SocketAddr,
     token: [u8; 16],
     max_bytes: usize,
 ) -> io::Result<Option<usize>> {
-    let socket = bind_no_fragment(SocketAddr::new(from, 0)).await?;
-    socket.connect(to).await?;
-    let header_bytes = if to.is_ipv4() { HEADERS_V4 } else { HEADERS_V6 };
+    let socket = bind_no_fragment(SocketAddr::new(source, 0)).await?;
+    socket.connect(destination).await?;
+    let header_bytes = if destination.is_ipv4() {
+        HEADER_BYTES_V4
+    } else {
+        HEADER_BYTES_V6
+    };
     let max_bytes = max_bytes.min(PACKET_BYTES_MAX);
     if !is_echoed(&socket, token, PACKET_BYTES_MIN - header_bytes).await {
         return Ok(None);
@@ -104,9 +108,9 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
         }
         let deadline = Instant::now() + ECHO_TIMEOUT.scaled();
         // Late echoes of earlier probes are recognised by their length.
-        while let Ok(received) = timeout_at(deadline, socket.recv(&mut response)).await {
-            match received {
-                Ok(received) if received == datagram.len() => return true,
+        while let Ok(recv_result) = timeout_at(deadline, socket.recv(&mut response)).await {
+            match recv_result {
+                Ok(received_bytes) if received_bytes == datagram.len() => return true,
                 Ok(_) => {}
                 Err(_) => sleep(ERROR_BACKOFF).await,
             }
@@ -116,8 +120,8 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
 }
 
 /// Returns the outgoing interface for `peer`, according to `/proc/net/route`.
-pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<String> {
-    if local == peer || peer.is_loopback() {
+pub fn interface_to(root: &HostRoot, local_ip: IpAddr, peer: IpAddr) -> Option<String> {
+    if local_ip == peer || peer.is_loopback() {
         return Some("lo".to_owned());
     }
     let IpAddr::V4(peer) = peer else { return None };
@@ -154,13 +158,16 @@ mod tests {
     /// MTU than hosts.
     #[tokio::test]
     async fn path_mtu_is_detected() {
-        let lossy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let address = lossy.local_addr().unwrap();
+        let lossy_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = lossy_socket.local_addr().unwrap();
         tokio::spawn(async move {
             let mut datagram = vec![0; PACKET_BYTES_MAX];
-            while let Ok((bytes, from)) = lossy.recv_from(&mut datagram).await {
-                if bytes + HEADERS_V4 <= 1500 {
-                    lossy.send_to(&datagram[..bytes], from).await.unwrap();
+            while let Ok((bytes, source)) = lossy_socket.recv_from(&mut datagram).await {
+                if bytes + HEADER_BYTES_V4 <= 1500 {
+                    lossy_socket
+                        .send_to(&datagram[..bytes], source)
+                        .await
+                        .unwrap();
                 }
             }
         });
@@ -180,20 +187,24 @@ mod tests {
 
     #[tokio::test]
     async fn echo_requires_the_token() {
-        let local: IpAddr = "127.0.0.1".parse().unwrap();
-        let socket = bind_no_fragment((local, 0).into()).await.unwrap();
+        let local_ip: IpAddr = "127.0.0.1".parse().unwrap();
+        let socket = bind_no_fragment((local_ip, 0).into()).await.unwrap();
         let address = socket.local_addr().unwrap();
-        let server =
-            tokio::spawn(async move { echo_datagrams(Some(&socket), [1; 16], local).await });
+        let server_task =
+            tokio::spawn(async move { echo_datagrams(Some(&socket), [1; 16], local_ip).await });
         assert_eq!(
-            probe_path_mtu(local, address, [2; 16], 9000).await.unwrap(),
+            probe_path_mtu(local_ip, address, [2; 16], 9000)
+                .await
+                .unwrap(),
             None
         );
         assert_eq!(
-            probe_path_mtu(local, address, [1; 16], 9000).await.unwrap(),
+            probe_path_mtu(local_ip, address, [1; 16], 9000)
+                .await
+                .unwrap(),
             Some(9000)
         );
-        server.abort();
+        server_task.abort();
     }
 
     #[test]

@@ -38,10 +38,10 @@ mod tests {
     use std::sync::Arc;
     use tokio::net::TcpListener;
 
-    fn configured(key: u8, dir: &tempfile::TempDir, ports: &[u16]) -> HostConfig {
-        let file = dir.path().join(format!("{key}.key"));
-        std::fs::write(&file, hex::encode([key; 32])).unwrap();
-        let cluster = format!("id = '00'\nkey_file = '{}'\nmetadata = []", file.display());
+    fn host_config_with_key(key_byte: u8, dir: &tempfile::TempDir, ports: &[u16]) -> HostConfig {
+        let file = dir.path().join(format!("{key_byte}.key"));
+        std::fs::write(&file, hex::encode([key_byte; 32])).unwrap();
+        let cluster_toml = format!("id = '00'\nkey_file = '{}'\nmetadata = []", file.display());
         let endpoint = |port: &u16| ListenEndpoint {
             address: format!("127.0.0.1:{port}").parse().unwrap(),
             is_tcp: true,
@@ -54,7 +54,7 @@ mod tests {
         };
         HostConfig {
             roles: vec![role],
-            cluster: toml::from_str(&cluster).ok(),
+            cluster: toml::from_str(&cluster_toml).ok(),
             needs_rdma: false,
         }
     }
@@ -65,11 +65,15 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let peer = listener.local_addr()?.to_string();
         // Configure one port that is in use and one that is free.
-        let occupied = TcpListener::bind("127.0.0.1:0").await?;
-        let free = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
-        let server_config = configured(7, &dir, &[occupied.local_addr()?.port(), free]);
+        let occupied_listener = TcpListener::bind("127.0.0.1:0").await?;
+        let free_port = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
+        let server_config = host_config_with_key(
+            7,
+            &dir,
+            &[occupied_listener.local_addr()?.port(), free_port],
+        );
         let server_root = root.clone();
-        let server = tokio::spawn(async move {
+        let server_task = tokio::spawn(async move {
             accept_loop(
                 &server_root,
                 &server_config,
@@ -78,8 +82,8 @@ mod tests {
             )
             .await
         });
-        let findings = check(&root, &configured(client_key, &dir, &[]), &peer).await;
-        server.abort();
+        let findings = check(&root, &host_config_with_key(client_key, &dir, &[]), &peer).await;
+        server_task.abort();
         findings
     }
 

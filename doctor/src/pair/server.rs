@@ -33,7 +33,7 @@ pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAdd
          Press Ctrl-C to stop"
     ));
     tokio::select! {
-        ended = accept_loop(root, host_config, &key, &listener) => ended,
+        result = accept_loop(root, host_config, &key, &listener) => result,
         result = shutdown_signal(false) => result,
     }
 }
@@ -77,17 +77,18 @@ async fn serve_peer(
     stream: TcpStream,
     peer_address: SocketAddr,
 ) -> Result<()> {
-    let local = stream.local_addr()?;
+    let local_address = stream.local_addr()?;
     let (ip, peer, token) = (
-        local.ip().to_canonical(),
+        local_address.ip().to_canonical(),
         peer_address.ip().to_canonical(),
         rand::random(),
     );
     let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
-    let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
-    let echo = echo.with_context(|| format!("failed to bind UDP port {}", local.port()))?;
+    let echo_socket = bind_no_fragment(SocketAddr::new(ip, local_address.port())).await;
+    let echo_socket =
+        echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
     // Echo on the RoCE port only without an RDMA device, which would consume these packets itself.
-    let roce = match devices::ports(root).is_empty() {
+    let roce_socket = match devices::ports(root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
         false => None,
     };
@@ -97,20 +98,20 @@ async fn serve_peer(
         .send(&PeerInfo {
             token,
             mtu,
-            returns_roce: roce.is_some(),
+            returns_roce: roce_socket.is_some(),
             offers: test_ports,
         })
         .await?;
-    let serve_time = async {
+    let serve_time_requests = async {
         while let Some(TimeRequest) = session.receive().await? {
             session.send(&now_micros()).await?;
         }
         Ok(())
     };
     tokio::select! {
-        result = serve_time => result,
-        never = echo_datagrams(Some(&echo), token, peer) => match never {},
-        never = echo_datagrams(roce.as_ref(), token, peer) => match never {},
+        result = serve_time_requests => result,
+        never = echo_datagrams(Some(&echo_socket), token, peer) => match never {},
+        never = echo_datagrams(roce_socket.as_ref(), token, peer) => match never {},
     }
 }
 
@@ -123,11 +124,11 @@ async fn open_test_ports(
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &host_config.roles {
         for endpoint in role.endpoints.iter().filter(|endpoint| endpoint.is_tcp) {
-            let at = match &endpoint.address {
+            let listen_address = match &endpoint.address {
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
                 _ => SocketAddr::new(ip, endpoint.port()),
             };
-            match TcpListener::bind(at).await {
+            match TcpListener::bind(listen_address).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
                 // A local `tenfour doctor` run reports this error.
@@ -135,7 +136,7 @@ async fn open_test_ports(
             }
             test_ports.push(TestPort {
                 role: role.name.to_owned(),
-                address: at,
+                address: listen_address,
             });
         }
     }

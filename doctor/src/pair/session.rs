@@ -67,14 +67,14 @@ impl DoctorSession {
     /// Authenticates both ends with the cluster key.
     pub async fn handshake(mut stream: TcpStream, key: &ClusterKey, side: Side) -> Result<Self> {
         stream.set_nodelay(true)?;
-        let authenticated = async {
+        let handshake = async {
             match side {
                 Side::Client => initiate_session(&mut stream, key, HELLO).await,
                 Side::Server => accept_session(&mut stream, key, HELLO).await,
             }
         };
-        let authenticated = timeout(HANDSHAKE_TIMEOUT.scaled(), authenticated).await;
-        let session = authenticated.context("handshake timed out")??;
+        let handshake_result = timeout(HANDSHAKE_TIMEOUT.scaled(), handshake).await;
+        let session = handshake_result.context("handshake timed out")??;
         if session.peer_hello() != HELLO {
             bail!("the peer is another process of the cluster, not `tenfour doctor --serve`");
         }
@@ -88,10 +88,10 @@ impl DoctorSession {
     }
 
     pub async fn send(&mut self, message: &impl Serialize) -> Result<()> {
-        let (mut line, mut sealed) = (serde_json::to_vec(message)?, Vec::new());
+        let (mut line, mut ciphertext) = (serde_json::to_vec(message)?, Vec::new());
         line.push(b'\n');
-        self.sealer.seal([&line[..]], usize::MAX, &mut sealed);
-        Ok(self.stream.write_all(&sealed).await?)
+        self.sealer.seal([&line[..]], usize::MAX, &mut ciphertext);
+        Ok(self.stream.write_all(&ciphertext).await?)
     }
 
     /// Returns the next message, or `None` if the peer closed the connection.

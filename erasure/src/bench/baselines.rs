@@ -35,9 +35,9 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
         }
     }
     #[cfg(target_arch = "x86_64")]
-    for traffic in crate::kernel::baselines::Traffic::all() {
+    for traffic in crate::kernel::baselines::TrafficGenerator::all() {
         for non_temporal in [false, true] {
-            candidates.push(Box::new(MemoryBus {
+            candidates.push(Box::new(MemoryBandwidthBaseline {
                 traffic,
                 non_temporal,
                 plan: plan(Operation::Reconstruct1),
@@ -76,11 +76,11 @@ impl Candidate for Reference {
                 debug_assert!(result.is_ok(), "the stripe is well formed");
             }
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
-                let written = operation.output_indices();
+                let output_indices = operation.output_indices();
                 let mut index = 0;
                 let mut shards = shards.each_mut().map(|shard| {
                     index += 1;
-                    (&mut **shard, !written.contains(&(index - 1)))
+                    (&mut **shard, !output_indices.contains(&(index - 1)))
                 });
                 let result = self.0.reconstruct(&mut shards);
                 debug_assert!(result.is_ok(), "ten shards are present");
@@ -100,23 +100,24 @@ impl Candidate for Reference {
 struct IsaLCandidate {
     name: &'static str,
     library: IsaL,
-    encode: Tables,
-    reconstruct: [(Tables, Plan); 2],
+    encode_tables: Tables,
+    reconstruct_tables: [(Tables, Plan); 2],
 }
 
 impl IsaLCandidate {
     fn new(name: &'static str, library: IsaL) -> Self {
-        let reconstruct = [Operation::Reconstruct1, Operation::Reconstruct4].map(|operation| {
-            let plan = plan(operation);
-            (
-                library.tables(&plan.rows[..operation.output_indices().len()]),
-                plan,
-            )
-        });
+        let reconstruct_tables =
+            [Operation::Reconstruct1, Operation::Reconstruct4].map(|operation| {
+                let plan = plan(operation);
+                (
+                    library.tables(&plan.rows[..operation.output_indices().len()]),
+                    plan,
+                )
+            });
         Self {
             name,
-            encode: library.tables(&PARITY_MATRIX),
-            reconstruct,
+            encode_tables: library.tables(&PARITY_MATRIX),
+            reconstruct_tables,
             library,
         }
     }
@@ -136,10 +137,12 @@ impl Candidate for IsaLCandidate {
         let (tables, plan) = match operation {
             Operation::Encode | Operation::EncodeAndSum => {
                 let (data, mut parity) = split(shards);
-                return self.library.product(&mut self.encode, &data, &mut parity);
+                return self
+                    .library
+                    .product(&mut self.encode_tables, &data, &mut parity);
             }
-            Operation::Reconstruct1 => &mut self.reconstruct[0],
-            Operation::Reconstruct4 => &mut self.reconstruct[1],
+            Operation::Reconstruct1 => &mut self.reconstruct_tables[0],
+            Operation::Reconstruct4 => &mut self.reconstruct_tables[1],
         };
         let (sources, mut outputs) =
             sources_and_outputs(shards, &plan.sources, operation.output_indices());
@@ -150,14 +153,14 @@ impl Candidate for IsaLCandidate {
 /// Memory traffic only: ten reads and one or four writes. Its output is not valid parity, so it
 /// writes to the parity shards and leaves the data intact.
 #[cfg(target_arch = "x86_64")]
-struct MemoryBus {
-    traffic: crate::kernel::baselines::Traffic,
+struct MemoryBandwidthBaseline {
+    traffic: crate::kernel::baselines::TrafficGenerator,
     non_temporal: bool,
     plan: Plan,
 }
 
 #[cfg(target_arch = "x86_64")]
-impl Candidate for MemoryBus {
+impl Candidate for MemoryBandwidthBaseline {
     fn name(&self) -> &str {
         MEMORY_BOUND
     }

@@ -98,9 +98,9 @@ impl BuiltinCodec {
     fn encode_and_sum(&mut self, shards: &mut Shards<'_>) -> bool {
         let (data, mut parity) = split(shards);
         (0..data[0].len()).step_by(SHARD_BYTES_MAX).all(|start| {
-            let part = start..data[0].len().min(start + SHARD_BYTES_MAX);
-            let mut parity = parity.each_mut().map(|shard| &mut shard[part.clone()]);
-            let data = data.map(|shard| &shard[part.clone()]);
+            let range = start..data[0].len().min(start + SHARD_BYTES_MAX);
+            let mut parity = parity.each_mut().map(|shard| &mut shard[range.clone()]);
+            let data = data.map(|shard| &shard[range.clone()]);
             self.codec
                 .encode(&data, &mut parity, Some(&mut self.sums))
                 .is_ok()
@@ -108,16 +108,18 @@ impl BuiltinCodec {
     }
 
     fn reconstruct(&self, output_indices: &[usize], shards: &mut Shards<'_>) -> bool {
-        let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-        let mut rebuild = Vec::with_capacity(output_indices.len());
-        for (index, (shard, slot)) in shards.iter_mut().zip(&mut present).enumerate() {
+        let mut present_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
+        let mut outputs = Vec::with_capacity(output_indices.len());
+        for (index, (shard, slot)) in shards.iter_mut().zip(&mut present_shards).enumerate() {
             if output_indices.contains(&index) {
-                rebuild.push((index, &mut **shard));
+                outputs.push((index, &mut **shard));
             } else {
                 *slot = Some(shard);
             }
         }
-        self.codec.reconstruct(&present, &mut rebuild).is_ok()
+        self.codec
+            .reconstruct(&present_shards, &mut outputs)
+            .is_ok()
     }
 }
 
@@ -193,10 +195,10 @@ impl Candidate for Crc32cCandidate {
         use tenfour_types::limits::CRC_BLOCK_BYTES;
 
         let (data, mut parity) = split(shards);
-        let bytes = data[0].len();
-        let non_temporal = bytes * TOTAL_SHARDS > kernel::private_cache_bytes();
-        for start in (0..bytes).step_by(CRC_BLOCK_BYTES) {
-            let block = start..bytes.min(start + CRC_BLOCK_BYTES);
+        let shard_bytes = data[0].len();
+        let non_temporal = shard_bytes * TOTAL_SHARDS > kernel::private_cache_bytes();
+        for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
+            let block = start..shard_bytes.min(start + CRC_BLOCK_BYTES);
             std::hint::black_box(self.0.encode_block(&data, &mut parity, block, non_temporal));
         }
         self.0.fence();

@@ -6,12 +6,12 @@ use std::fs;
 #[must_use]
 pub fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let info = read("/proc/cpuinfo");
-    let model = info
+    let cpuinfo = read("/proc/cpuinfo");
+    let model = cpuinfo
         .lines()
         .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let model = model.map_or(std::env::consts::ARCH, |(_, name)| name);
-    let cache = |index: usize| {
+    let cache_size = |index: usize| {
         let size = read(&format!(
             "/sys/devices/system/cpu/cpu0/cache/index{index}/size"
         ));
@@ -32,8 +32,8 @@ pub fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
         "{model}, {cores} cores, L1 {} L2 {} L3 {}, load {load}, {huge_pages} huge pages",
-        cache(0),
-        cache(2),
-        cache(3)
+        cache_size(0),
+        cache_size(2),
+        cache_size(3)
     )
 }

@@ -46,7 +46,7 @@ impl Row {
         residency: Residency,
     ) -> Self {
         let operation = entry.operation;
-        let baseline =
+        let ratio_to =
             |kernel: &str| samples.ratio((&entry.kernel, operation), (kernel, operation));
         Self {
             kernel: entry.kernel.clone(),
@@ -54,9 +54,9 @@ impl Row {
             shard_bytes,
             residency,
             gb_per_s: median(entry.rates.clone()),
-            to_bound: baseline(MEMORY_BOUND),
-            to_reference: baseline(REFERENCE),
-            to_isa_l: baseline(ISA_L),
+            to_bound: ratio_to(MEMORY_BOUND),
+            to_reference: ratio_to(REFERENCE),
+            to_isa_l: ratio_to(ISA_L),
         }
     }
 }
@@ -72,10 +72,10 @@ pub(super) struct GoalResult {
 #[derive(Debug)]
 struct Goal {
     subject: (&'static str, Operation),
-    to: (&'static str, Operation),
+    baseline: (&'static str, Operation),
     shard_bytes: usize,
     residency: Residency,
-    least: f64,
+    min_ratio: f64,
 }
 
 const KIB_64: usize = 64 << 10;
@@ -87,13 +87,13 @@ static GOALS: [Goal; 7] = {
     use Residency::{Cold, Warm};
     const BEST: &str = "tenfour-gfni512";
     [
-        Goal { subject: (BEST, Encode), to: (MEMORY_BOUND, Encode), shard_bytes: KIB_64, residency: Warm, least: 0.90 },
-        Goal { subject: (BEST, Encode), to: (MEMORY_BOUND, Encode), shard_bytes: MIB, residency: Cold, least: 0.85 },
-        Goal { subject: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: KIB_64, residency: Warm, least: 5.0 },
-        Goal { subject: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: MIB, residency: Cold, least: 2.8 },
-        Goal { subject: (BEST, EncodeAndSum), to: (BEST, Encode), shard_bytes: MIB, residency: Cold, least: 0.95 },
-        Goal { subject: (BEST, Reconstruct4), to: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, least: 1.35 },
-        Goal { subject: ("tenfour-avx2", Encode), to: (ISA_L_AVX2, Encode), shard_bytes: KIB_64, residency: Warm, least: 2.5 },
+        Goal { subject: (BEST, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 0.90 },
+        Goal { subject: (BEST, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
+        Goal { subject: (BEST, Encode), baseline: (REFERENCE, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 5.0 },
+        Goal { subject: (BEST, Encode), baseline: (REFERENCE, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
+        Goal { subject: (BEST, EncodeAndSum), baseline: (BEST, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
+        Goal { subject: (BEST, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, min_ratio: 1.35 },
+        Goal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 2.5 },
     ]
 };
 
@@ -103,14 +103,14 @@ pub(super) fn evaluate_goals(
     shard_bytes: usize,
     residency: Residency,
 ) -> Vec<GoalResult> {
-    let applicable = GOALS
+    let applicable_goals = GOALS
         .iter()
         .filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, residency));
-    applicable
+    applicable_goals
         .filter_map(|goal| {
             Some(GoalResult {
                 goal,
-                ratio: samples.ratio(goal.subject, goal.to)?,
+                ratio: samples.ratio(goal.subject, goal.baseline)?,
             })
         })
         .collect()
@@ -136,7 +136,7 @@ impl fmt::Display for Report {
             )?;
         }
         for GoalResult { goal, ratio } in &self.goal_results {
-            let (subject, baseline) = (goal.subject, goal.to);
+            let (subject, baseline) = (goal.subject, goal.baseline);
             let case = format!(
                 "{} {}",
                 format_size(goal.shard_bytes),
@@ -152,8 +152,16 @@ impl fmt::Display for Report {
                 subject.0,
                 subject.1.name()
             );
-            let mark = if *ratio < goal.least { "  missed" } else { "" };
-            writeln!(out, "{text:<66}{ratio:>8.2}{:>10.2}{mark}", goal.least)?;
+            let missed_marker = if *ratio < goal.min_ratio {
+                "  missed"
+            } else {
+                ""
+            };
+            writeln!(
+                out,
+                "{text:<66}{ratio:>8.2}{:>10.2}{missed_marker}",
+                goal.min_ratio
+            )?;
         }
         Ok(())
     }
@@ -182,43 +190,43 @@ fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]
         )?;
     }
     writeln!(out)?;
-    let find = |kernel: &str, column: &(usize, Residency)| {
+    let find_row = |kernel: &str, column: &(usize, Residency)| {
         let mut rows = rows.iter().copied();
         rows.find(|row| row.kernel == kernel && (row.shard_bytes, row.residency) == *column)
     };
-    let mut line =
-        |name: &str, kernel: &str, value: &dyn Fn(&Row) -> Option<f64>, digits: usize| {
+    let mut write_line =
+        |name: &str, kernel: &str, value: &dyn Fn(&Row) -> Option<f64>, precision: usize| {
             write!(out, "  {name:<32}")?;
             for column in &columns {
-                let value = find(kernel, column).and_then(value);
+                let value = find_row(kernel, column).and_then(value);
                 write!(
                     out,
                     "{:>13}",
-                    value.map_or("-".to_owned(), |value| format!("{value:.digits$}"))
+                    value.map_or("-".to_owned(), |value| format!("{value:.precision$}"))
                 )?;
             }
             writeln!(out)
         };
     for kernel in &kernels {
-        line(kernel, kernel, &|row| Some(row.gb_per_s), 1)?;
+        write_line(kernel, kernel, &|row| Some(row.gb_per_s), 1)?;
     }
-    let Some(first) = kernels.first() else {
+    let Some(first_kernel) = kernels.first() else {
         return Ok(());
     };
-    line(
-        &format!("{first} / {MEMORY_BOUND}"),
-        first,
+    write_line(
+        &format!("{first_kernel} / {MEMORY_BOUND}"),
+        first_kernel,
         &|row| row.to_bound,
         2,
     )?;
-    line(
+    write_line(
         "        / reed-solomon-erasure",
-        first,
+        first_kernel,
         &|row| row.to_reference,
         2,
     )?;
     if rows.iter().any(|row| row.to_isa_l.is_some()) {
-        line("        / isa-l", first, &|row| row.to_isa_l, 2)?;
+        write_line("        / isa-l", first_kernel, &|row| row.to_isa_l, 2)?;
     }
     Ok(())
 }

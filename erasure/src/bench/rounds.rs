@@ -35,14 +35,14 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
         verify_candidates(&mut candidates, &mut stripes)?;
         for residency in [Residency::Warm, Residency::Cold] {
             progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
-            let count = if residency == Residency::Warm {
+            let stripe_count = if residency == Residency::Warm {
                 1
             } else {
                 stripes.len()
             };
-            let samples = rounds(
+            let samples = run_rounds(
                 &mut candidates,
-                stripes.get_mut(..count).unwrap_or_default(),
+                stripes.get_mut(..stripe_count).unwrap_or_default(),
                 options,
             );
             rows.extend(
@@ -54,12 +54,12 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
             goal_results.extend(evaluate_goals(&samples, shard_bytes, residency));
         }
     }
-    let order = |row: &Row| {
+    let operation_index = |row: &Row| {
         Operation::ALL
             .iter()
             .position(|operation| *operation == row.operation)
     };
-    rows.sort_by_key(order);
+    rows.sort_by_key(operation_index);
     Ok(Report {
         machine: machine(),
         rows,
@@ -114,7 +114,7 @@ fn verify_candidates(
 }
 
 /// Runs every operation of every candidate in each round, rotating the order from round to round.
-fn rounds(
+fn run_rounds(
     candidates: &mut [Box<dyn Candidate>],
     stripes: &mut [Shards<'_>],
     options: &Options,
@@ -125,7 +125,7 @@ fn rounds(
         for (candidate_index, candidate) in candidates
             .iter()
             .enumerate()
-            .filter(|(_, candidate_index)| candidate_index.supports(operation))
+            .filter(|(_, candidate)| candidate.supports(operation))
         {
             turns.push((candidate_index, operation));
             entries.push(Entry {
@@ -151,26 +151,27 @@ fn rounds(
         }
     }
     Samples {
-        entries: merge_bus_entries(entries),
+        entries: merge_bandwidth_entries(entries),
     }
 }
 
 /// Merges the memory bandwidth variants, keeping the fastest of each round.
-fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
+fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut merged: Vec<Entry> = Vec::new();
     for entry in entries {
-        let is_same =
+        let is_matching_bound =
             |other: &&mut Entry| other.kernel == MEMORY_BOUND && other.operation == entry.operation;
         match merged
             .iter_mut()
-            .find(is_same)
+            .find(is_matching_bound)
             .filter(|_| entry.kernel == MEMORY_BOUND)
         {
-            Some(best) => {
-                best.rates
+            Some(merged_entry) => {
+                merged_entry
+                    .rates
                     .iter_mut()
                     .zip(entry.rates)
-                    .for_each(|(best, rate)| *best = best.max(rate));
+                    .for_each(|(best_rate, rate)| *best_rate = best_rate.max(rate));
             }
             None => merged.push(entry),
         }
@@ -187,14 +188,14 @@ fn measure_rate(
 ) -> f64 {
     let shard_bytes = stripes.first().map_or(0, |stripe| stripe[0].len());
     let stripes_per_clock_read = (BYTES_PER_CLOCK_READ / (shard_bytes * DATA_SHARDS)).max(1);
-    let (mut stripes_processed, started) = (0_usize, thread_cpu_time());
+    let (mut stripes_processed, start_time) = (0_usize, thread_cpu_time());
     loop {
         for _ in 0..stripes_per_clock_read {
             *next_stripe = (*next_stripe + 1) % stripes.len();
             candidate.run(operation, &mut stripes[*next_stripe]);
         }
         stripes_processed += stripes_per_clock_read;
-        let elapsed = thread_cpu_time().saturating_sub(started);
+        let elapsed = thread_cpu_time().saturating_sub(start_time);
         if elapsed >= options.slice {
             return (stripes_processed * shard_bytes * DATA_SHARDS) as f64
                 / elapsed.as_secs_f64()

@@ -21,11 +21,11 @@ impl Samples {
         subject: (&str, Operation),
         baseline: (&str, Operation),
     ) -> Option<f64> {
-        let rates = |(kernel, operation): (&str, Operation)| {
+        let find_entry = |(kernel, operation): (&str, Operation)| {
             let mut entries = self.entries.iter();
             entries.find(|entry| entry.kernel == kernel && entry.operation == operation)
         };
-        let (subject, baseline) = (rates(subject)?, rates(baseline)?);
+        let (subject, baseline) = (find_entry(subject)?, find_entry(baseline)?);
         Some(median(
             subject
                 .rates

@@ -30,7 +30,7 @@ impl Region {
     pub(super) fn stripes(&mut self, shard_bytes: usize) -> Vec<Shards<'_>> {
         let stride_bytes =
             (HEADROOM_BYTES + shard_bytes).next_multiple_of(RECORD_ALIGN_BYTES) + STAGGER_BYTES;
-        let mut state = shard_bytes as u64;
+        let mut rng_state = shard_bytes as u64;
         let regions = self.0.chunks_exact_mut(stride_bytes * TOTAL_SHARDS);
         let stripes = regions.map(|region| {
             let mut slots = region.chunks_exact_mut(stride_bytes);
@@ -42,7 +42,7 @@ impl Region {
             shards
                 .iter_mut()
                 .take(DATA_SHARDS)
-                .for_each(|shard| fill(shard, &mut state));
+                .for_each(|shard| fill_random(shard, &mut rng_state));
             shards
         });
         stripes.collect()
@@ -50,11 +50,11 @@ impl Region {
 }
 
 /// Fills `bytes` from a cheap pseudorandom generator with a long period.
-fn fill(bytes: &mut [u8], state: &mut u64) {
+fn fill_random(bytes: &mut [u8], rng_state: &mut u64) {
     for word in bytes.chunks_exact_mut(8) {
-        *state = state
+        *rng_state = rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        word.copy_from_slice(&(*state ^ *state >> 29).to_le_bytes());
+        word.copy_from_slice(&(*rng_state ^ *rng_state >> 29).to_le_bytes());
     }
 }

@@ -6,7 +6,7 @@ use crate::checksum::BlockSums;
 use crate::codec::{CodecError, Rebuilt, Source};
 
 /// Validates the arguments of `encode`, and returns the common shard length.
-pub(super) fn encode(
+pub(super) fn validate_encode(
     data: &[&[u8]; DATA_SHARDS],
     parity: &[&mut [u8]; PARITY_SHARDS],
     with_sums: bool,
@@ -27,26 +27,26 @@ pub(super) fn encode(
 
 /// Validates a reconstruction, given the lengths of the present shards and the index and length of
 /// each requested one. Returns the common shard length.
-pub(super) fn reconstruct(
-    present: &[Option<usize>; TOTAL_SHARDS],
+pub(super) fn validate_reconstruct(
+    present_lengths: &[Option<usize>; TOTAL_SHARDS],
     requested: impl Iterator<Item = (usize, usize)>,
 ) -> Result<usize, CodecError> {
-    let shards = || {
-        present
+    let present_shards = || {
+        present_lengths
             .iter()
             .enumerate()
             .filter_map(|(index, bytes)| Some((index, (*bytes)?)))
     };
-    let (_, first_bytes) = shards()
+    let (_, first_bytes) = present_shards()
         .next()
         .ok_or(CodecError::TooFewShards { present: 0 })?;
     let shard_bytes = check_shard_bytes(first_bytes)?;
-    for (index, found_bytes) in shards() {
+    for (index, found_bytes) in present_shards() {
         check_length(index, shard_bytes, found_bytes)?;
     }
     let mut seen = [false; TOTAL_SHARDS];
     for (index, found_bytes) in requested {
-        let (Some(seen), Some(shard)) = (seen.get_mut(index), present.get(index)) else {
+        let (Some(seen), Some(shard)) = (seen.get_mut(index), present_lengths.get(index)) else {
             return Err(CodecError::NoSuchShard { index });
         };
         if shard.is_some() {
@@ -57,7 +57,7 @@ pub(super) fn reconstruct(
         }
         check_length(index, shard_bytes, found_bytes)?;
     }
-    let present_count = shards().count();
+    let present_count = present_shards().count();
     if present_count < DATA_SHARDS {
         return Err(CodecError::TooFewShards {
             present: present_count,
@@ -67,12 +67,12 @@ pub(super) fn reconstruct(
 }
 
 /// Like `validate_reconstruct`, for shards with block checksums.
-pub(super) fn reconstruct_verified(
+pub(super) fn validate_reconstruct_verified(
     present: &[Option<Source<'_>>; TOTAL_SHARDS],
     rebuild: &[Rebuilt<'_>],
 ) -> Result<usize, CodecError> {
     let requested = rebuild.iter().map(|shard| (shard.index, shard.bytes.len()));
-    let shard_bytes = reconstruct(
+    let shard_bytes = validate_reconstruct(
         &present.map(|source| source.map(|source| source.bytes.len())),
         requested,
     )?;
@@ -83,7 +83,7 @@ pub(super) fn reconstruct_verified(
 }
 
 /// Validates the arguments of `update`, and returns the common shard length.
-pub(super) fn update(
+pub(super) fn validate_update(
     index: usize,
     old: &[u8],
     new: &[u8],

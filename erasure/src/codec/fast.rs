@@ -37,7 +37,7 @@ impl KernelCodec {
 
     /// Whether a call that reads ten shards and writes `output_count` shards should use
     /// non-temporal stores.
-    fn non_temporal(&self, shard_bytes: usize, output_count: usize) -> bool {
+    fn use_non_temporal(&self, shard_bytes: usize, output_count: usize) -> bool {
         shard_bytes.saturating_mul(DATA_SHARDS + output_count) > self.non_temporal_above_bytes
     }
 }
@@ -53,15 +53,15 @@ impl Codec for KernelCodec {
         parity: &mut [&mut [u8]; PARITY_SHARDS],
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::encode(data, parity, sums.is_some())?;
-        let non_temporal = self.non_temporal(shard_bytes, PARITY_SHARDS);
+        let shard_bytes = check::validate_encode(data, parity, sums.is_some())?;
+        let non_temporal = self.use_non_temporal(shard_bytes, PARITY_SHARDS);
         if let Some(sums) = sums {
             sums.iter_mut().for_each(BlockSums::clear);
             for block in blocks(shard_bytes) {
                 let block_crcs = self.kernel.encode_block(data, parity, block, non_temporal);
                 sums.iter_mut()
                     .zip(block_crcs)
-                    .for_each(|(sums, sum)| push(sums, sum));
+                    .for_each(|(sums, sum)| push_sum(sums, sum));
             }
         } else {
             self.kernel.encode(data, parity, non_temporal);
@@ -77,7 +77,7 @@ impl Codec for KernelCodec {
     ) -> Result<(), CodecError> {
         let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
         let shard_bytes =
-            check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
+            check::validate_reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
         let mut outputs = Outputs::default();
         rebuild
             .iter_mut()
@@ -85,26 +85,29 @@ impl Codec for KernelCodec {
         if outputs.count == 0 {
             return Ok(());
         }
-        let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.requested());
-        let non_temporal = self.non_temporal(shard_bytes, outputs.count);
+        let plan = Plan::new(
+            present.each_ref().map(Option::is_some),
+            outputs.shard_indices(),
+        );
+        let non_temporal = self.use_non_temporal(shard_bytes, outputs.count);
         if outputs.count < SYNDROME_ROWS_MIN {
             let sources = plan.sources.map(|index| present[index].unwrap_or_default());
             self.kernel
                 .product(&sources, &plan.rows, outputs.buffers(), non_temporal);
-        } else if let Some(partners) = plan.partners(outputs.requested()) {
-            let sources = partners
+        } else if let Some(partner_plan) = plan.partners(outputs.shard_indices()) {
+            let sources = partner_plan
                 .sources
                 .map(|index| present[index].unwrap_or_default());
-            let mut buffers = partners
-                .places
-                .map(|place| std::mem::take(&mut outputs.buffers[place]));
+            let mut buffers = partner_plan
+                .output_indexes
+                .map(|output_index| std::mem::take(&mut outputs.buffers[output_index]));
             self.kernel
-                .correct(&sources, &partners, &mut buffers, non_temporal);
+                .correct(&sources, &partner_plan, &mut buffers, non_temporal);
         } else {
-            let (data, stored) = plan.syndrome_inputs(present, outputs.requested());
+            let (data, stored_parity) = plan.syndrome_inputs(present, outputs.shard_indices());
             self.kernel.syndrome(
                 &data,
-                &stored,
+                &stored_parity,
                 &plan.combine,
                 outputs.buffers(),
                 non_temporal,
@@ -119,7 +122,7 @@ impl Codec for KernelCodec {
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
         rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::reconstruct_verified(present, rebuild)?;
+        let shard_bytes = check::validate_reconstruct_verified(present, rebuild)?;
         let (mut outputs, mut sums) = (Outputs::default(), [const { None }; PARITY_SHARDS]);
         for (slot, Rebuilt { index, bytes, sums }) in sums.iter_mut().zip(rebuild) {
             outputs.add(*index, bytes);
@@ -129,34 +132,38 @@ impl Codec for KernelCodec {
         if outputs.count == 0 {
             return Ok(());
         }
-        let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.requested());
-        let non_temporal = self.non_temporal(shard_bytes, outputs.count);
+        let plan = Plan::new(
+            present.each_ref().map(Option::is_some),
+            outputs.shard_indices(),
+        );
+        let non_temporal = self.use_non_temporal(shard_bytes, outputs.count);
         let sources = plan.sources.map(|index| present[index].unwrap_or_default());
-        let bytes = sources.map(|source| source.bytes);
-        for (number, block) in blocks(shard_bytes).enumerate() {
+        let source_bytes = sources.map(|source| source.bytes);
+        for (block_index, block) in blocks(shard_bytes).enumerate() {
             let block_crcs = self.kernel.product_block(
-                &bytes,
+                &source_bytes,
                 &plan.rows,
                 outputs.buffers(),
                 block,
                 non_temporal,
             );
-            let is_bad = |(source, sum): &(&Source<'_>, &u64)| source.sums.get(number) != Some(sum);
-            if let Some(bad) = sources
+            let is_bad =
+                |(source, sum): &(&Source<'_>, &u64)| source.sums.get(block_index) != Some(sum);
+            if let Some(bad_position) = sources
                 .iter()
                 .zip(&block_crcs)
                 .position(|pair| is_bad(&pair))
             {
                 self.kernel.fence();
                 return Err(CodecError::BadShard {
-                    index: plan.sources[bad],
-                    block: number,
+                    index: plan.sources[bad_position],
+                    block: block_index,
                 });
             }
             sums.iter_mut()
                 .flatten()
                 .zip(&block_crcs[DATA_SHARDS..])
-                .for_each(|(sums, sum)| push(sums, *sum));
+                .for_each(|(sums, sum)| push_sum(sums, *sum));
         }
         self.kernel.fence();
         Ok(())
@@ -169,7 +176,7 @@ impl Codec for KernelCodec {
         new: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        check::update(index, old, new, parity)?;
+        check::validate_update(index, old, new, parity)?;
         self.kernel
             .update(old, new, PARITY_MATRIX.map(|row| row[index]), parity);
         Ok(())
@@ -180,19 +187,19 @@ impl Codec for KernelCodec {
 #[derive(Default)]
 struct Outputs<'a> {
     buffers: [&'a mut [u8]; PARITY_SHARDS],
-    requested: [usize; PARITY_SHARDS],
+    shard_indices: [usize; PARITY_SHARDS],
     count: usize,
 }
 
 impl<'a> Outputs<'a> {
     fn add(&mut self, index: usize, buffer: &'a mut [u8]) {
-        self.requested[self.count] = index;
+        self.shard_indices[self.count] = index;
         self.buffers[self.count] = buffer;
         self.count += 1;
     }
 
-    fn requested(&self) -> &[usize] {
-        &self.requested[..self.count]
+    fn shard_indices(&self) -> &[usize] {
+        &self.shard_indices[..self.count]
     }
 
     fn buffers(&mut self) -> &mut [&'a mut [u8]] {
@@ -207,7 +214,7 @@ fn blocks(shard_bytes: usize) -> impl Iterator<Item = Range<usize>> {
         .map(move |start| start..shard_bytes.min(start + CRC_BLOCK_BYTES))
 }
 
-fn push(sums: &mut BlockSums, sum: u64) {
+fn push_sum(sums: &mut BlockSums, sum: u64) {
     let pushed = sums.push(sum);
     debug_assert!(pushed, "the length was checked");
 }

@@ -68,12 +68,13 @@ pub trait Codec: Send + Sync + Debug {
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
         rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        check::reconstruct_verified(present, rebuild)?;
-        let requested: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
-        if requested.is_empty() {
+        check::validate_reconstruct_verified(present, rebuild)?;
+        let requested_indices: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
+        if requested_indices.is_empty() {
             return Ok(());
         }
-        for index in Plan::new(present.each_ref().map(Option::is_some), &requested).sources {
+        for index in Plan::new(present.each_ref().map(Option::is_some), &requested_indices).sources
+        {
             let Source { bytes, sums } = present[index].unwrap_or_default();
             verify_blocks(bytes, 0, sums)
                 .map_err(|BadBlock { block }| CodecError::BadShard { index, block })?;

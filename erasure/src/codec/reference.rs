@@ -34,7 +34,7 @@ impl Codec for Reference {
         parity: &mut [&mut [u8]; PARITY_SHARDS],
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
-        check::encode(data, parity, sums.is_some())?;
+        check::validate_encode(data, parity, sums.is_some())?;
         self.0
             .encode_sep(data, parity)
             .map_err(CodecError::Reference)?;
@@ -56,7 +56,7 @@ impl Codec for Reference {
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
         let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
-        check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
+        check::validate_reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
         let mut shards = present.map(|shard| shard.map(<[u8]>::to_vec));
         self.0
             .reconstruct(&mut shards)
@@ -77,18 +77,18 @@ impl Codec for Reference {
         new: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::update(index, old, new, parity)?;
+        let shard_bytes = check::validate_update(index, old, new, parity)?;
         let mut data = vec![vec![0; shard_bytes]; DATA_SHARDS];
         data[index] = old.iter().zip(new).map(|(old, new)| old ^ new).collect();
-        let mut changes = vec![vec![0; shard_bytes]; PARITY_SHARDS];
+        let mut parity_deltas = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         self.0
-            .encode_sep(&data, &mut changes)
+            .encode_sep(&data, &mut parity_deltas)
             .map_err(CodecError::Reference)?;
-        for (shard, change) in parity.iter_mut().zip(&changes) {
+        for (shard, parity_delta) in parity.iter_mut().zip(&parity_deltas) {
             shard
                 .iter_mut()
-                .zip(change)
-                .for_each(|(byte, change)| *byte ^= change);
+                .zip(parity_delta)
+                .for_each(|(byte, delta_byte)| *byte ^= delta_byte);
         }
         Ok(())
     }

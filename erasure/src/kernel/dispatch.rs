@@ -331,17 +331,17 @@ pub(super) fn places<V: super::vector::Vector>(
         .iter_mut()
         .zip(outputs.iter_mut())
         .for_each(|(pointer, output)| *pointer = output.as_mut_ptr());
-    let aligned = output_pointers
+    let is_aligned = output_pointers
         .iter()
         .all(|pointer| pointer.addr().is_multiple_of(V::BYTES));
-    (output_pointers, aligned)
+    (output_pointers, is_aligned)
 }
 
 /// Returns the number of columns up to the last non-zero one.
 pub(super) fn columns(combine: &[[u8; PARITY_SHARDS]]) -> usize {
-    let used = |column: usize| combine.iter().any(|row| row[column] != 0);
+    let is_used = |column: usize| combine.iter().any(|row| row[column] != 0);
     (0..PARITY_SHARDS)
         .rev()
-        .find(|column| used(*column))
-        .map_or(0, |last| last + 1)
+        .find(|column| is_used(*column))
+        .map_or(0, |last_column| last_column + 1)
 }

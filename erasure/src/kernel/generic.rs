@@ -77,8 +77,8 @@ pub(super) unsafe fn compute_parity<V: Vector>(
         let a4 = d8.add(d9);
         let b4 = d9.add(a4.multiply(constants.by_8));
 
-        let [a5, a6] = fold(constants, [a0, a1, a2, a3, a4]);
-        let [b5, b6] = fold(constants, [b0, b1, b2, b3, b4]);
+        let [a5, a6] = extrapolate_pairs(constants, [a0, a1, a2, a3, a4]);
+        let [b5, b6] = extrapolate_pairs(constants, [b0, b1, b2, b3, b4]);
         let e5 = b5.add(a5.multiply(constants.by_10));
         let e6 = b6.add(a6.multiply(constants.by_12));
         [a5.add(e5), e5, a6.add(e6), e6]
@@ -90,7 +90,7 @@ pub(super) unsafe fn compute_parity<V: Vector>(
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-unsafe fn fold<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
+unsafe fn extrapolate_pairs<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
     let [x0, x1, x2, x3, x4] = pairs;
     // SAFETY: guaranteed by the caller.
     unsafe {
@@ -182,12 +182,12 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = range.start;
         while offset < range.end {
-            let first = V::load(sources[0].add(offset));
-            states[0] = checksum.fold(states[0], first);
-            let mut products = [first; ROWS];
+            let first_value = V::load(sources[0].add(offset));
+            states[0] = checksum.fold(states[0], first_value);
+            let mut products = [first_value; ROWS];
             let mut row = 0;
             while row < ROWS {
-                products[row] = first.multiply(factors[row][0]);
+                products[row] = first_value.multiply(factors[row][0]);
                 row += 1;
             }
             let mut source = 1;
@@ -226,7 +226,7 @@ pub(super) unsafe fn syndrome<
     const STREAM: bool,
 >(
     data: &[*const u8; DATA_SHARDS],
-    stored: &[*const u8; PARITY_SHARDS],
+    stored_parity: &[*const u8; PARITY_SHARDS],
     combine: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
@@ -242,10 +242,10 @@ pub(super) unsafe fn syndrome<
             let mut values = [syndromes[0]; ROWS];
             let mut column = 0;
             while column < COLUMNS {
-                let stored = V::load(stored[column].add(offset));
-                syndromes[column] = syndromes[column].add(stored);
+                let stored_value = V::load(stored_parity[column].add(offset));
+                syndromes[column] = syndromes[column].add(stored_value);
                 if column < ROWS {
-                    values[column] = stored;
+                    values[column] = stored_value;
                 }
                 column += 1;
             }
@@ -276,14 +276,17 @@ pub(super) unsafe fn syndrome<
 #[inline(always)]
 pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
-    third: [u8; 2],
+    third_pair_coefficients: [u8; 2],
     rows: &[[u8; TERMS]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
     unsafe {
-        let third = [V::factor(third[0]), V::factor(third[1])];
+        let third_pair_factors = [
+            V::factor(third_pair_coefficients[0]),
+            V::factor(third_pair_coefficients[1]),
+        ];
         let factors = factors::<V, TERMS, PARITY_SHARDS>(rows);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
@@ -306,8 +309,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
                 a.add(a_first),
                 b.add(b_first),
                 c.add(c_first),
-                sum_a.add(sum_c.multiply(third[0])),
-                sum_b.add(sum_c.multiply(third[1])),
+                sum_a.add(sum_c.multiply(third_pair_factors[0])),
+                sum_b.add(sum_c.multiply(third_pair_factors[1])),
             ];
             let mut values = [w, x, y, z];
             let mut row = 0;
@@ -389,13 +392,14 @@ unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
     checksum: S,
     states: &mut [S::State; TOTAL_SHARDS],
-    first: usize,
+    first_shard: usize,
     values: &[V; COUNT],
 ) {
     let mut index = 0;
     while index < COUNT {
         // SAFETY: guaranteed by the caller.
-        states[first + index] = unsafe { checksum.fold(states[first + index], values[index]) };
+        states[first_shard + index] =
+            unsafe { checksum.fold(states[first_shard + index], values[index]) };
         index += 1;
     }
 }

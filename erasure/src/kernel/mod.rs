@@ -157,14 +157,14 @@ fn product_then_sum<K: Kernel + ?Sized>(
     block: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
     let sources = sources.map(|shard| &shard[block.clone()]);
-    let mut parts: [&mut [u8]; PARITY_SHARDS] = Default::default();
-    let count = outputs.len();
-    parts
+    let mut output_blocks: [&mut [u8]; PARITY_SHARDS] = Default::default();
+    let output_count = outputs.len();
+    output_blocks
         .iter_mut()
         .zip(outputs)
-        .for_each(|(part, output)| *part = &mut output[block.clone()]);
-    kernel.product(&sources, rows, &mut parts[..count], false);
-    checksum_slices(&sources, &parts[..count])
+        .for_each(|(output_block, output)| *output_block = &mut output[block.clone()]);
+    kernel.product(&sources, rows, &mut output_blocks[..output_count], false);
+    checksum_slices(&sources, &output_blocks[..output_count])
 }
 
 /// Returns the checksums of the inputs, then of the outputs, padded with zeros.

@@ -16,13 +16,17 @@ type V = Words;
 #[derive(Clone, Copy)]
 struct Words([u64; WORDS]);
 
-const EACH_LOW_BIT: u64 = 0x0101_0101_0101_0101;
+const LOW_BIT_OF_EACH_BYTE: u64 = 0x0101_0101_0101_0101;
 
 /// Multiplies every byte by 2: shifts it, and reduces by 0x1d on overflow.
 #[inline(always)]
-fn double(word: u64) -> u64 {
-    let carry = (word >> 7) & EACH_LOW_BIT;
-    ((word & !(EACH_LOW_BIT << 7)) << 1) ^ carry ^ (carry << 2) ^ (carry << 3) ^ (carry << 4)
+fn gf_double(word: u64) -> u64 {
+    let carry = (word >> 7) & LOW_BIT_OF_EACH_BYTE;
+    ((word & !(LOW_BIT_OF_EACH_BYTE << 7)) << 1)
+        ^ carry
+        ^ (carry << 2)
+        ^ (carry << 3)
+        ^ (carry << 4)
 }
 
 impl Vector for Words {
@@ -54,7 +58,7 @@ impl Vector for Words {
             let mut word = 0;
             while word < WORDS {
                 product[word] ^= power[word] & factor[bit];
-                power[word] = double(power[word]);
+                power[word] = gf_double(power[word]);
                 word += 1;
             }
             bit += 1;

@@ -98,10 +98,10 @@ pub(super) unsafe fn load_all<V: Vector>(
     // SAFETY: guaranteed by the caller.
     unsafe {
         let mut values = [V::load(inputs[0].add(offset)); DATA_SHARDS];
-        let mut input = 1;
-        while input < DATA_SHARDS {
-            values[input] = V::load(inputs[input].add(offset));
-            input += 1;
+        let mut index = 1;
+        while index < DATA_SHARDS {
+            values[index] = V::load(inputs[index].add(offset));
+            index += 1;
         }
         values
     }

@@ -33,25 +33,25 @@ const THREADS_MAX: usize = 8;
 
 /// The pool of hashing threads. Dropping it stops them.
 pub(crate) struct Md5Threads<P> {
-    shared: Arc<Shared<P>>,
+    shared: Arc<PoolShared<P>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-struct Shared<P> {
+struct PoolShared<P> {
     lanes: Md5Lanes,
     counters: Arc<Counters>,
-    table: Mutex<Table<P>>,
+    table: Mutex<StreamTable<P>>,
     /// Signalled when a batch may be ready to hash.
     work_available: Condvar,
 }
 
-struct Table<P> {
+struct StreamTable<P> {
     streams: HashMap<u64, StreamState<P>>,
     /// Streams whose next run is queued, as `(is not awaited, stream id)`, so that awaited streams
     /// sort first.
-    ready: BTreeSet<(bool, u64)>,
+    ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
-    running: usize,
+    active_count: usize,
     next_id: u64,
     stopped: bool,
 }
@@ -83,7 +83,7 @@ struct Run<P> {
 
 /// A stream that a thread has taken for hashing.
 struct ActiveStream<P> {
-    stream: u64,
+    stream_id: u64,
     checksums: Checksums,
     run: Run<P>,
 }
@@ -100,17 +100,17 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
 
     fn with_lanes(
         lanes: Md5Lanes,
-        threads: usize,
+        thread_count: usize,
         counters: Arc<Counters>,
     ) -> std::io::Result<Self> {
-        let table = Table {
+        let table = StreamTable {
             streams: HashMap::new(),
-            ready: BTreeSet::new(),
-            running: 0,
+            ready_streams: BTreeSet::new(),
+            active_count: 0,
             next_id: 0,
             stopped: false,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PoolShared {
             lanes,
             counters,
             table: Mutex::new(table),
@@ -118,11 +118,11 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         });
         let mut pool = Self {
             shared: shared.clone(),
-            threads: Vec::with_capacity(threads),
+            threads: Vec::with_capacity(thread_count),
         };
-        for number in 1..=threads {
+        for thread_number in 1..=thread_count {
             let shared = shared.clone();
-            let thread = std::thread::Builder::new().name(format!("md5-{number}"));
+            let thread = std::thread::Builder::new().name(format!("md5-{thread_number}"));
             pool.threads.push(thread.spawn(move || shared.run())?);
         }
         Ok(pool)
@@ -165,7 +165,7 @@ impl<P> Drop for Md5Threads<P> {
 
 /// The MD5 computation of one object. Dropping it discards the runs that are still queued.
 pub(crate) struct Stream<P> {
-    shared: Arc<Shared<P>>,
+    shared: Arc<PoolShared<P>>,
     id: u64,
 }
 
@@ -173,7 +173,7 @@ impl<P> Stream<P> {
     pub(crate) fn submitter(&self) -> RunSubmitter<P> {
         RunSubmitter {
             shared: self.shared.clone(),
-            stream: self.id,
+            stream_id: self.id,
         }
     }
 
@@ -189,25 +189,25 @@ impl<P> Stream<P> {
 impl<P> Drop for Stream<P> {
     fn drop(&mut self) {
         let mut table = self.shared.table.lock();
-        let removed = table.remove(self.id);
+        let removed_state = table.remove(self.id);
         // The remaining streams may have been waiting only for this stream to submit a run.
         self.shared.wake_if_due(&table);
         drop(table);
-        drop(removed);
+        drop(removed_state);
     }
 }
 
 /// Submits runs to a stream.
 pub(crate) struct RunSubmitter<P> {
-    shared: Arc<Shared<P>>,
-    stream: u64,
+    shared: Arc<PoolShared<P>>,
+    stream_id: u64,
 }
 
 impl<P> Clone for RunSubmitter<P> {
     fn clone(&self) -> Self {
         Self {
             shared: self.shared.clone(),
-            stream: self.stream,
+            stream_id: self.stream_id,
         }
     }
 }
@@ -222,27 +222,27 @@ impl<P> RunSubmitter<P> {
     /// order.
     pub(crate) fn submit(
         &self,
-        number: usize,
+        run_number: usize,
         chunks: impl IntoIterator<Item = P>,
     ) -> PendingHash<P> {
         let (completion, receiver) = oneshot::channel();
         let mut table = self.shared.table.lock();
-        if let Some(state) = table.streams.get_mut(&self.stream) {
+        if let Some(state) = table.streams.get_mut(&self.stream_id) {
             state.runs.insert(
-                number,
+                run_number,
                 Run {
                     chunks: chunks.into_iter().collect(),
                     offset: 0,
                     completion,
                 },
             );
-            table.update_ready(self.stream);
+            table.update_ready(self.stream_id);
         }
         self.shared.wake_if_due(&table);
         PendingHash {
             shared: self.shared.clone(),
-            stream: self.stream,
-            number,
+            stream_id: self.stream_id,
+            run_number,
             completion: receiver,
         }
     }
@@ -250,16 +250,16 @@ impl<P> RunSubmitter<P> {
 
 /// Handle to a submitted run.
 pub(crate) struct PendingHash<P> {
-    shared: Arc<Shared<P>>,
-    stream: u64,
-    number: usize,
+    shared: Arc<PoolShared<P>>,
+    stream_id: u64,
+    run_number: usize,
     completion: oneshot::Receiver<()>,
 }
 
 impl<P> PendingHash<P> {
     /// Waits until this run and all earlier ones are hashed. Returns false if that will never
     /// happen.
-    pub(crate) async fn completion(mut self) -> bool {
+    pub(crate) async fn wait(mut self) -> bool {
         match self.completion.try_recv() {
             Ok(()) => return true,
             Err(oneshot::error::TryRecvError::Closed) => return false,
@@ -267,83 +267,83 @@ impl<P> PendingHash<P> {
         }
         {
             let mut table = self.shared.table.lock();
-            table.mark_awaited(self.stream, self.number + 1);
+            table.mark_awaited(self.stream_id, self.run_number + 1);
             self.shared.wake_if_due(&table);
         }
         self.completion.await.is_ok()
     }
 }
 
-impl<P> Table<P> {
+impl<P> StreamTable<P> {
     /// Updates the stream's entry in [`StreamTable::ready_streams`].
-    fn update_ready(&mut self, stream: u64) {
-        let Some(state) = self.streams.get(&stream) else {
+    fn update_ready(&mut self, stream_id: u64) {
+        let Some(state) = self.streams.get(&stream_id) else {
             return;
         };
-        self.ready.remove(&(true, stream));
-        self.ready.remove(&(false, stream));
+        self.ready_streams.remove(&(true, stream_id));
+        self.ready_streams.remove(&(false, stream_id));
         if state.checksums.is_some() && state.runs.contains_key(&state.hashed_runs) {
-            self.ready
-                .insert((state.awaited_runs <= state.hashed_runs, stream));
+            self.ready_streams
+                .insert((state.awaited_runs <= state.hashed_runs, stream_id));
         }
     }
 
-    fn mark_awaited(&mut self, stream: u64, run_count: usize) {
-        if let Some(state) = self.streams.get_mut(&stream) {
+    fn mark_awaited(&mut self, stream_id: u64, run_count: usize) {
+        if let Some(state) = self.streams.get_mut(&stream_id) {
             state.awaited_runs = state.awaited_runs.max(run_count);
-            self.update_ready(stream);
+            self.update_ready(stream_id);
         }
     }
 
-    fn remove(&mut self, stream: u64) -> Option<StreamState<P>> {
-        self.ready.remove(&(true, stream));
-        self.ready.remove(&(false, stream));
-        self.streams.remove(&stream)
+    fn remove(&mut self, stream_id: u64) -> Option<StreamState<P>> {
+        self.ready_streams.remove(&(true, stream_id));
+        self.ready_streams.remove(&(false, stream_id));
+        self.streams.remove(&stream_id)
     }
 
     /// Returns whether the queued runs should be hashed now.
-    fn is_due(&self, lanes: usize) -> bool {
-        let Some((not_awaited, _)) = self.ready.first() else {
+    fn is_due(&self, lane_count: usize) -> bool {
+        let Some((not_awaited, _)) = self.ready_streams.first() else {
             return false;
         };
         !not_awaited
-            || self.ready.len() >= lanes
-            || self.ready.len() + self.running == self.streams.len()
+            || self.ready_streams.len() >= lane_count
+            || self.ready_streams.len() + self.active_count == self.streams.len()
     }
 
     /// Takes up to `lane_count` ready streams, awaited ones first.
-    fn take_ready(&mut self, lanes: usize) -> Vec<ActiveStream<P>> {
-        let mut active = Vec::with_capacity(lanes);
-        while active.len() < lanes
-            && let Some((_, stream)) = self.ready.pop_first()
+    fn take_ready(&mut self, lane_count: usize) -> Vec<ActiveStream<P>> {
+        let mut active_streams = Vec::with_capacity(lane_count);
+        while active_streams.len() < lane_count
+            && let Some((_, stream_id)) = self.ready_streams.pop_first()
         {
-            let Some(state) = self.streams.get_mut(&stream) else {
+            let Some(state) = self.streams.get_mut(&stream_id) else {
                 continue;
             };
             if let Some(run) = state.runs.remove(&state.hashed_runs)
                 && let Some(checksums) = state.checksums.take()
             {
-                active.push(ActiveStream {
-                    stream,
+                active_streams.push(ActiveStream {
+                    stream_id,
                     checksums,
                     run,
                 });
             }
         }
-        self.running += active.len();
-        active
+        self.active_count += active_streams.len();
+        active_streams
     }
 
     /// Puts streams back into the table after hashing. Returns the completion senders of the runs
     /// that finished.
-    fn put_back(&mut self, active: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
+    fn put_back(&mut self, active_streams: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
         let mut completions = Vec::new();
-        self.running -= active.len();
+        self.active_count -= active_streams.len();
         for ActiveStream {
-            stream,
+            stream_id: stream,
             checksums,
             run,
-        } in active
+        } in active_streams
         {
             // The stream may have been dropped in the meantime.
             let Some(state) = self.streams.get_mut(&stream) else {
@@ -362,15 +362,15 @@ impl<P> Table<P> {
     }
 }
 
-impl<P> Shared<P> {
-    fn wake_if_due(&self, table: &Table<P>) {
+impl<P> PoolShared<P> {
+    fn wake_if_due(&self, table: &StreamTable<P>) {
         if table.is_due(self.lanes.lanes()) {
             self.work_available.notify_one();
         }
     }
 }
 
-impl<P: AsRef<[u8]>> Shared<P> {
+impl<P: AsRef<[u8]>> PoolShared<P> {
     fn run(&self) {
         let mut table = self.table.lock();
         while !table.stopped {
@@ -378,15 +378,15 @@ impl<P: AsRef<[u8]>> Shared<P> {
                 self.work_available.wait(&mut table);
                 continue;
             }
-            let mut active = table.take_ready(self.lanes.lanes());
+            let mut active_streams = table.take_ready(self.lanes.lanes());
             // Enough streams may be left for another thread.
             self.wake_if_due(&table);
-            MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active));
-            let hashed = table.put_back(active);
-            if !hashed.is_empty() {
+            MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
+            let completions = table.put_back(active_streams);
+            if !completions.is_empty() {
                 // Release the lock before notifying, because the waiters will take it at once.
                 MutexGuard::unlocked(&mut table, || {
-                    for completion in hashed {
+                    for completion in completions {
                         // The waiter may have been dropped.
                         let _ = completion.send(());
                     }
@@ -396,20 +396,24 @@ impl<P: AsRef<[u8]>> Shared<P> {
     }
 
     /// Advances each stream by [`SLICE_BYTES`], or until one of the runs ends.
-    fn hash_slice(&self, active: &mut [ActiveStream<P>]) {
+    fn hash_slice(&self, active_streams: &mut [ActiveStream<P>]) {
         let started = Instant::now();
-        let (mut bytes, mut bytes_per_stream) = (0, 0);
+        let (mut total_bytes, mut bytes_per_stream) = (0, 0);
         while bytes_per_stream < SLICE_BYTES
-            && active.iter().all(|active| !active.run.chunks.is_empty())
+            && active_streams
+                .iter()
+                .all(|stream| !stream.run.chunks.is_empty())
         {
-            let (step, hashed) = self.step(active, SLICE_BYTES - bytes_per_stream);
-            (bytes, bytes_per_stream) = (bytes + hashed, bytes_per_stream + step);
+            let (step_bytes, hashed_bytes) =
+                self.hash_step(active_streams, SLICE_BYTES - bytes_per_stream);
+            (total_bytes, bytes_per_stream) =
+                (total_bytes + hashed_bytes, bytes_per_stream + step_bytes);
         }
         let nanos = started.elapsed().as_nanos() as u64;
         self.counters.hash.add(nanos, nanos);
         self.counters
             .hash_bytes
-            .fetch_add(bytes as u64, Ordering::Relaxed);
+            .fetch_add(total_bytes as u64, Ordering::Relaxed);
         self.counters
             .hash_step_bytes
             .fetch_add(bytes_per_stream as u64, Ordering::Relaxed);
@@ -417,12 +421,16 @@ impl<P: AsRef<[u8]>> Shared<P> {
 
     /// Hashes as many whole blocks as all streams have in their current chunks. A chunk with less
     /// than a block left is hashed to its end. Returns the step size and the total bytes hashed.
-    fn step(&self, active: &mut [ActiveStream<P>], max_bytes: usize) -> (usize, usize) {
-        let blocks = active
+    fn hash_step(
+        &self,
+        active_streams: &mut [ActiveStream<P>],
+        max_bytes: usize,
+    ) -> (usize, usize) {
+        let block_counts = active_streams
             .iter()
-            .map(|active| active.run.remaining().len() / BLOCK_BYTES)
+            .map(|stream| stream.run.remaining().len() / BLOCK_BYTES)
             .filter(|blocks| *blocks > 0);
-        let step = blocks
+        let step_bytes = block_counts
             .min()
             .unwrap_or(0)
             .min(max_bytes.div_ceil(BLOCK_BYTES))
@@ -438,27 +446,27 @@ impl<P: AsRef<[u8]>> Shared<P> {
                 run,
                 ..
             },
-        ] = active
+        ] = active_streams
         {
-            *crc64 = md5.update_summed(run.peek(step), *crc64);
+            *crc64 = md5.update_summed(run.peek(step_bytes), *crc64);
         } else {
-            let mut lanes: Vec<(&mut Md5, &[u8])> = active
+            let mut lanes: Vec<(&mut Md5, &[u8])> = active_streams
                 .iter_mut()
-                .map(|active| (&mut active.checksums.md5, active.run.peek(step)))
+                .map(|stream| (&mut stream.checksums.md5, stream.run.peek(step_bytes)))
                 .collect();
             self.lanes.update(&mut lanes);
-            for ActiveStream { checksums, run, .. } in active.iter_mut() {
-                let bytes = run.peek(step);
+            for ActiveStream { checksums, run, .. } in active_streams.iter_mut() {
+                let bytes = run.peek(step_bytes);
                 checksums.crc64 = checksums.crc64.map(|previous_crc| {
                     crc64_combine(previous_crc, crc64(bytes), bytes.len() as u64)
                 });
             }
         }
-        let bytes = active
+        let total_bytes = active_streams
             .iter_mut()
-            .map(|active| active.run.advance(step))
+            .map(|stream| stream.run.advance(step_bytes))
             .sum();
-        (step, bytes)
+        (step_bytes, total_bytes)
     }
 }
 
@@ -472,17 +480,17 @@ impl<P: AsRef<[u8]>> Run<P> {
     }
 
     /// Returns up to `max_bytes` unhashed bytes of the first chunk.
-    fn peek(&self, bytes: usize) -> &[u8] {
+    fn peek(&self, max_bytes: usize) -> &[u8] {
         let rest = self.remaining();
-        rest.get(..bytes).unwrap_or(rest)
+        rest.get(..max_bytes).unwrap_or(rest)
     }
 
     /// Marks up to `max_bytes` of the first chunk as hashed, and returns the actual count.
-    fn advance(&mut self, bytes: usize) -> usize {
+    fn advance(&mut self, max_bytes: usize) -> usize {
         let remaining = self.remaining().len();
-        if bytes < remaining {
-            self.offset += bytes;
-            return bytes;
+        if max_bytes < remaining {
+            self.offset += max_bytes;
+            return max_bytes;
         }
         self.chunks.pop_front();
         self.offset = 0;
@@ -495,21 +503,21 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn bytes(length: usize, seed: usize) -> Vec<u8> {
+    fn test_data(length: usize, seed: usize) -> Vec<u8> {
         (0..length)
             .map(|offset| (offset.wrapping_add(seed).wrapping_mul(2_654_435_761) >> 11) as u8)
             .collect()
     }
 
-    fn checksums(bytes: &[u8]) -> ([u8; 16], Option<u64>) {
+    fn expected_checksums(bytes: &[u8]) -> ([u8; 16], Option<u64>) {
         use ::md5::Digest as _;
         (::md5::Md5::digest(bytes).into(), Some(crc64(bytes)))
     }
 
-    fn threads(lanes: usize, threads: usize) -> Md5Threads<Vec<u8>> {
+    fn start_threads(lane_count: usize, threads: usize) -> Md5Threads<Vec<u8>> {
         let kernel = Md5Lanes::all()
             .into_iter()
-            .find(|kernel| kernel.lanes() == lanes)
+            .find(|kernel| kernel.lanes() == lane_count)
             .unwrap();
         Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap()
     }
@@ -518,36 +526,36 @@ mod tests {
         threads.shared.counters.hash_bytes.load(Ordering::Relaxed)
     }
 
-    async fn wait_until_hashed(threads: &Md5Threads<Vec<u8>>, bytes: usize) {
+    async fn wait_until_hashed(threads: &Md5Threads<Vec<u8>>, expected_bytes: usize) {
         for _ in 0..2000 {
-            if hashed_bytes(threads) == bytes as u64 {
+            if hashed_bytes(threads) == expected_bytes as u64 {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         panic!(
-            "{} bytes were hashed, expected {bytes}",
+            "{} bytes were hashed, expected {expected_bytes}",
             hashed_bytes(threads)
         );
     }
 
     #[tokio::test]
     async fn single_stream_is_hashed_immediately() {
-        let threads = threads(4, 1);
+        let threads = start_threads(4, 1);
         let stream = threads.open(true);
-        let object = bytes(300_007, 1);
+        let object = test_data(300_007, 1);
         let pending_hash = stream.submitter().submit(0, [object.clone()]);
         wait_until_hashed(&threads, object.len()).await;
-        assert!(pending_hash.completion().await);
-        assert_eq!(stream.finish(), Some(checksums(&object)));
-        assert_eq!(threads.open(true).finish(), Some(checksums(b"")));
+        assert!(pending_hash.wait().await);
+        assert_eq!(stream.finish(), Some(expected_checksums(&object)));
+        assert_eq!(threads.open(true).finish(), Some(expected_checksums(b"")));
     }
 
     #[tokio::test]
     async fn runs_are_deferred_until_awaited_then_batched() {
-        let threads = threads(4, 1);
+        let threads = start_threads(4, 1);
         let streams: Vec<_> = (0..4).map(|_| threads.open(true)).collect();
-        let objects: Vec<_> = (0..3).map(|seed| bytes(1 << 20, seed)).collect();
+        let objects: Vec<_> = (0..3).map(|seed| test_data(1 << 20, seed)).collect();
         let pending_hashes: Vec<_> = streams
             .iter()
             .zip(&objects)
@@ -560,66 +568,66 @@ mod tests {
             "hashing should wait for the fourth stream"
         );
         let mut pending_hashes = pending_hashes.into_iter();
-        assert!(pending_hashes.next().unwrap().completion().await);
+        assert!(pending_hashes.next().unwrap().wait().await);
         wait_until_hashed(&threads, 3 << 20).await;
-        let steps = threads
+        let step_bytes = threads
             .shared
             .counters
             .hash_step_bytes
             .load(Ordering::Relaxed);
         assert_eq!(
-            steps,
+            step_bytes,
             1 << 20,
             "the three streams should be hashed in one batch"
         );
         for pending_hash in pending_hashes {
-            assert!(pending_hash.completion().await);
+            assert!(pending_hash.wait().await);
         }
         for (stream, object) in streams.into_iter().zip(&objects) {
-            assert_eq!(stream.finish(), Some(checksums(object)));
+            assert_eq!(stream.finish(), Some(expected_checksums(object)));
         }
     }
 
     #[tokio::test]
     async fn full_lanes_or_dropped_stream_trigger_hashing() {
-        let threads = threads(4, 1);
+        let threads = start_threads(4, 1);
         let mut streams: Vec<_> = (0..6).map(|_| threads.open(true)).collect();
-        let object = bytes(200_000, 3);
+        let object = test_data(200_000, 3);
         let _pending_hashes: Vec<_> = streams
             .iter()
             .take(4)
             .map(|stream| stream.submitter().submit(0, [object.clone()]))
             .collect();
         wait_until_hashed(&threads, 4 * object.len()).await;
-        let fifth = streams[4].submitter().submit(0, [object.clone()]);
+        let fifth_hash = streams[4].submitter().submit(0, [object.clone()]);
         tokio::time::sleep(Duration::from_millis(30)).await;
         assert_eq!(hashed_bytes(&threads), 4 * object.len() as u64);
         drop(streams.pop());
         streams.drain(..4);
         wait_until_hashed(&threads, 5 * object.len()).await;
-        assert!(fifth.completion().await);
+        assert!(fifth_hash.wait().await);
     }
 
     #[tokio::test]
     async fn dropped_stream_releases_buffers() {
-        let threads = threads(4, 1);
-        let (other, stream) = (threads.open(true), threads.open(true));
-        let pending_hash = stream.submitter().submit(0, [bytes(1000, 1)]);
+        let threads = start_threads(4, 1);
+        let (other_stream, stream) = (threads.open(true), threads.open(true));
+        let pending_hash = stream.submitter().submit(0, [test_data(1000, 1)]);
         let submitter = stream.submitter();
         assert!(stream.finish().is_none(), "nothing was hashed");
-        assert!(!pending_hash.completion().await);
-        assert!(!submitter.submit(1, [bytes(10, 1)]).completion().await);
-        assert!(threads.shared.table.lock().ready.is_empty());
-        drop(other);
+        assert!(!pending_hash.wait().await);
+        assert!(!submitter.submit(1, [test_data(10, 1)]).wait().await);
+        assert!(threads.shared.table.lock().ready_streams.is_empty());
+        drop(other_stream);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn concurrent_streams_accept_runs_in_any_order() {
-        for kernel in 0..Md5Lanes::all().len() {
-            for threads in [1, 3] {
-                let kernel = Md5Lanes::all().swap_remove(kernel);
+        for kernel_index in 0..Md5Lanes::all().len() {
+            for thread_count in [1, 3] {
+                let kernel = Md5Lanes::all().swap_remove(kernel_index);
                 let threads =
-                    Arc::new(Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap());
+                    Arc::new(Md5Threads::with_lanes(kernel, thread_count, Arc::default()).unwrap());
                 let tasks: Vec<_> = (0..40_usize)
                     .map(|seed| {
                         let threads = threads.clone();
@@ -627,16 +635,19 @@ mod tests {
                             let lengths: Vec<usize> = (0..seed % 5)
                                 .map(|run| seed * 977 * (run + 1) % 150_000)
                                 .collect();
-                            let object = bytes(lengths.iter().sum(), seed);
+                            let object = test_data(lengths.iter().sum(), seed);
                             let stream = threads.open(true);
                             let mut offset = 0;
                             let mut runs: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
                             for (number, length) in lengths.iter().enumerate() {
                                 let run = &object[offset..offset + length];
                                 offset += length;
-                                let (first, second) =
+                                let (first_chunk, second_chunk) =
                                     run.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
-                                runs.push((number, vec![first.to_vec(), second.to_vec()]));
+                                runs.push((
+                                    number,
+                                    vec![first_chunk.to_vec(), second_chunk.to_vec()],
+                                ));
                             }
                             if seed % 2 == 1 {
                                 runs.reverse();
@@ -647,9 +658,13 @@ mod tests {
                                 tokio::task::yield_now().await;
                             }
                             for pending_hash in pending_hashes {
-                                assert!(pending_hash.completion().await);
+                                assert!(pending_hash.wait().await);
                             }
-                            assert_eq!(stream.finish(), Some(checksums(&object)), "{seed}");
+                            assert_eq!(
+                                stream.finish(),
+                                Some(expected_checksums(&object)),
+                                "{seed}"
+                            );
                         })
                     })
                     .collect();

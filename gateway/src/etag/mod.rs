@@ -28,7 +28,7 @@ use tenfour_types::limits::DATA_SHARDS;
 
 /// BLAKE3 key-derivation context for fast ETags. The ETag is the first 16 bytes of the hash of the
 /// object's size and the CRC-64/NVME of each data shard block, in data order.
-const FAST_CONTEXT: &str = "tenfour etag of block checksums v1";
+const FAST_ETAG_CONTEXT: &str = "tenfour etag of block checksums v1";
 
 /// How ETags are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -51,9 +51,9 @@ pub(crate) struct EtagFactory {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct EtagOptions {
     /// Compute the MD5 even if the ETag does not need it.
-    pub(crate) md5: bool,
+    pub(crate) needs_md5: bool,
     /// Compute the CRC-64/NVME.
-    pub(crate) crc64: bool,
+    pub(crate) needs_crc64: bool,
     /// Use a random ETag, which reveals nothing about the data.
     pub(crate) is_random: bool,
     /// The data is encrypted, so the encoder does not see the plaintext.
@@ -63,8 +63,8 @@ pub(crate) struct EtagOptions {
 impl EtagOptions {
     pub(crate) fn for_source(source: &dyn Source) -> Self {
         Self {
-            md5: source.wants_md5(),
-            crc64: source.wants_crc64(),
+            needs_md5: source.wants_md5(),
+            needs_crc64: source.wants_crc64(),
             is_random: source.hides_md5(),
             is_encrypted: source.data_key().is_some(),
         }
@@ -116,21 +116,21 @@ impl EtagFactory {
     }
 
     /// Starts hashing an object of `size` bytes.
-    pub(crate) fn begin(&self, bytes: u64, options: EtagOptions) -> EtagHasher {
+    pub(crate) fn new_hasher(&self, size: u64, options: EtagOptions) -> EtagHasher {
         let EtagOptions {
-            md5,
-            crc64,
+            needs_md5: md5,
+            needs_crc64: crc64,
             is_random,
             is_encrypted,
         } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
-        let fast = is_fast.then(|| Box::new(fast_hasher(bytes)));
+        let block_hasher = is_fast.then(|| Box::new(fast_hasher(size)));
         let has_md5 = md5 || !(is_fast || is_random);
-        let crc_with_md5 = is_encrypted && has_md5 && !is_fast;
-        let md5 = has_md5.then(|| self.md5_threads.open(crc64 && crc_with_md5));
+        let md5_thread_computes_crc = is_encrypted && has_md5 && !is_fast;
+        let md5 = has_md5.then(|| self.md5_threads.open(crc64 && md5_thread_computes_crc));
         EtagHasher {
-            crc64: (crc64 && !crc_with_md5).then_some(0),
-            fast_hasher: fast,
+            crc64: (crc64 && !md5_thread_computes_crc).then_some(0),
+            fast_hasher: block_hasher,
             md5,
             is_random,
             plaintext_queue: PlaintextQueue::default(),
@@ -145,20 +145,20 @@ impl EtagFactory {
         options: EtagOptions,
         counters: &Counters,
     ) -> ComputedDigests {
-        let md5 = || {
+        let compute_md5 = || {
             let mut md5 = Md5::new();
             md5.update(bytes);
             md5.finish()
         };
-        let crc64 = options.crc64.then(|| crc64(bytes));
+        let crc64 = options.needs_crc64.then(|| crc64(bytes));
         counters.hash.run(|| match self.kind {
             _ if options.is_random => ComputedDigests {
                 etag: random_etag(),
-                md5: options.md5.then(md5),
+                md5: options.needs_md5.then(compute_md5),
                 crc64,
             },
             EtagKind::Md5 => {
-                let md5 = md5();
+                let md5 = compute_md5();
                 ComputedDigests {
                     etag: ETag { md5, parts: None },
                     md5: Some(md5),
@@ -167,7 +167,7 @@ impl EtagFactory {
             }
             EtagKind::Fast => ComputedDigests {
                 etag: fast_etag_of_bytes(bytes),
-                md5: options.md5.then(md5),
+                md5: options.needs_md5.then(compute_md5),
                 crc64,
             },
         })
@@ -223,11 +223,11 @@ impl EtagHasher {
             .map(|stream| stream.finish().ok_or(HashError))
             .transpose()?;
         let (md5, crc64) = stream_digests.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
-        let fast = self.fast_hasher.map(|hasher| fast_etag(&hasher));
+        let block_etag = self.fast_hasher.map(|hasher| fast_etag(&hasher));
         let etag = self
             .is_random
             .then(random_etag)
-            .or(fast)
+            .or(block_etag)
             .or(md5.map(|md5| ETag { md5, parts: None }))
             .ok_or(HashError)?;
         Ok(ComputedDigests {
@@ -245,9 +245,9 @@ fn random_etag() -> ETag {
     }
 }
 
-fn fast_hasher(bytes: u64) -> blake3::Hasher {
-    let mut hasher = blake3::Hasher::new_derive_key(FAST_CONTEXT);
-    hasher.update(&bytes.to_le_bytes());
+fn fast_hasher(size: u64) -> blake3::Hasher {
+    let mut hasher = blake3::Hasher::new_derive_key(FAST_ETAG_CONTEXT);
+    hasher.update(&size.to_le_bytes());
     hasher
 }
 
@@ -266,12 +266,12 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     let mut hasher = fast_hasher(bytes.len() as u64);
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
         for shard in 0..DATA_SHARDS {
-            let mut padded = bytes
+            let mut padded_shard = bytes
                 .get(geometry.shard_data(shard))
                 .unwrap_or_default()
                 .to_vec();
-            padded.resize(geometry.shard_bytes, 0);
-            block_sums(&padded).iter().for_each(|crc| {
+            padded_shard.resize(geometry.shard_bytes, 0);
+            block_sums(&padded_shard).iter().for_each(|crc| {
                 hasher.update(&crc.to_le_bytes());
             });
         }
@@ -286,9 +286,9 @@ pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
 impl StripeSubmitter {
     /// Queues the stripe with this number, counted from 0. Each stripe must be submitted once, in
     /// any order.
-    pub(crate) fn submit(&self, number: usize, stripe: &AddressedStripe) -> PendingHash {
+    pub(crate) fn submit(&self, stripe_number: usize, stripe: &AddressedStripe) -> PendingHash {
         self.0
-            .submit(number, stripe.object_chunks().map(Chunk::Stripe))
+            .submit(stripe_number, stripe.object_chunks().map(Chunk::Stripe))
     }
 }
 
@@ -299,11 +299,11 @@ mod tests {
     use crate::stripe::{StripeBuilder, buffer_sizes};
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
     use tenfour_types::limits::TOTAL_SHARDS;
-    use tenfour_types::{Epoch, LeaseId, MetaGroupId, StripeId, TargetId};
+    use tenfour_types::{DiskId, Epoch, LeaseId, MetaGroupId, StripeId};
 
     const WITH_MD5: EtagOptions = EtagOptions {
-        md5: true,
-        crc64: true,
+        needs_md5: true,
+        needs_crc64: true,
         is_random: false,
         is_encrypted: false,
     };
@@ -311,12 +311,12 @@ mod tests {
     #[tokio::test]
     async fn encrypted_object_has_plaintext_or_random_etag() {
         let counters = Arc::<Counters>::default();
-        let etags = EtagFactory::start(EtagKind::Md5, counters.clone()).unwrap();
+        let etag_factory = EtagFactory::start(EtagKind::Md5, counters.clone()).unwrap();
         let bytes: Vec<u8> = (0..5_000_000)
             .map(|index| (index * 7 % 251) as u8)
             .collect();
-        let expected = etags.digest_bytes(&bytes, WITH_MD5, &counters);
-        let (mut seen, memory) = (Vec::new(), BufferPool::new(65_508));
+        let expected = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
+        let (mut seen_etags, pool) = (Vec::new(), BufferPool::new(65_508));
         for (md5, crc64, is_random) in [
             (false, true, false),
             (true, true, true),
@@ -324,41 +324,43 @@ mod tests {
             (false, true, true),
         ] {
             let options = EtagOptions {
-                md5,
-                crc64,
+                needs_md5: md5,
+                needs_crc64: crc64,
                 is_random,
                 is_encrypted: true,
             };
-            let mut etag = etags.begin(bytes.len() as u64, options);
+            let mut hasher = etag_factory.new_hasher(bytes.len() as u64, options);
             for chunk in bytes.chunks(65_508) {
-                let mut package = memory.take(chunk.len());
-                package.space(chunk.len()).copy_from_slice(chunk);
+                let mut package = pool.take(chunk.len());
+                package.unfilled_space(chunk.len()).copy_from_slice(chunk);
                 package.advance(chunk.len());
-                etag.add_plaintext(package).await.unwrap();
-                let pending = etag.plaintext_queue.pending_packages();
+                hasher.add_plaintext(package).await.unwrap();
+                let pending = hasher.plaintext_queue.pending_packages();
                 assert!(pending <= 136, "{pending} packages");
             }
-            let digests = etag.finish().await.unwrap();
+            let digests = hasher.finish().await.unwrap();
             assert_eq!(digests.crc64, expected.crc64.filter(|_| crc64));
             assert_eq!(
                 digests.md5,
                 (md5 || !is_random).then_some(expected.etag.md5)
             );
             assert_eq!(digests.etag == expected.etag, !is_random);
-            assert!(!seen.contains(&digests.etag) && digests.etag.parts.is_none());
-            seen.push(digests.etag);
+            assert!(!seen_etags.contains(&digests.etag) && digests.etag.parts.is_none());
+            seen_etags.push(digests.etag);
         }
-        let random = etags.digest_bytes(
+        let random_digests = etag_factory.digest_bytes(
             &bytes,
             EtagOptions {
-                md5: false,
+                needs_md5: false,
                 is_random: true,
                 ..WITH_MD5
             },
             &counters,
         );
         assert!(
-            random.md5.is_none() && !seen.contains(&random.etag) && random.crc64 == expected.crc64
+            random_digests.md5.is_none()
+                && !seen_etags.contains(&random_digests.etag)
+                && random_digests.crc64 == expected.crc64
         );
     }
 
@@ -374,24 +376,24 @@ mod tests {
             counter: 1,
         };
         for kind in [EtagKind::Md5, EtagKind::Fast] {
-            let etags = EtagFactory::start(kind, counters.clone()).unwrap();
+            let etag_factory = EtagFactory::start(kind, counters.clone()).unwrap();
             for length in [1_usize, 3904, 3905, 39_040, 39_041, 64 << 10] {
                 let bytes: Vec<u8> = (0..length).map(|index| (index * 7 % 251) as u8).collect();
                 let geometry = StripeGeometry::new(length).unwrap();
-                let memory =
+                let buffers =
                     buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-                let mut builder = StripeBuilder::new(memory.into(), geometry).unwrap();
+                let mut builder = StripeBuilder::new(buffers.into(), geometry).unwrap();
                 builder.append(&bytes);
                 assert!(builder.is_full());
-                let mut etag = etags.begin(length as u64, WITH_MD5);
-                let encoded = builder.encode(id, &*tenfour_erasure::best()).unwrap();
-                let submitter = etag.add_stripe(&encoded).unwrap();
-                let stripe = encoded
-                    .address(&[TargetId(1); TOTAL_SHARDS], Epoch(1))
+                let mut hasher = etag_factory.new_hasher(length as u64, WITH_MD5);
+                let encoded_stripe = builder.encode(id, &*tenfour_erasure::best()).unwrap();
+                let submitter = hasher.add_stripe(&encoded_stripe).unwrap();
+                let stripe = encoded_stripe
+                    .write_headers(&[DiskId(1); TOTAL_SHARDS], Epoch(1))
                     .unwrap();
-                assert!(submitter.submit(0, &stripe).completion().await);
-                let buffered_digests = etags.digest_bytes(&bytes, WITH_MD5, &counters);
-                assert_eq!(buffered_digests, etag.finish().await.unwrap(), "{length}");
+                assert!(submitter.submit(0, &stripe).wait().await);
+                let buffered_digests = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
+                assert_eq!(buffered_digests, hasher.finish().await.unwrap(), "{length}");
             }
         }
     }

@@ -25,7 +25,7 @@ pub(super) struct PlaintextQueue {
     current_run: Vec<Chunk>,
     /// Number of runs submitted so far.
     submitted_runs: usize,
-    pending: VecDeque<PendingHash>,
+    pending_runs: VecDeque<PendingHash>,
 }
 
 impl PlaintextQueue {
@@ -36,13 +36,13 @@ impl PlaintextQueue {
         submitter: &StripeSubmitter,
     ) -> Result<(), HashError> {
         self.current_run
-            .push(Chunk::Plaintext(package.for_other_thread()));
+            .push(Chunk::Plaintext(package.mark_cross_thread()));
         if self.current_run.len() == RUN_PACKAGES {
             self.submit_run(submitter);
             let limit =
                 (PENDING_RUNS_TOTAL / submitter.0.stream_count()).max(PENDING_RUNS_PER_STREAM);
-            if self.pending.len() > limit {
-                self.wait(limit / 2).await?;
+            if self.pending_runs.len() > limit {
+                self.wait_for_pending(limit / 2).await?;
             }
         }
         Ok(())
@@ -53,11 +53,11 @@ impl PlaintextQueue {
         if !self.current_run.is_empty() {
             self.submit_run(submitter);
         }
-        self.wait(0).await
+        self.wait_for_pending(0).await
     }
 
     fn submit_run(&mut self, submitter: &StripeSubmitter) {
-        self.pending.push_back(
+        self.pending_runs.push_back(
             submitter
                 .0
                 .submit(self.submitted_runs, self.current_run.drain(..)),
@@ -67,20 +67,20 @@ impl PlaintextQueue {
 
     /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting
     /// the last excess run is enough.
-    async fn wait(&mut self, max_pending: usize) -> Result<(), HashError> {
-        let Some(last) = self
-            .pending
-            .drain(..self.pending.len().saturating_sub(max_pending))
+    async fn wait_for_pending(&mut self, max_pending: usize) -> Result<(), HashError> {
+        let Some(last_excess_run) = self
+            .pending_runs
+            .drain(..self.pending_runs.len().saturating_sub(max_pending))
             .next_back()
         else {
             return Ok(());
         };
-        last.completion().await.then_some(()).ok_or(HashError)
+        last_excess_run.wait().await.then_some(()).ok_or(HashError)
     }
 
     /// Returns an upper bound on the number of packages not yet hashed.
     #[cfg(test)]
     pub(super) fn pending_packages(&self) -> usize {
-        self.pending.len() * RUN_PACKAGES + self.current_run.len()
+        self.pending_runs.len() * RUN_PACKAGES + self.current_run.len()
     }
 }

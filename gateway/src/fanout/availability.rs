@@ -11,31 +11,37 @@ use crate::nodes::{HealthView, Nodes, RejectReason};
 use std::collections::BTreeMap;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{MetaGroupId, NodeId, StripeId, TargetId};
+use tenfour_types::{DiskId, MetaGroupId, NodeId, StripeId};
 
 /// Maximum number of full disks listed in an error message.
 const LISTED_DISKS_MAX: usize = 8;
 
 /// The disks that a write should currently avoid.
-pub(super) struct UnavailableTargets<'a> {
+pub(super) struct UnavailableDisks<'a> {
     map: &'a ClusterMap,
-    reject_reasons: BTreeMap<TargetId, RejectReason>,
+    reject_reasons: BTreeMap<DiskId, RejectReason>,
     health: HealthView,
     /// Whether to also avoid disks that are slow, or that reject writes for a reason other than
     /// being full.
-    strict: bool,
+    avoids_degraded_disks: bool,
     /// Upper bound of [`Self::min_tolerance`].
     min_tolerance_cap: Tolerance,
 }
 
-impl<'a> UnavailableTargets<'a> {
+impl<'a> UnavailableDisks<'a> {
     pub(super) fn current(
         stripe: StripeId,
         map: &'a ClusterMap,
         nodes: &Nodes,
-        strict: bool,
+        avoids_degraded_disks: bool,
     ) -> Self {
-        Self::with_view(stripe, map, nodes, nodes.view(), strict)
+        Self::with_view(
+            stripe,
+            map,
+            nodes,
+            nodes.view_for_writing(),
+            avoids_degraded_disks,
+        )
     }
 
     pub(super) fn with_view(
@@ -43,7 +49,7 @@ impl<'a> UnavailableTargets<'a> {
         map: &'a ClusterMap,
         nodes: &Nodes,
         view: HealthView,
-        strict: bool,
+        avoids_degraded_disks: bool,
     ) -> Self {
         let min_tolerance_cap = if stripe.meta_group == MetaGroupId::BACKUPS {
             Tolerance::default()
@@ -52,9 +58,9 @@ impl<'a> UnavailableTargets<'a> {
         };
         Self {
             map,
-            reject_reasons: nodes.rejecting_targets(),
+            reject_reasons: nodes.rejecting_disks(),
             health: view,
-            strict,
+            avoids_degraded_disks,
             min_tolerance_cap,
         }
     }
@@ -62,28 +68,24 @@ impl<'a> UnavailableTargets<'a> {
     /// Caps the required tolerance, so that a write that started while a node was briefly silent is
     /// not rejected when the node returns.
     pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
-        self.min_tolerance_cap = self.min_tolerance_cap.lowest(min_tolerance);
+        self.min_tolerance_cap = self.min_tolerance_cap.min_with(min_tolerance);
         self
     }
 
-    pub(super) fn contains(&self, target: TargetId) -> bool {
-        self.is_full(target) || !self.is_responsive(target)
+    pub(super) fn contains(&self, disk: DiskId) -> bool {
+        self.is_full(disk) || !self.is_responsive(disk)
     }
 
-    pub(super) fn is_full(&self, target: TargetId) -> bool {
-        self.reject_reasons.get(&target) == Some(&RejectReason::Full)
+    pub(super) fn is_full(&self, disk: DiskId) -> bool {
+        self.reject_reasons.get(&disk) == Some(&RejectReason::Full)
     }
 
-    fn is_responsive(&self, target: TargetId) -> bool {
-        let Some(node) = self
-            .map
-            .node_of(target)
-            .filter(|_| self.map.is_usable(target))
-        else {
+    fn is_responsive(&self, disk: DiskId) -> bool {
+        let Some(node) = self.map.node_of(disk).filter(|_| self.map.is_usable(disk)) else {
             return false;
         };
-        if self.strict {
-            self.health.is_ready(node, target) && !self.is_out(target)
+        if self.avoids_degraded_disks {
+            self.health.is_ready(node, disk) && !self.is_out(disk)
         } else {
             self.health.is_connected(node)
         }
@@ -96,32 +98,32 @@ impl<'a> UnavailableTargets<'a> {
             .any(|reason| *reason == RejectReason::Full)
     }
 
-    fn is_out(&self, target: TargetId) -> bool {
-        self.reject_reasons.get(&target) == Some(&RejectReason::Out)
+    fn is_out(&self, disk: DiskId) -> bool {
+        self.reject_reasons.get(&disk) == Some(&RejectReason::Out)
     }
 
     /// Returns the node and disk losses that the stripe must survive when disks are full. A slow
     /// disk on a responsive node does not lower this requirement: a shard whose home disk is full
     /// cannot be moved home later, so the stripe's tolerance would stay low.
     pub(super) fn min_tolerance(&self) -> Tolerance {
-        let mut disks = self.disks_per_node(|target| self.is_responsive(target));
-        if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
-            let is_on_responsive_node = |target| {
+        let mut disk_counts = self.disks_per_node(|disk| self.is_responsive(disk));
+        if disk_counts.len() < Tolerance::NODES_FOR_ANY_FLOOR {
+            let is_on_responsive_node = |disk| {
                 self.map
-                    .node_of(target)
-                    .is_some_and(|node| disks.contains_key(&node))
+                    .node_of(disk)
+                    .is_some_and(|node| disk_counts.contains_key(&node))
             };
-            disks = self.disks_per_node(is_on_responsive_node);
+            disk_counts = self.disks_per_node(is_on_responsive_node);
         }
-        Tolerance::for_layout(&disks.into_values().collect::<Vec<_>>())
+        Tolerance::for_layout(&disk_counts.into_values().collect::<Vec<_>>())
             .floor()
-            .lowest(self.min_tolerance_cap)
+            .min_with(self.min_tolerance_cap)
     }
 
     /// Returns the maximum number of the stripe's shards on one disk.
     pub(super) fn shards_per_disk(&self) -> usize {
         if self.any_full() {
-            self.min_tolerance().shards_per_disk()
+            self.min_tolerance().max_shards_per_disk()
         } else {
             TOTAL_SHARDS
         }
@@ -130,23 +132,23 @@ impl<'a> UnavailableTargets<'a> {
     /// Counts, per node, the disks that are in service and match `predicate`. Stops at
     /// `NODES_FOR_ANY_FLOOR` nodes, since more make no difference and a cluster may have a
     /// thousand.
-    fn disks_per_node(&self, predicate: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
-        let mut disks: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for (id, target) in &self.map.targets {
-            if self.map.accepts_shards(*id) && !self.is_out(*id) && predicate(*id) {
-                *disks.entry(target.node).or_default() += 1;
+    fn disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
+        let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for (disk_id, disk) in &self.map.disks {
+            if self.map.accepts_shards(*disk_id) && !self.is_out(*disk_id) && predicate(*disk_id) {
+                *disk_counts.entry(disk.node).or_default() += 1;
             }
-            if disks.len() == Tolerance::NODES_FOR_ANY_FLOOR {
+            if disk_counts.len() == Tolerance::NODES_FOR_ANY_FLOOR {
                 break;
             }
         }
-        disks
+        disk_counts
     }
 
     /// Whether enough nodes and disks have free space for another stripe.
     pub(super) fn has_enough_space(&self) -> bool {
         let disks_with_space = || {
-            self.disks_per_node(|target| !self.contains(target))
+            self.disks_per_node(|disk| !self.contains(disk))
                 .into_values()
                 .collect::<Vec<_>>()
         };
@@ -155,58 +157,58 @@ impl<'a> UnavailableTargets<'a> {
 
     /// Returns whether a stripe on these disks meets the minimum tolerance. Each shard without a
     /// disk yet is assumed to get a node of its own.
-    pub(super) fn meets_min_tolerance(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
+    pub(super) fn meets_min_tolerance(&self, shard_disks: &[Option<DiskId>; TOTAL_SHARDS]) -> bool {
         if !self.any_full() {
             return true;
         }
-        let location = |(target, number): (&Option<TargetId>, u32)| {
-            let known = target.and_then(|target| Some((self.map.node_of(target)?, target)));
-            known.unwrap_or((NodeId(u32::MAX - number), TargetId(0)))
+        let locate_shard = |(disk, position): (&Option<DiskId>, u32)| {
+            let known_location = disk.and_then(|disk| Some((self.map.node_of(disk)?, disk)));
+            known_location.unwrap_or((NodeId(u32::MAX - position), DiskId(0)))
         };
-        let shards: Vec<_> = targets.iter().zip(0..).map(location).collect();
+        let shards: Vec<_> = shard_disks.iter().zip(0..).map(locate_shard).collect();
         Tolerance::for_shards(&shards)
-            .is_some_and(|tolerance| tolerance.covers(self.min_tolerance()))
+            .is_some_and(|tolerance| tolerance.is_at_least(self.min_tolerance()))
     }
 
     /// Builds the error for too many full disks, which lists those disks.
     pub(super) fn full_error(&self) -> FanoutError {
-        let full: Vec<TargetId> = self
+        let full_disks: Vec<DiskId> = self
             .map
-            .targets
+            .disks
             .keys()
             .copied()
             .filter(|id| self.is_full(*id))
             .collect();
-        let name = |target: &TargetId| match self.map.node_of(*target) {
-            Some(node) => format!("{target} of {node}"),
-            None => target.to_string(),
+        let describe_disk = |disk: &DiskId| match self.map.node_of(*disk) {
+            Some(node) => format!("{disk} of {node}"),
+            None => disk.to_string(),
         };
-        let mut names = full
+        let mut names = full_disks
             .iter()
             .take(LISTED_DISKS_MAX)
-            .map(name)
+            .map(describe_disk)
             .collect::<Vec<_>>()
             .join(", ");
-        if full.len() > LISTED_DISKS_MAX {
-            names += &format!(" and {} more", full.len() - LISTED_DISKS_MAX);
+        if full_disks.len() > LISTED_DISKS_MAX {
+            names += &format!(" and {} more", full_disks.len() - LISTED_DISKS_MAX);
         }
         let Tolerance { nodes, disks } = self.min_tolerance();
-        let count = |count, unit| {
+        let format_count = |count, unit| {
             if count == 1 {
                 format!("a {unit}")
             } else {
                 format!("{count} {unit}s")
             }
         };
-        let at_risk = "another object would not survive the loss of";
+        let risk_message = "another object would not survive the loss of";
         let reason = match (nodes, disks) {
             (_, 0) => "there is no space for another object".to_owned(),
-            (0, _) => format!("{at_risk} {}", count(disks, "disk")),
-            _ if nodes == disks => format!("{at_risk} {}", count(nodes, "node")),
+            (0, _) => format!("{risk_message} {}", format_count(disks, "disk")),
+            _ if nodes == disks => format!("{risk_message} {}", format_count(nodes, "node")),
             _ => format!(
-                "{at_risk} {}, or of {}",
-                count(nodes, "node"),
-                count(disks, "disk")
+                "{risk_message} {}, or of {}",
+                format_count(nodes, "node"),
+                format_count(disks, "disk")
             ),
         };
         FanoutError::Full(format!("these disks are full, and {reason}: {names}"))
@@ -216,7 +218,7 @@ impl<'a> UnavailableTargets<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, NodeState, Target, TargetState};
+    use tenfour_placement::{Disk, DiskState, Node, NodeState};
 
     #[test]
     fn returning_node_does_not_reject_write_in_progress() {
@@ -228,37 +230,39 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            for disk in 0..3 {
-                let target = Target {
+            for disk_number in 0..3 {
+                let disk = Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 };
-                map.targets.insert(TargetId(3 * id + disk), target);
+                map.disks.insert(DiskId(3 * id + disk_number), disk);
             }
         }
-        let with_nodes = |nodes: u32| UnavailableTargets {
+        let with_connected_nodes = |node_count: u32| UnavailableDisks {
             map: &map,
-            reject_reasons: [(TargetId(0), RejectReason::Full)].into(),
-            health: HealthView::all_connected(nodes),
-            strict: nodes < 7,
+            reject_reasons: [(DiskId(0), RejectReason::Full)].into(),
+            health: HealthView::all_connected(node_count),
+            avoids_degraded_disks: node_count < 7,
             min_tolerance_cap: Tolerance::MAX,
         };
         // Place the shards on nodes 0 to 5, using two non-full disks per node.
-        let targets: Vec<_> = (0..14)
-            .map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2)))
+        let shard_disks: Vec<_> = (0..14)
+            .map(|shard| Some(DiskId(3 * (shard % 6) + 1 + shard / 6 % 2)))
             .collect();
-        let targets = targets.try_into().unwrap();
-        let started = with_nodes(6);
-        assert!(started.meets_min_tolerance(&targets) && started.has_enough_space());
+        let shard_disks = shard_disks.try_into().unwrap();
+        let at_write_start = with_connected_nodes(6);
         assert!(
-            !with_nodes(7).meets_min_tolerance(&targets),
+            at_write_start.meets_min_tolerance(&shard_disks) && at_write_start.has_enough_space()
+        );
+        assert!(
+            !with_connected_nodes(7).meets_min_tolerance(&shard_disks),
             "a new stripe must be spread over all seven nodes"
         );
         assert!(
-            with_nodes(7)
-                .cap_tolerance(started.min_tolerance())
-                .meets_min_tolerance(&targets)
+            with_connected_nodes(7)
+                .cap_tolerance(at_write_start.min_tolerance())
+                .meets_min_tolerance(&shard_disks)
         );
     }
 }

@@ -2,7 +2,7 @@
 //! disks, and reserves all 14 staging slots at once.
 
 use super::FanoutError;
-use super::availability::UnavailableTargets;
+use super::availability::UnavailableDisks;
 use crate::nodes::{Credit, DiskFill};
 use crate::shared::Shared;
 use std::pin::pin;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::Scaled;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{GroupId, NodeId, ShardIndex, StripeId, TargetId};
+use tenfour_types::{DiskId, NodeId, PlacementGroupId, ShardIndex, StripeId};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of placement groups tried in search of a group whose 14 nodes are responsive.
@@ -69,9 +69,9 @@ pub(super) async fn reserve(
 /// A placement group, the disks that it assigns to the shards (`home_disks`), and the disks that
 /// the shards are first written to (`initial_disks`).
 pub(super) struct Placement {
-    pub(super) group: GroupId,
-    pub(super) home: [TargetId; TOTAL_SHARDS],
-    pub(super) initial: [TargetId; TOTAL_SHARDS],
+    pub(super) group: PlacementGroupId,
+    pub(super) home_disks: [DiskId; TOTAL_SHARDS],
+    pub(super) initial_disks: [DiskId; TOTAL_SHARDS],
 }
 
 impl Placement {
@@ -86,25 +86,29 @@ impl Placement {
         let seed = rand::random();
         let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
-            for strict in [true, false] {
-                let unavailable = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
-                let (fill, max_per_disk) = (shared.nodes.fill(), unavailable.shards_per_disk());
+            for avoids_degraded_disks in [true, false] {
+                let unavailable_disks =
+                    UnavailableDisks::current(stripe, map, &shared.nodes, avoids_degraded_disks);
+                let (disk_fill, max_per_disk) = (
+                    shared.nodes.disk_fill(),
+                    unavailable_disks.shards_per_disk(),
+                );
                 let placement = Self::best_candidate(
                     map,
-                    |target| unavailable.contains(target),
-                    &fill,
+                    |disk| unavailable_disks.contains(disk),
+                    &disk_fill,
                     max_per_disk,
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
-                    unavailable.meets_min_tolerance(&placement.initial.map(Some))
+                    unavailable_disks.meets_min_tolerance(&placement.initial_disks.map(Some))
                 }) {
-                    return Ok((placement, unavailable.min_tolerance()));
+                    return Ok((placement, unavailable_disks.min_tolerance()));
                 }
             }
-            let unavailable = UnavailableTargets::current(stripe, map, &shared.nodes, false);
-            if !unavailable.has_enough_space() {
-                return Err(unavailable.full_error());
+            let unavailable_disks = UnavailableDisks::current(stripe, map, &shared.nodes, false);
+            if !unavailable_disks.has_enough_space() {
+                return Err(unavailable_disks.full_error());
             }
             if Instant::now() >= deadline {
                 return Err(FanoutError::Unavailable(
@@ -119,78 +123,86 @@ impl Placement {
     /// breaking ties in favour of less full disks. No disk gets more than `max_per_disk` shards.
     fn best_candidate(
         map: &ClusterMap,
-        is_unavailable: impl Fn(TargetId) -> bool,
-        fill: &DiskFill,
+        is_unavailable: impl Fn(DiskId) -> bool,
+        disk_fill: &DiskFill,
         max_per_disk: usize,
         seed: u64,
     ) -> Option<Self> {
-        let mut best: Option<(GroupId, Vec<ShardIndex>, u64)> = None;
+        let mut best_group: Option<(PlacementGroupId, Vec<ShardIndex>, u64)> = None;
         for attempt in 0..FULLER_GROUPS_TRIED_MAX {
             if attempt >= GROUPS_TRIED_MAX
-                && best
+                && best_group
                     .as_ref()
                     .is_none_or(|(_, unavailable, _)| !unavailable.is_empty())
             {
                 break;
             }
             let group = map.choose_group(seed.wrapping_add(attempt))?;
-            let row = map.row(group)?;
-            let unavailable: Vec<_> = ShardIndex::all()
-                .filter(|index| is_unavailable(row.slot(*index).target))
+            let row = map.placement_group(group)?;
+            let unavailable_shards: Vec<_> = ShardIndex::all()
+                .filter(|index| is_unavailable(row.slot(*index).disk))
                 .collect();
-            let excess = row.slots.iter().map(|slot| fill.excess(slot.target)).sum();
-            let is_best = unavailable.is_empty() && excess == 0;
-            if best
+            let excess_fill = row
+                .slots
+                .iter()
+                .map(|slot| disk_fill.excess_units(slot.disk))
+                .sum();
+            let is_ideal = unavailable_shards.is_empty() && excess_fill == 0;
+            if best_group
                 .as_ref()
                 .is_none_or(|(_, best_unavailable, best_excess)| {
-                    (unavailable.len(), excess) < (best_unavailable.len(), *best_excess)
+                    (unavailable_shards.len(), excess_fill) < (best_unavailable.len(), *best_excess)
                 })
             {
-                best = Some((group, unavailable, excess));
+                best_group = Some((group, unavailable_shards, excess_fill));
             }
-            if is_best {
+            if is_ideal {
                 break;
             }
         }
-        let (group, mut unavailable, _) = best?;
-        let home = map.row(group)?.slots.each_ref().map(|slot| slot.target);
-        let mut initial = home;
-        let crowded = map.overcrowded_shards(&home, |target| !is_unavailable(target));
-        unavailable.extend(
-            crowded
+        let (group, mut displaced_shards, _) = best_group?;
+        let home_disks = map
+            .placement_group(group)?
+            .slots
+            .each_ref()
+            .map(|slot| slot.disk);
+        let mut initial_disks = home_disks;
+        let overcrowded_shards = map.overcrowded_shards(&home_disks, |disk| !is_unavailable(disk));
+        displaced_shards.extend(
+            overcrowded_shards
                 .into_iter()
-                .filter(|index| !is_unavailable(home[index.get()])),
+                .filter(|index| !is_unavailable(home_disks[index.get()])),
         );
-        let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
-        let is_at_limit = |placed: &[TargetId], target| {
-            placed.iter().filter(|other| **other == target).count() >= max_per_disk
+        let mut used_disks: Vec<DiskId> = Vec::with_capacity(TOTAL_SHARDS);
+        let is_at_limit = |used_disks: &[DiskId], disk| {
+            used_disks.iter().filter(|other| **other == disk).count() >= max_per_disk
         };
-        for (index, target) in ShardIndex::all().zip(home) {
-            match unavailable.contains(&index) {
+        for (index, disk) in ShardIndex::all().zip(home_disks) {
+            match displaced_shards.contains(&index) {
                 true => {}
-                false if is_at_limit(&placed, target) => unavailable.push(index),
-                false => placed.push(target),
+                false if is_at_limit(&used_disks, disk) => displaced_shards.push(index),
+                false => used_disks.push(disk),
             }
         }
-        for index in unavailable {
-            let free_space = |target| {
-                if is_unavailable(target) || is_at_limit(&placed, target) {
+        for index in displaced_shards {
+            let free_space = |disk| {
+                if is_unavailable(disk) || is_at_limit(&used_disks, disk) {
                     0
                 } else {
-                    fill.free(target)
+                    disk_fill.free_units(disk)
                 }
             };
-            let (_, target) = map
-                .substitutes(&placed, &[index], free_space, seed)?
+            let (_, disk) = map
+                .substitutes(&used_disks, &[index], free_space, seed)?
                 .first()
                 .copied()?;
-            initial[index.get()] = target;
-            placed.push(target);
+            initial_disks[index.get()] = disk;
+            used_disks.push(disk);
         }
         Some(Self {
             group,
-            home,
-            initial,
+            home_disks,
+            initial_disks,
         })
     }
 
@@ -203,40 +215,49 @@ impl Placement {
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
         let (nodes, credits) = (&shared.nodes, shared.nodes.credits());
-        let mut requested: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
+        let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
         let mut has_slot = [false; TOTAL_SHARDS];
-        for (target, has_slot) in self.initial.iter().zip(&mut has_slot) {
-            let node = map.node_of(*target)?;
-            let earlier_shards = requested.iter().filter(|other| **other == node).count();
+        for (disk, has_slot) in self.initial_disks.iter().zip(&mut has_slot) {
+            let node = map.node_of(*disk)?;
+            let earlier_shards = requested_nodes
+                .iter()
+                .filter(|other| **other == node)
+                .count();
             // Usually this is the node's first shard, which needs no lookup of the slot count.
             *has_slot = earlier_shards == 0 || earlier_shards < credits.slot_count(node);
             if *has_slot {
-                requested.push(node);
+                requested_nodes.push(node);
             }
         }
-        let mut acquiring = pin!(credits.acquire_all(&requested));
-        let acquired = loop {
+        let mut acquire_future = pin!(credits.acquire_all(&requested_nodes));
+        let acquired_credits = loop {
             let max_wait = nodes.store_hedge_delay().max(HEALTH_CHECK_INTERVAL);
-            match timeout(max_wait, &mut acquiring).await {
-                Ok(acquired) => break acquired.ok()?,
+            match timeout(max_wait, &mut acquire_future).await {
+                Ok(result) => break result.ok()?,
                 Err(_) if Instant::now() >= deadline => return None,
                 Err(_) => {
-                    let view = nodes.view();
-                    let is_ready = |target| {
-                        map.node_of(target)
-                            .is_some_and(|node| view.is_ready(node, target))
+                    let health_view = nodes.view_for_writing();
+                    let is_ready = |disk| {
+                        map.node_of(disk)
+                            .is_some_and(|node| health_view.is_ready(node, disk))
                     };
-                    if !self.initial.iter().copied().all(is_ready) {
+                    if !self.initial_disks.iter().copied().all(is_ready) {
                         return None;
                     }
                 }
             }
         };
-        let mut acquired = acquired.into_iter();
+        let mut acquired_credits = acquired_credits.into_iter();
         Some(
             has_slot
                 .into_iter()
-                .map(|has_slot| if has_slot { acquired.next() } else { None })
+                .map(|has_slot| {
+                    if has_slot {
+                        acquired_credits.next()
+                    } else {
+                        None
+                    }
+                })
                 .collect(),
         )
     }
@@ -255,41 +276,46 @@ fn no_placement_reason(map: &ClusterMap) -> &'static str {
 mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
-    use tenfour_placement::{Node, NodeState, Target, TargetState, free_capacity, plan};
-    use tenfour_types::shard_service::TargetStatus;
+    use tenfour_placement::{Disk, DiskState, Node, NodeState, free_capacity, plan};
+    use tenfour_types::shard_service::DiskStatus;
 
     /// Places stripes until disks fill up, and returns how many were spread over 14 nodes.
     fn count_wide_stripes(
         map: &ClusterMap,
-        capacity: impl Fn(TargetId) -> u64,
+        capacity: impl Fn(DiskId) -> u64,
         tracks_fill: bool,
     ) -> u64 {
-        let mut used: BTreeMap<TargetId, u64> =
-            map.targets.keys().map(|target| (*target, 0)).collect();
-        let mut fill = DiskFill::default();
-        for number in 0.. {
-            let is_full = |target: TargetId| used[&target] >= capacity(target);
-            let placement =
-                Placement::best_candidate(map, is_full, &fill, TOTAL_SHARDS, hash_number(number))
-                    .unwrap();
+        let mut used_bytes: BTreeMap<DiskId, u64> =
+            map.disks.keys().map(|disk| (*disk, 0)).collect();
+        let mut disk_fill = DiskFill::default();
+        for stripe_count in 0.. {
+            let is_full = |disk: DiskId| used_bytes[&disk] >= capacity(disk);
+            let placement = Placement::best_candidate(
+                map,
+                is_full,
+                &disk_fill,
+                TOTAL_SHARDS,
+                hash_number(stripe_count),
+            )
+            .unwrap();
             let nodes: BTreeSet<_> = placement
-                .initial
+                .initial_disks
                 .iter()
-                .map(|target| map.node_of(*target))
+                .map(|disk| map.node_of(*disk))
                 .collect();
             if nodes.len() < TOTAL_SHARDS {
-                return number;
+                return stripe_count;
             }
             placement
-                .initial
+                .initial_disks
                 .iter()
-                .for_each(|target| *used.get_mut(target).unwrap() += 1);
-            if tracks_fill && number % 50 == 0 {
-                let statuses: Vec<_> = used
+                .for_each(|disk| *used_bytes.get_mut(disk).unwrap() += 1);
+            if tracks_fill && stripe_count % 50 == 0 {
+                let statuses: Vec<_> = used_bytes
                     .iter()
-                    .map(|(id, used)| target_status(*id, *used, capacity(*id)))
+                    .map(|(id, used_bytes)| disk_status(*id, *used_bytes, capacity(*id)))
                     .collect();
-                fill = DiskFill::from_statuses(statuses.iter());
+                disk_fill = DiskFill::from_statuses(statuses.iter());
             }
         }
         unreachable!("some disk must eventually fill up")
@@ -299,9 +325,9 @@ mod tests {
         number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    fn target_status(target: TargetId, used_bytes: u64, capacity_bytes: u64) -> TargetStatus {
-        TargetStatus {
-            target,
+    fn disk_status(disk: DiskId, used_bytes: u64, capacity_bytes: u64) -> DiskStatus {
+        DiskStatus {
+            disk,
             healthy: true,
             shards: 0,
             used_bytes,
@@ -311,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn unequal_disks_keep_stripes_wide_as_long_as_possible() {
+    fn stripes_span_14_nodes_as_long_as_possible_on_unequal_disks() {
         let mut map = ClusterMap::default();
         for id in 0..20 {
             let node = Node {
@@ -320,25 +346,25 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
         map.groups = plan(&map, 256);
         // Both disk sizes have the same weight in the placement groups.
-        let capacity = |target: TargetId| if target.0 < 10 { 1000 } else { 1900 };
-        let free: Vec<u64> = map.targets.keys().map(|target| capacity(*target)).collect();
-        let optimum = free_capacity(&free).full_tolerance_bytes / TOTAL_SHARDS as u64;
-        let [untracked, tracked] =
+        let capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
+        let free_bytes: Vec<u64> = map.disks.keys().map(|disk| capacity(*disk)).collect();
+        let optimum = free_capacity(&free_bytes).full_tolerance_bytes / TOTAL_SHARDS as u64;
+        let [untracked_count, tracked_count] =
             [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
         assert!(
-            tracked > optimum * 9 / 10 && tracked <= optimum,
-            "{tracked} of {optimum} wide stripes with fill tracking, {untracked} without"
+            tracked_count > optimum * 9 / 10 && tracked_count <= optimum,
+            "{tracked_count} of {optimum} wide stripes with fill tracking, {untracked_count} without"
         );
     }
 

@@ -1,186 +1,193 @@
 //! Chooses substitute disks during a fan-out, for shards whose disk has failed, is slow or is full.
 
-use super::availability::UnavailableTargets;
+use super::availability::UnavailableDisks;
 use super::{Fanout, FanoutError};
 use crate::nodes::RejectReason;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{ShardIndex, TargetId};
+use tenfour_types::{DiskId, ShardIndex};
 
 impl Fanout<'_> {
-    fn unavailable_targets(&self, strict: bool) -> UnavailableTargets<'_> {
-        UnavailableTargets::current(self.stripe.id(), &self.map, &self.shared.nodes, strict)
-            .cap_tolerance(self.min_tolerance)
+    fn unavailable_disks(&self, avoids_degraded_disks: bool) -> UnavailableDisks<'_> {
+        UnavailableDisks::current(
+            self.stripe.id(),
+            &self.map,
+            &self.shared.nodes,
+            avoids_degraded_disks,
+        )
+        .cap_tolerance(self.min_tolerance)
     }
 
     /// If the shard is listed in `shards_to_retry_at_home`, removes it from that list and returns
     /// its home disk, provided that the disk is available.
-    pub(super) fn take_home_target(&mut self, index: ShardIndex) -> Option<TargetId> {
+    pub(super) fn take_home_disk(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
-            .retry_at_home
+            .shards_to_retry_at_home
             .iter()
-            .position(|moved| *moved == index)?;
-        self.retry_at_home.swap_remove(position);
-        let home = self.placement.home[index.get()];
-        if self.unavailable_targets(true).contains(home) {
+            .position(|shard| *shard == index)?;
+        self.shards_to_retry_at_home.swap_remove(position);
+        let home_disk = self.placement.home_disks[index.get()];
+        if self.unavailable_disks(true).contains(home_disk) {
             return None;
         }
-        self.placement.initial[index.get()] = home;
-        Some(home)
+        self.placement.initial_disks[index.get()] = home_disk;
+        Some(home_disk)
     }
 
     /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive
     /// disk not yet tried for this shard, then any responsive disk, then a slow disk. Returns
     /// `None` if full disks would leave the stripe below its minimum tolerance.
-    pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<TargetId> {
+    pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<DiskId> {
         let nodes = &self.shared.nodes;
-        let slow_or_unavailable = UnavailableTargets::with_view(
+        let slow_or_unavailable_disks = UnavailableDisks::with_view(
             self.stripe.id(),
             &self.map,
             nodes,
             nodes.view_while_writing(),
             true,
         );
-        let unavailable = self.unavailable_targets(false);
-        let tried = self
+        let unavailable_disks = self.unavailable_disks(false);
+        let shard_attempts = self
             .attempts
             .iter()
             .filter(|attempt| attempt.index == index);
-        let tried: Vec<TargetId> = tried.map(|attempt| attempt.target).collect();
-        let (other_targets, fill, seed) = (
-            self.other_shard_targets(index, &unavailable),
-            nodes.fill(),
+        let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
+        let (other_disks, disk_fill, seed) = (
+            self.other_shard_disks(index, &unavailable_disks),
+            nodes.disk_fill(),
             rand::random(),
         );
-        let mut targets = self.expected_targets();
-        targets[index.get()] = None;
-        let max_per_disk = unavailable.shards_per_disk();
-        let is_at_limit = move |target| {
-            targets
+        let mut shard_disks = self.expected_disks();
+        shard_disks[index.get()] = None;
+        let max_per_disk = unavailable_disks.shards_per_disk();
+        let is_at_limit = move |disk| {
+            shard_disks
                 .iter()
-                .filter(|other| **other == Some(target))
+                .filter(|other| **other == Some(disk))
                 .count()
                 >= max_per_disk
         };
         let fallback_tiers = [
-            (&slow_or_unavailable, &tried[..]),
-            (&slow_or_unavailable, &[]),
-            (&unavailable, &[]),
+            (&slow_or_unavailable_disks, &tried_disks[..]),
+            (&slow_or_unavailable_disks, &[]),
+            (&unavailable_disks, &[]),
         ];
         fallback_tiers
             .into_iter()
-            .filter(|_| unavailable.has_enough_space())
-            .find_map(|(excluded, tried)| {
-                let is_rejected = |target| {
-                    excluded.contains(target)
-                        || tried.contains(&target)
-                        || self.failed_targets.contains(&target)
+            .filter(|_| unavailable_disks.has_enough_space())
+            .find_map(|(excluded_disks, tried_disks)| {
+                let is_excluded = |disk| {
+                    excluded_disks.contains(disk)
+                        || tried_disks.contains(&disk)
+                        || self.failed_disks.contains(&disk)
                 };
-                let free_space = |target| {
-                    if is_rejected(target) || is_at_limit(target) {
+                let free_space = |disk| {
+                    if is_excluded(disk) || is_at_limit(disk) {
                         0
                     } else {
-                        fill.free(target)
+                        disk_fill.free_units(disk)
                     }
                 };
-                let (_, chosen) = self
+                let (_, substitute) = self
                     .map
-                    .substitutes(&other_targets, &[index], free_space, seed)?
+                    .substitutes(&other_disks, &[index], free_space, seed)?
                     .first()
                     .copied()?;
-                targets[index.get()] = Some(chosen);
-                unavailable.meets_min_tolerance(&targets).then_some(chosen)
+                shard_disks[index.get()] = Some(substitute);
+                unavailable_disks
+                    .meets_min_tolerance(&shard_disks)
+                    .then_some(substitute)
             })
     }
 
     /// Counts the write attempts for a shard. Attempts on full disks are not counted, since each
     /// full disk is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
-        let rejecting = self.shared.nodes.rejecting_targets();
-        let is_counted = |target| rejecting.get(&target) != Some(&RejectReason::Full);
+        let reject_reasons = self.shared.nodes.rejecting_disks();
+        let is_counted = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
         self.attempts
             .iter()
-            .filter(|attempt| attempt.index == index && is_counted(attempt.target))
+            .filter(|attempt| attempt.index == index && is_counted(attempt.disk))
             .count()
     }
 
     /// Returns the disks that hold or may receive the stripe's other shards. Includes disks that
     /// failed for a reason other than being full, so that their nodes are avoided.
-    fn other_shard_targets(
+    fn other_shard_disks(
         &self,
         index: ShardIndex,
-        unavailable: &UnavailableTargets<'_>,
-    ) -> Vec<TargetId> {
+        unavailable_disks: &UnavailableDisks<'_>,
+    ) -> Vec<DiskId> {
         let is_pending =
-            |other: &ShardIndex| *other != index && self.durable[other.get()].is_none();
-        let durable = self.durable.iter().flatten().map(|(target, _)| *target);
-        let standby = self.standby.iter().flatten().map(|(target, _)| *target);
-        let pending = self
+            |other: &ShardIndex| *other != index && self.durable_copies[other.get()].is_none();
+        let durable_disks = self.durable_copies.iter().flatten().map(|(disk, _)| *disk);
+        let standby_disks = self.standby_copies.iter().flatten().map(|(disk, _)| *disk);
+        let pending_attempts = self
             .attempts
             .iter()
-            .filter(|attempt| !attempt.finished && is_pending(&attempt.index));
-        let failed = self
-            .failed_targets
+            .filter(|attempt| !attempt.is_finished && is_pending(&attempt.index));
+        let failed_disks = self
+            .failed_disks
             .iter()
             .copied()
-            .filter(|target| !unavailable.is_full(*target));
-        durable
-            .chain(standby)
-            .chain(pending.map(|attempt| attempt.target))
-            .chain(failed)
+            .filter(|disk| !unavailable_disks.is_full(*disk));
+        durable_disks
+            .chain(standby_disks)
+            .chain(pending_attempts.map(|attempt| attempt.disk))
+            .chain(failed_disks)
             .collect()
     }
 
     /// Returns the disk on which each shard is durable, or is expected to be stored.
-    fn expected_targets(&self) -> [Option<TargetId>; TOTAL_SHARDS] {
-        let mut targets = [None; TOTAL_SHARDS];
-        for attempt in self.attempts.iter().filter(|attempt| !attempt.finished) {
-            targets[attempt.index.get()] = Some(attempt.target);
+    fn expected_disks(&self) -> [Option<DiskId>; TOTAL_SHARDS] {
+        let mut shard_disks = [None; TOTAL_SHARDS];
+        for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {
+            shard_disks[attempt.index.get()] = Some(attempt.disk);
         }
-        for (expected, holders) in targets
+        for (expected_disk, holders) in shard_disks
             .iter_mut()
-            .zip(self.standby.iter().zip(&self.durable))
+            .zip(self.standby_copies.iter().zip(&self.durable_copies))
         {
-            let (standby, durable) = holders;
-            *expected = durable
+            let (standby_copy, durable_copy) = holders;
+            *expected_disk = durable_copy
                 .as_ref()
-                .or(standby.as_ref())
-                .map(|(target, _)| *target)
-                .or(*expected);
+                .or(standby_copy.as_ref())
+                .map(|(disk, _)| *disk)
+                .or(*expected_disk);
         }
-        targets
+        shard_disks
     }
 
     /// Checks the final spread. When disks are full, hedged writes may have left the stripe on too
     /// few nodes or disks.
     pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
-        if self.shared.nodes.rejecting_targets().is_empty() {
+        if self.shared.nodes.rejecting_disks().is_empty() {
             return Ok(());
         }
-        let unavailable = self.unavailable_targets(false);
-        if unavailable.meets_min_tolerance(&self.expected_targets()) {
+        let unavailable_disks = self.unavailable_disks(false);
+        if unavailable_disks.meets_min_tolerance(&self.expected_disks()) {
             return Ok(());
         }
-        if !unavailable.has_enough_space() {
-            return Err(unavailable.full_error());
+        if !unavailable_disks.has_enough_space() {
+            return Err(unavailable_disks.full_error());
         }
         Err(FanoutError::Unavailable(
             "failed to spread the shards over enough nodes: some nodes were too slow".to_owned(),
         ))
     }
 
-    pub(super) fn no_targets_error(&self) -> FanoutError {
-        let unavailable = self.unavailable_targets(false);
-        if unavailable.has_enough_space() {
+    pub(super) fn no_disks_error(&self) -> FanoutError {
+        let unavailable_disks = self.unavailable_disks(false);
+        if unavailable_disks.has_enough_space() {
             self.timeout_error()
         } else {
-            unavailable.full_error()
+            unavailable_disks.full_error()
         }
     }
 
     pub(super) fn timeout_error(&self) -> FanoutError {
-        let durable = self.durable.iter().flatten().count();
+        let durable_count = self.durable_copies.iter().flatten().count();
         FanoutError::Unavailable(format!(
-            "only {durable} of {TOTAL_SHARDS} shards are durable, and no other disk is responding"
+            "only {durable_count} of {TOTAL_SHARDS} shards are durable, and no other disk is responding"
         ))
     }
 }

@@ -8,11 +8,11 @@
 use super::{Gather, GatherError};
 use crate::nodes::NodeError;
 use std::time::Duration;
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_placement::NodeState;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{Epoch, Scaled, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Epoch, Scaled, ShardIndex};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// How long unavailable shards are retried. Broken connections are re-established within a second.
@@ -23,7 +23,7 @@ const RETRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration:
 /// A holder that failed to supply a shard.
 pub(super) struct FailedHolder {
     pub(super) index: ShardIndex,
-    pub(super) target: TargetId,
+    pub(super) disk: DiskId,
     pub(super) reason: NodeError,
 }
 
@@ -53,13 +53,13 @@ impl Gather {
         for index in ShardIndex::all() {
             let holder = self.next_holder(index);
             let shard = &mut self.shards[index.get()];
-            shard.failed = holder.is_none();
-            shard.late |= holder.is_some_and(|(_, is_ready)| !is_ready);
+            shard.is_failed = holder.is_none();
+            shard.is_late |= holder.is_some_and(|(_, is_ready)| !is_ready);
         }
     }
 
     /// Returns the next disk to fetch a shard from, and whether that disk is ready.
-    pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(TargetId, bool)> {
+    pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(DiskId, bool)> {
         if self.excluded_parity.contains(&index) {
             return None;
         }
@@ -68,39 +68,40 @@ impl Gather {
             .holders(&self.row, index)
             .chain(self.repaired_home(index));
         holders
-            .filter(|target| !self.has_failed(index, *target))
-            .find_map(|target| {
+            .filter(|disk| !self.has_failed(index, *disk))
+            .find_map(|disk| {
                 let node = self
                     .map
-                    .node_of(target)
+                    .node_of(disk)
                     .filter(|node| self.health_view.is_connected(*node))?;
                 Some((
-                    target,
-                    self.health_view.is_ready(node, target) && !self.map.is_lost(target),
+                    disk,
+                    self.health_view.is_ready(node, disk) && !self.map.is_lost(disk),
                 ))
             })
     }
 
     /// Returns the shard's home disk if its override disk has no copy: repair may have moved the
     /// shard home since the row was read.
-    fn repaired_home(&self, index: ShardIndex) -> Option<TargetId> {
+    fn repaired_home(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
-            .filter(|override_target| self.lacks_copy(index, *override_target))?;
+            .filter(|override_disk| self.lacks_copy(index, *override_disk))?;
         self.map.home(&self.row, index)
     }
 
     /// Returns whether the disk has reported that it has no good copy.
-    fn lacks_copy(&self, index: ShardIndex, target: TargetId) -> bool {
-        self.failed_holders
-            .iter()
-            .any(|failed| (failed.index, failed.target) == (index, target) && failed.is_permanent())
+    fn lacks_copy(&self, index: ShardIndex, disk: DiskId) -> bool {
+        self.failed_holders.iter().any(|failed_holder| {
+            (failed_holder.index, failed_holder.disk) == (index, disk)
+                && failed_holder.is_permanent()
+        })
     }
 
-    fn has_failed(&self, index: ShardIndex, target: TargetId) -> bool {
+    fn has_failed(&self, index: ShardIndex, disk: DiskId) -> bool {
         self.failed_holders
             .iter()
-            .any(|failed| (failed.index, failed.target) == (index, target))
+            .any(|failed_holder| (failed_holder.index, failed_holder.disk) == (index, disk))
     }
 
     /// Returns whether repair has yet to move this shard home, or may have done so since the row
@@ -109,7 +110,7 @@ impl Gather {
         self.row.override_for(index).is_some()
             || self
                 .map
-                .row(self.row.group)
+                .placement_group(self.row.group)
                 .is_some_and(|row| !row.slot(index).sources.is_empty())
     }
 
@@ -124,11 +125,11 @@ impl Gather {
             .holders(&self.row, index)
             .chain(self.repaired_home(index));
         holders
-            .filter(|target| !self.lacks_copy(index, *target))
-            .any(|target| {
+            .filter(|disk| !self.lacks_copy(index, *disk))
+            .any(|disk| {
                 let node = self
                     .map
-                    .node_of(target)
+                    .node_of(disk)
                     .and_then(|node| self.map.nodes.get(&node));
                 node.is_some_and(|node| node.state == NodeState::Up)
             })
@@ -146,7 +147,7 @@ impl Gather {
             }
         } else {
             let reachable_shards = ShardIndex::all()
-                .filter(|index| !self.shards[index.get()].failed || self.may_recover(*index))
+                .filter(|index| !self.shards[index.get()].is_failed || self.may_recover(*index))
                 .count();
             if reachable_shards < DATA_SHARDS || Instant::now() >= retry_deadline {
                 return false;
@@ -188,7 +189,7 @@ impl Gather {
     /// Fetches a newer map after a node reported that a shard has moved since `stale_epoch`. Waits
     /// no longer than the hedge delay, since the shard can be reconstructed instead.
     pub(super) async fn refresh_map(&mut self, stale_epoch: Epoch) {
-        count(&self.shared.counters.stale_views);
+        increment(&self.shared.counters.stale_map_rejections);
         if self.map.epoch > stale_epoch {
             return;
         }
@@ -211,30 +212,32 @@ impl Gather {
             .collect();
         let stripe = self.row.id;
         tracing::warn!(%stripe, reasons = reasons.join("; "), "failed to read a stripe");
-        let available = self.shards.iter().filter(|shard| !shard.failed).count();
-        GatherError::Unavailable(format!("{stripe:?}: only {available} shards are available"))
+        let available_count = self.shards.iter().filter(|shard| !shard.is_failed).count();
+        GatherError::Unavailable(format!(
+            "{stripe:?}: only {available_count} shards are available"
+        ))
     }
 
     /// Explains why a shard is missing. Returns `None` if it is neither failed nor late.
     fn missing_reason(&self, index: ShardIndex) -> Option<String> {
         let shard = &self.shards[index.get()];
-        if !shard.failed {
-            return shard.late.then(|| "no response yet".to_owned());
+        if !shard.is_failed {
+            return shard.is_late.then(|| "no response yet".to_owned());
         }
         if self.excluded_parity.contains(&index) {
             return Some("excluded because reconstruction from it failed verification".to_owned());
         }
-        if let Some(FailedHolder { target, reason, .. }) = self
+        if let Some(FailedHolder { disk, reason, .. }) = self
             .failed_holders
             .iter()
-            .rfind(|failed| failed.index == index)
+            .rfind(|failed_holder| failed_holder.index == index)
         {
-            return Some(format!("disk {target}: {reason}"));
+            return Some(format!("disk {disk}: {reason}"));
         }
         let node = self
             .map
             .holders(&self.row, index)
-            .find_map(|target| self.map.node_of(target));
+            .find_map(|disk| self.map.node_of(disk));
         Some(node.map_or_else(
             || "no node holds it".to_owned(),
             |node| format!("node {node} is not connected"),
@@ -244,37 +247,37 @@ impl Gather {
     pub(super) fn handle_fetch_failure(
         &mut self,
         index: ShardIndex,
-        target: TargetId,
+        disk: DiskId,
         failure: NodeError,
     ) {
         if let NodeError::Rejected(
-            error @ (ShardError::Damaged | ShardError::NotFound | ShardError::UnknownTarget),
+            error @ (ShardError::Damaged | ShardError::NotFound | ShardError::UnknownDisk),
         ) = failure
             && !(self.is_moving(index) && error != ShardError::Damaged)
         {
-            count(&self.shared.counters.bad_shards);
+            increment(&self.shared.counters.bad_shards);
             tracing::warn!(
                 stripe = %self.row.id,
                 %index,
-                %target,
+                target = %disk,
                 %error,
                 "bad shard; reading from other shards until it is repaired"
             );
         }
         self.mark_failed(FailedHolder {
             index,
-            target,
+            disk,
             reason: failure,
         });
     }
 
     /// Records a failed holder. The shard falls back to its next holder, or is marked as failed.
-    pub(super) fn mark_failed(&mut self, failed: FailedHolder) {
-        let index = failed.index;
-        self.failed_holders.push(failed);
+    pub(super) fn mark_failed(&mut self, failed_holder: FailedHolder) {
+        let index = failed_holder.index;
+        self.failed_holders.push(failed_holder);
         let holder = self.next_holder(index);
         let shard = &mut self.shards[index.get()];
-        shard.failed = holder.is_none();
-        shard.late = holder.is_some_and(|(_, is_ready)| !is_ready);
+        shard.is_failed = holder.is_none();
+        shard.is_late = holder.is_some_and(|(_, is_ready)| !is_ready);
     }
 }

@@ -21,34 +21,36 @@ pub(super) struct ShardRange {
 #[derive(Clone, Default, Debug)]
 pub(super) struct ShardState {
     /// Ranges of verified blocks, one per completed fetch.
-    pub(super) received: Vec<Range<usize>>,
+    pub(super) received_ranges: Vec<Range<usize>>,
     /// Blocks that were requested and have not arrived.
-    pub(super) in_flight: Option<Range<usize>>,
+    pub(super) in_flight_range: Option<Range<usize>>,
     /// The shard is missing or damaged, or has no reachable holder.
-    pub(super) failed: bool,
+    pub(super) is_failed: bool,
     /// The shard is overdue: it is used if it arrives, but not waited for.
-    pub(super) late: bool,
+    pub(super) is_late: bool,
 }
 
 impl ShardState {
     /// Forgets the received and in-flight blocks, but keeps the `is_failed` and `is_late` flags.
     pub(super) fn clear_blocks(&mut self) {
-        self.received.clear();
-        self.in_flight = None;
+        self.received_ranges.clear();
+        self.in_flight_range = None;
     }
 
-    pub(super) fn holds(&self, range: &Range<usize>) -> bool {
-        self.received.iter().any(|held| covers(held, range))
+    pub(super) fn has_blocks(&self, range: &Range<usize>) -> bool {
+        self.received_ranges
+            .iter()
+            .any(|received_range| covers(received_range, range))
     }
 
     fn is_in_flight(&self, range: &Range<usize>) -> bool {
-        self.in_flight
+        self.in_flight_range
             .as_ref()
-            .is_some_and(|expected| covers(expected, range))
+            .is_some_and(|in_flight_range| covers(in_flight_range, range))
     }
 
     fn is_lost(&self) -> bool {
-        self.failed || self.late
+        self.is_failed || self.is_late
     }
 }
 
@@ -61,18 +63,18 @@ pub(super) enum FetchPlan {
 }
 
 /// Maps a range of a stripe's data to ranges of its data shards.
-pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
-    let to_shard_range = |touched: tenfour_erasure::geometry::ShardRange| {
-        let is_whole = touched.within == (0..geometry.shard_data(touched.shard).len());
-        let covered = if is_whole {
+pub(super) fn needed_ranges(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
+    let to_shard_range = |shard_span: tenfour_erasure::geometry::ShardRange| {
+        let is_whole = shard_span.within == (0..geometry.shard_data(shard_span.shard).len());
+        let byte_range = if is_whole {
             0..geometry.shard_bytes
         } else {
-            touched.within.clone()
+            shard_span.within.clone()
         };
-        let blocks = whole_blocks(covered, geometry.shard_bytes);
+        let blocks = whole_blocks(byte_range, geometry.shard_bytes);
         Some(ShardRange {
-            index: ShardIndex::new(touched.shard)?,
-            payload_range: touched.within,
+            index: ShardIndex::new(shard_span.shard)?,
+            payload_range: shard_span.within,
             blocks,
         })
     };
@@ -85,11 +87,18 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 
 /// Returns whether all needed blocks have been received or can be reconstructed from the received
 /// ones.
-pub(super) fn has_enough_shards(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
-    match blocks_to_rebuild(needs, shards) {
+pub(super) fn has_enough_shards(
+    shard_ranges: &[ShardRange],
+    shards: &[ShardState; TOTAL_SHARDS],
+) -> bool {
+    match blocks_to_rebuild(shard_ranges, shards) {
         None => true,
         Some((range, _)) => {
-            shards.iter().filter(|shard| shard.holds(&range)).count() >= DATA_SHARDS
+            shards
+                .iter()
+                .filter(|shard| shard.has_blocks(&range))
+                .count()
+                >= DATA_SHARDS
         }
     }
 }
@@ -97,26 +106,27 @@ pub(super) fn has_enough_shards(needs: &[ShardRange], shards: &[ShardState; TOTA
 /// Returns the block range to reconstruct and the shards that lack it, or `None` if no needed shard
 /// is missing.
 pub(super) fn blocks_to_rebuild(
-    needs: &[ShardRange],
+    shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
     covering_range(
-        needs
+        shard_ranges
             .iter()
-            .filter(|need| !shards[need.index.get()].holds(&need.blocks)),
+            .filter(|shard_range| !shards[shard_range.index.get()].has_blocks(&shard_range.blocks)),
     )
 }
 
 fn covering_range<'a>(
-    needs: impl Iterator<Item = &'a ShardRange>,
+    shard_ranges: impl Iterator<Item = &'a ShardRange>,
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
-    let mut combined: Option<(Range<usize>, Vec<ShardIndex>)> = None;
-    for need in needs {
-        let (range, indexes) = combined.get_or_insert_with(|| (need.blocks.clone(), Vec::new()));
-        *range = union(range, &need.blocks);
-        indexes.push(need.index);
+    let mut range_and_shards: Option<(Range<usize>, Vec<ShardIndex>)> = None;
+    for shard_range in shard_ranges {
+        let (range, indexes) =
+            range_and_shards.get_or_insert_with(|| (shard_range.blocks.clone(), Vec::new()));
+        *range = union(range, &shard_range.blocks);
+        indexes.push(shard_range.index);
     }
-    combined
+    range_and_shards
 }
 
 fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
@@ -125,49 +135,56 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 
 /// Plans the next fetches. If no needed shard is lost, fetches only the needed blocks. Otherwise
 /// fetches the lost range from ten shards, reusing shards that are needed anyway.
-pub(super) fn plan_fetches(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
-    let missing = || {
-        needs
+pub(super) fn plan_fetches(
+    shard_ranges: &[ShardRange],
+    shards: &[ShardState; TOTAL_SHARDS],
+) -> FetchPlan {
+    let missing_ranges = || {
+        shard_ranges
             .iter()
-            .filter(|need| !shards[need.index.get()].holds(&need.blocks))
+            .filter(|shard_range| !shards[shard_range.index.get()].has_blocks(&shard_range.blocks))
     };
-    let needs_request = |need: &&ShardRange| {
-        !shards[need.index.get()].is_lost() && !shards[need.index.get()].is_in_flight(&need.blocks)
+    let should_request = |shard_range: &&ShardRange| {
+        !shards[shard_range.index.get()].is_lost()
+            && !shards[shard_range.index.get()].is_in_flight(&shard_range.blocks)
     };
-    let Some((range, lost)) =
-        covering_range(missing().filter(|need| shards[need.index.get()].is_lost()))
-    else {
+    let Some((range, lost_shards)) = covering_range(
+        missing_ranges().filter(|shard_range| shards[shard_range.index.get()].is_lost()),
+    ) else {
         return FetchPlan::Fetch(
-            missing()
-                .filter(needs_request)
-                .map(|need| (need.index, need.blocks.clone()))
+            missing_ranges()
+                .filter(should_request)
+                .map(|shard_range| (shard_range.index, shard_range.blocks.clone()))
                 .collect(),
         );
     };
-    let need_for = |index: ShardIndex| missing().find(|need| need.index == index);
+    let missing_range_of =
+        |index: ShardIndex| missing_ranges().find(|shard_range| shard_range.index == index);
     let mut fetches = Vec::new();
     let mut source_count = 0;
     // Prefer shards that are needed anyway, then data shards, which take less computation to decode
     // than parity shards.
-    let needed_first = ShardIndex::all().filter(|index| need_for(*index).is_some());
-    let others = ShardIndex::all().filter(|index| need_for(*index).is_none());
-    for index in needed_first.chain(others) {
+    let needed_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_some());
+    let other_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_none());
+    for index in needed_shards.chain(other_shards) {
         let shard = &shards[index.get()];
-        if shard.holds(&range) {
+        if shard.has_blocks(&range) {
             source_count += 1;
             continue;
         }
         if shard.is_lost() {
             continue;
         }
-        let is_expected = shard.is_in_flight(&range);
-        match need_for(index) {
-            _ if is_expected => source_count += 1,
-            Some(need) if source_count < DATA_SHARDS => {
-                fetches.push((index, union(&need.blocks, &range)));
+        let is_in_flight = shard.is_in_flight(&range);
+        match missing_range_of(index) {
+            _ if is_in_flight => source_count += 1,
+            Some(shard_range) if source_count < DATA_SHARDS => {
+                fetches.push((index, union(&shard_range.blocks, &range)));
                 source_count += 1;
             }
-            Some(need) if needs_request(&need) => fetches.push((index, need.blocks.clone())),
+            Some(shard_range) if should_request(&shard_range) => {
+                fetches.push((index, shard_range.blocks.clone()));
+            }
             None if source_count < DATA_SHARDS => {
                 fetches.push((index, range.clone()));
                 source_count += 1;
@@ -182,17 +199,21 @@ pub(super) fn plan_fetches(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHA
     // them.
     for index in ShardIndex::all() {
         let shard = &shards[index.get()];
-        if shard.failed || !shard.late || shard.holds(&range) {
+        if shard.is_failed || !shard.is_late || shard.has_blocks(&range) {
             continue;
         }
         source_count += 1;
         if !shard.is_in_flight(&range) {
-            let requested =
-                need_for(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
-            fetches.push((index, requested));
+            let fetch_range = missing_range_of(index).map_or_else(
+                || range.clone(),
+                |shard_range| union(&shard_range.blocks, &range),
+            );
+            fetches.push((index, fetch_range));
         }
     }
-    let may_arrive = lost.iter().all(|index| !shards[index.get()].failed);
+    let may_arrive = lost_shards
+        .iter()
+        .all(|index| !shards[index.get()].is_failed);
     if source_count >= DATA_SHARDS || may_arrive {
         FetchPlan::Fetch(fetches)
     } else {
@@ -208,15 +229,15 @@ mod tests {
 
     const FULL_SHARD: Range<usize> = 0..SHARD_BYTES_MAX;
 
-    fn shards() -> [ShardState; TOTAL_SHARDS] {
+    fn initial_states() -> [ShardState; TOTAL_SHARDS] {
         std::array::from_fn(|_| ShardState::default())
     }
 
-    fn full_stripe(range: Range<usize>) -> Vec<ShardRange> {
-        needs(StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap(), range)
+    fn ranges_of_full_stripe(range: Range<usize>) -> Vec<ShardRange> {
+        needed_ranges(StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap(), range)
     }
 
-    fn fetches(plan: FetchPlan) -> Vec<(usize, Range<usize>)> {
+    fn unwrap_fetches(plan: FetchPlan) -> Vec<(usize, Range<usize>)> {
         match plan {
             FetchPlan::Fetch(fetches) => fetches
                 .into_iter()
@@ -228,140 +249,155 @@ mod tests {
 
     #[test]
     fn small_range_fetches_one_block() {
-        let needs = full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
+        let shard_ranges =
+            ranges_of_full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
         assert_eq!(
-            fetches(plan_fetches(&needs, &shards())),
+            unwrap_fetches(plan_fetches(&shard_ranges, &initial_states())),
             [(1, CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES)]
         );
     }
 
     #[test]
     fn single_shard_object_needs_one_fetch() {
-        let needs = needs(StripeGeometry::new(3904).unwrap(), 0..3904);
-        assert_eq!(fetches(plan_fetches(&needs, &shards())), [(0, 0..3904)]);
+        let shard_ranges = needed_ranges(StripeGeometry::new(3904).unwrap(), 0..3904);
+        assert_eq!(
+            unwrap_fetches(plan_fetches(&shard_ranges, &initial_states())),
+            [(0, 0..3904)]
+        );
     }
 
     #[test]
     fn full_stripe_read_includes_padding_blocks() {
         let shard_bytes = CRC_BLOCK_BYTES + 64;
         let data_bytes = DATA_SHARDS * shard_bytes - 100;
-        let needs = needs(StripeGeometry::new(data_bytes).unwrap(), 0..data_bytes);
+        let shard_ranges = needed_ranges(StripeGeometry::new(data_bytes).unwrap(), 0..data_bytes);
         assert!(
-            needs.iter().all(|need| need.blocks == (0..shard_bytes)),
-            "{needs:?}"
+            shard_ranges
+                .iter()
+                .all(|need| need.blocks == (0..shard_bytes)),
+            "{shard_ranges:?}"
         );
     }
 
     #[test]
     fn lost_blocks_are_fetched_from_exactly_ten_shards() {
-        let needs = full_stripe(5..6);
-        let mut shards = shards();
-        shards[0].failed = true;
-        shards[3].late = true;
-        let requested = fetches(plan_fetches(&needs, &shards));
-        let indexes: Vec<_> = requested.iter().map(|(index, _)| *index).collect();
+        let shard_ranges = ranges_of_full_stripe(5..6);
+        let mut shards = initial_states();
+        shards[0].is_failed = true;
+        shards[3].is_late = true;
+        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        let indexes: Vec<_> = requests.iter().map(|(index, _)| *index).collect();
         assert_eq!(indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert!(
-            requested
+            requests
                 .iter()
                 .all(|(_, range)| *range == (0..CRC_BLOCK_BYTES))
         );
-        for (index, range) in requested {
-            shards[index].in_flight = Some(range);
+        for (index, range) in requests {
+            shards[index].in_flight_range = Some(range);
         }
-        assert_eq!(fetches(plan_fetches(&needs, &shards)), []);
+        assert_eq!(unwrap_fetches(plan_fetches(&shard_ranges, &shards)), []);
         for shard in &mut shards {
-            shard.received.extend(shard.in_flight.take());
+            shard.received_ranges.extend(shard.in_flight_range.take());
         }
-        assert!(has_enough_shards(&needs, &shards));
+        assert!(has_enough_shards(&shard_ranges, &shards));
     }
 
     #[test]
     fn full_stripe_with_four_lost_shards_needs_ten_fetches() {
-        let needs = full_stripe(0..STRIPE_DATA_BYTES_MAX);
-        let mut shards = shards();
-        for lost in [0, 4, 7, 12] {
-            shards[lost].failed = true;
+        let shard_ranges = ranges_of_full_stripe(0..STRIPE_DATA_BYTES_MAX);
+        let mut shards = initial_states();
+        for lost_index in [0, 4, 7, 12] {
+            shards[lost_index].is_failed = true;
         }
-        let requested = fetches(plan_fetches(&needs, &shards));
-        assert_eq!(requested.len(), DATA_SHARDS);
+        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        assert_eq!(requests.len(), DATA_SHARDS);
         assert!(
-            requested
+            requests
                 .iter()
                 .all(|(index, range)| *range == FULL_SHARD && ![0, 4, 7, 12].contains(index))
         );
-        shards[13].failed = true;
-        assert_eq!(plan_fetches(&needs, &shards), FetchPlan::Impossible);
+        shards[13].is_failed = true;
+        assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
     }
 
     #[test]
     fn late_shard_is_hedged_with_one_parity_shard() {
-        let needs = full_stripe(0..STRIPE_DATA_BYTES_MAX);
-        let mut shards = shards();
+        let shard_ranges = ranges_of_full_stripe(0..STRIPE_DATA_BYTES_MAX);
+        let mut shards = initial_states();
         for (index, shard) in shards.iter_mut().enumerate().take(DATA_SHARDS) {
-            shard.received.extend((index != 2).then_some(FULL_SHARD));
-            shard.in_flight = (index == 2).then_some(FULL_SHARD);
+            shard
+                .received_ranges
+                .extend((index != 2).then_some(FULL_SHARD));
+            shard.in_flight_range = (index == 2).then_some(FULL_SHARD);
         }
-        assert_eq!(fetches(plan_fetches(&needs, &shards)), []);
-        shards[2].late = true;
-        assert_eq!(fetches(plan_fetches(&needs, &shards)), [(10, FULL_SHARD)]);
-        shards[10].received.push(FULL_SHARD);
+        assert_eq!(unwrap_fetches(plan_fetches(&shard_ranges, &shards)), []);
+        shards[2].is_late = true;
         assert_eq!(
-            blocks_to_rebuild(&needs, &shards).unwrap().1,
+            unwrap_fetches(plan_fetches(&shard_ranges, &shards)),
+            [(10, FULL_SHARD)]
+        );
+        shards[10].received_ranges.push(FULL_SHARD);
+        assert_eq!(
+            blocks_to_rebuild(&shard_ranges, &shards).unwrap().1,
             [ShardIndex::new(2).unwrap()]
         );
-        assert!(has_enough_shards(&needs, &shards));
-        shards[2].received.push(FULL_SHARD);
+        assert!(has_enough_shards(&shard_ranges, &shards));
+        shards[2].received_ranges.push(FULL_SHARD);
         assert!(
-            blocks_to_rebuild(&needs, &shards).is_none(),
+            blocks_to_rebuild(&shard_ranges, &shards).is_none(),
             "the late shard arrived, so nothing needs rebuilding"
         );
     }
 
     #[test]
     fn late_shards_are_awaited_if_too_few_others_remain() {
-        let needs = full_stripe(0..100);
-        let mut shards = shards();
+        let shard_ranges = ranges_of_full_stripe(0..100);
+        let mut shards = initial_states();
         for shard in &mut shards[0..5] {
-            shard.late = true;
+            shard.is_late = true;
         }
-        let requested = fetches(plan_fetches(&needs, &shards));
-        assert_eq!(requested.len(), TOTAL_SHARDS);
+        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        assert_eq!(requests.len(), TOTAL_SHARDS);
         for shard in &mut shards {
-            shard.failed = true;
+            shard.is_failed = true;
         }
-        shards[0].failed = false;
+        shards[0].is_failed = false;
         assert_ne!(
-            plan_fetches(&needs, &shards),
+            plan_fetches(&shard_ranges, &shards),
             FetchPlan::Impossible,
             "the needed shard may still arrive"
         );
-        shards[0].failed = true;
-        assert_eq!(plan_fetches(&needs, &shards), FetchPlan::Impossible);
+        shards[0].is_failed = true;
+        assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
     }
 
     #[test]
     fn unequal_ranges_are_fetched_once_despite_a_loss() {
         // The end of shard 2, all of shard 3 and the start of shard 4.
-        let needs = full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
-        let mut shards = shards();
-        assert_eq!(fetches(plan_fetches(&needs, &shards)).len(), 3);
-        shards[4].failed = true;
-        let requested = fetches(plan_fetches(&needs, &shards));
-        assert_eq!(requested.len(), DATA_SHARDS);
+        let shard_ranges =
+            ranges_of_full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
+        let mut shards = initial_states();
+        assert_eq!(
+            unwrap_fetches(plan_fetches(&shard_ranges, &shards)).len(),
+            3
+        );
+        shards[4].is_failed = true;
+        let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+        assert_eq!(requests.len(), DATA_SHARDS);
         assert!(
-            requested.contains(&(3, FULL_SHARD))
-                && requested.contains(&(2, FULL_SHARD))
-                && requested.contains(&(0, 0..CRC_BLOCK_BYTES))
+            requests.contains(&(3, FULL_SHARD))
+                && requests.contains(&(2, FULL_SHARD))
+                && requests.contains(&(0, 0..CRC_BLOCK_BYTES))
         );
     }
 
     /// Generates the shard ranges of an arbitrary read of a stripe.
-    fn any_needs() -> impl Strategy<Value = Vec<ShardRange>> {
+    fn any_shard_ranges() -> impl Strategy<Value = Vec<ShardRange>> {
         let data_bytes = prop_oneof![1..100_000_usize, 1..=STRIPE_DATA_BYTES_MAX];
         (data_bytes, any::<[prop::sample::Index; 2]>()).prop_map(|(data_bytes, ends)| {
             let [a, b] = ends.map(|end| end.index(data_bytes + 1));
-            needs(StripeGeometry::new(data_bytes).unwrap(), a.min(b)..a.max(b))
+            needed_ranges(StripeGeometry::new(data_bytes).unwrap(), a.min(b)..a.max(b))
         })
     }
 
@@ -369,22 +405,22 @@ mod tests {
         /// With at most four shards lost, one round of fetches is enough, is minimal, and requests
         /// no lost shard.
         #[test]
-        fn one_round_is_enough_whichever_four_are_lost(
-            needs in any_needs(),
-            lost in prop::collection::btree_set(0..TOTAL_SHARDS, 0..=4),
+        fn one_round_of_fetches_suffices_with_any_four_shards_lost(
+            needs in any_shard_ranges(),
+            lost_shards in prop::collection::btree_set(0..TOTAL_SHARDS, 0..=4),
             is_late: bool,
         ) {
-            let mut shards = shards();
-            for shard in &lost {
-                (shards[*shard].failed, shards[*shard].late) = (!is_late, is_late);
+            let mut shards = initial_states();
+            for shard in &lost_shards {
+                (shards[*shard].is_failed, shards[*shard].is_late) = (!is_late, is_late);
             }
-            let asked = fetches(plan_fetches(&needs, &shards));
-            prop_assert!(asked.len() <= DATA_SHARDS && asked.iter().all(|(index, _)| !lost.contains(index)));
-            let is_degraded = needs.iter().any(|need| lost.contains(&need.index.get()));
-            prop_assert_eq!(asked.len(), if is_degraded { DATA_SHARDS } else { needs.len() });
-            for (index, range) in asked {
-                prop_assert!(shards[index].received.is_empty(), "a shard was requested twice");
-                shards[index].received.push(range);
+            let requests = unwrap_fetches(plan_fetches(&needs, &shards));
+            prop_assert!(requests.len() <= DATA_SHARDS && requests.iter().all(|(index, _)| !lost_shards.contains(index)));
+            let is_degraded = needs.iter().any(|need| lost_shards.contains(&need.index.get()));
+            prop_assert_eq!(requests.len(), if is_degraded { DATA_SHARDS } else { needs.len() });
+            for (index, range) in requests {
+                prop_assert!(shards[index].received_ranges.is_empty(), "a shard was requested twice");
+                shards[index].received_ranges.push(range);
             }
             prop_assert!(has_enough_shards(&needs, &shards));
         }
@@ -392,28 +428,28 @@ mod tests {
         /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always
         /// in flight until enough shards have arrived.
         #[test]
-        fn it_becomes_enough_whichever_four_are_lost_on_the_way(
-            needs in any_needs(),
-            lost in prop::collection::btree_set(0..TOTAL_SHARDS, 0..=4),
+        fn gather_completes_if_any_four_shards_are_lost_midway(
+            needs in any_shard_ranges(),
+            lost_shards in prop::collection::btree_set(0..TOTAL_SHARDS, 0..=4),
             is_late: bool,
-            order in prop::collection::vec(any::<prop::sample::Index>(), 8),
+            arrival_order in prop::collection::vec(any::<prop::sample::Index>(), 8),
         ) {
-            let mut shards = shards();
-            let mut asked = Vec::new();
-            let mut order = order.iter().cycle();
+            let mut shards = initial_states();
+            let mut requests = Vec::new();
+            let mut arrival_order = arrival_order.iter().cycle();
             while !has_enough_shards(&needs, &shards) {
-                for (index, range) in fetches(plan_fetches(&needs, &shards)) {
-                    shards[index].in_flight = Some(range.clone());
-                    asked.push((index, range));
+                for (index, range) in unwrap_fetches(plan_fetches(&needs, &shards)) {
+                    shards[index].in_flight_range = Some(range.clone());
+                    requests.push((index, range));
                 }
-                prop_assert!(!asked.is_empty(), "no fetch is in flight");
-                let (index, range) = asked.swap_remove(order.next().unwrap().index(asked.len()));
+                prop_assert!(!requests.is_empty(), "no fetch is in flight");
+                let (index, range) = requests.swap_remove(arrival_order.next().unwrap().index(requests.len()));
                 let shard = &mut shards[index];
-                shard.in_flight = None;
-                if lost.contains(&index) {
-                    (shard.failed, shard.late) = (!is_late, is_late);
+                shard.in_flight_range = None;
+                if lost_shards.contains(&index) {
+                    (shard.is_failed, shard.is_late) = (!is_late, is_late);
                 } else {
-                    shard.received.push(range);
+                    shard.received_ranges.push(range);
                 }
             }
         }

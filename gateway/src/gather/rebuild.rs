@@ -27,20 +27,21 @@ impl Gather {
     /// Reconstructs the missing blocks. Returns `None` if the result failed verification and other
     /// shards must be fetched.
     pub(super) fn rebuild(&mut self) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
-        let Some((range, missing)) = plan::blocks_to_rebuild(&self.needed_ranges, &self.shards)
+        let Some((range, missing_shards)) =
+            plan::blocks_to_rebuild(&self.needed_ranges, &self.shards)
         else {
             return Ok(Some(Vec::new()));
         };
-        let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
+        let mut input_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
         for chunk in self
-            .fetched
+            .fetched_blocks
             .iter()
             .filter(|chunk| plan::covers(&chunk.range, &range))
         {
             let range_in_chunk = range.start - chunk.range.start..range.end - chunk.range.start;
-            present[chunk.index.get()] = chunk.bytes.get(range_in_chunk);
+            input_shards[chunk.index.get()] = chunk.bytes.get(range_in_chunk);
         }
-        let mut buffers: Vec<(usize, Vec<u8>)> = missing
+        let mut buffers: Vec<(usize, Vec<u8>)> = missing_shards
             .iter()
             .map(|index| (index.get(), vec![0; range.len()]))
             .collect();
@@ -50,7 +51,7 @@ impl Gather {
             .collect();
         self.shared
             .codec
-            .reconstruct(&present, &mut outputs)
+            .reconstruct(&input_shards, &mut outputs)
             .map_err(|error| {
                 tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
                 self.unavailable_error()
@@ -59,18 +60,18 @@ impl Gather {
             .counters
             .reconstructions
             .fetch_add(1, Ordering::Relaxed);
-        let mut rebuilt = Vec::with_capacity(missing.len());
-        for (index, (_, bytes)) in missing.into_iter().zip(buffers) {
+        let mut rebuilt_blocks = Vec::with_capacity(missing_shards.len());
+        for (index, (_, bytes)) in missing_shards.into_iter().zip(buffers) {
             if range.len() == self.row.shard_bytes() && !self.matches_digest(index, &bytes) {
                 return self.exclude_next_parity(&range, index).map(|()| None);
             }
-            rebuilt.push(RebuiltBlocks {
+            rebuilt_blocks.push(RebuiltBlocks {
                 index,
                 range: range.clone(),
                 bytes: Bytes::from(bytes),
             });
         }
-        Ok(Some(rebuilt))
+        Ok(Some(rebuilt_blocks))
     }
 
     fn matches_digest(&self, index: ShardIndex, payload: &[u8]) -> bool {
@@ -92,24 +93,25 @@ impl Gather {
         mismatched_index: ShardIndex,
     ) -> Result<(), GatherError> {
         let last_excluded = self.excluded_parity.last().copied();
-        let mut parity = ShardIndex::all()
+        let mut parity_shards = ShardIndex::all()
             .skip(DATA_SHARDS)
             .filter(|index| Some(*index) > last_excluded);
-        let suspect = parity.find(|index| self.shards[index.get()].holds(range));
+        let suspect_shard = parity_shards.find(|index| self.shards[index.get()].has_blocks(range));
         let stripe = self.row.id;
         tracing::error!(
             %stripe,
             index = %mismatched_index,
-            ?suspect,
+            suspect = ?suspect_shard,
             "reconstructed shard does not match its digest; retrying with other shards"
         );
-        let suspect = suspect.ok_or_else(|| self.unavailable_error())?;
-        self.fetched.retain(|chunk| chunk.index != suspect);
-        self.shards[suspect.get()].clear_blocks();
-        self.excluded_parity.push(suspect);
+        let suspect_shard = suspect_shard.ok_or_else(|| self.unavailable_error())?;
+        self.fetched_blocks
+            .retain(|chunk| chunk.index != suspect_shard);
+        self.shards[suspect_shard.get()].clear_blocks();
+        self.excluded_parity.push(suspect_shard);
         self.refresh_holders();
-        if self.shards.iter().filter(|shard| !shard.failed).count() < DATA_SHARDS {
-            self.excluded_parity = vec![suspect];
+        if self.shards.iter().filter(|shard| !shard.is_failed).count() < DATA_SHARDS {
+            self.excluded_parity = vec![suspect_shard];
             self.refresh_holders();
         }
         Ok(())

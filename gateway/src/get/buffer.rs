@@ -13,7 +13,7 @@ use tenfour_types::Extent;
 /// Data that has been gathered or is being prefetched, and has not been delivered.
 #[derive(Default)]
 pub(super) struct ReadBuffer {
-    pub(super) ready: VecDeque<Bytes>,
+    pub(super) ready_chunks: VecDeque<Bytes>,
     /// Used instead of `ready_chunks` for encrypted objects.
     pub(super) packages: VecDeque<EncryptedPackages>,
     pub(super) prefetch: Option<Prefetch>,
@@ -21,39 +21,39 @@ pub(super) struct ReadBuffer {
 
 impl ReadBuffer {
     /// Appends the gathered data of a read step.
-    pub(super) fn add(&mut self, step: &ReadStep, stored: Vec<Bytes>) {
+    pub(super) fn add(&mut self, step: &ReadStep, chunks: Vec<Bytes>) {
         match &step.packages {
             None => self
-                .ready
-                .extend(stored.into_iter().filter(|bytes| !bytes.is_empty())),
-            Some(covering) => {
+                .ready_chunks
+                .extend(chunks.into_iter().filter(|bytes| !bytes.is_empty())),
+            Some(package_range) => {
                 self.packages.push_back(EncryptedPackages::new(
                     step.extent,
-                    covering,
-                    step.bytes,
-                    stored,
+                    package_range,
+                    step.plaintext_bytes,
+                    chunks,
                 ));
             }
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.ready.is_empty() && self.packages.is_empty() && self.prefetch.is_none()
+        self.ready_chunks.is_empty() && self.packages.is_empty() && self.prefetch.is_none()
     }
 }
 
 impl Readahead for ReadBuffer {
     fn bytes(&self) -> usize {
-        let ready = self
-            .ready
+        let chunk_sizes = self
+            .ready_chunks
             .iter()
             .map(Bytes::len)
-            .chain(self.packages.iter().map(EncryptedPackages::bytes));
-        ready
+            .chain(self.packages.iter().map(EncryptedPackages::buffered_bytes));
+        chunk_sizes
             .chain(
                 self.prefetch
                     .iter()
-                    .map(|prefetch| prefetch.step.stored.len()),
+                    .map(|prefetch| prefetch.step.stored_range.len()),
             )
             .sum()
     }
@@ -63,9 +63,9 @@ impl Readahead for ReadBuffer {
 pub(super) struct ReadStep {
     pub(super) extent: Extent,
     /// Number of object (plaintext) bytes.
-    pub(super) bytes: usize,
+    pub(super) plaintext_bytes: usize,
     /// The range of stored bytes within the stripe.
-    pub(super) stored: Range<usize>,
+    pub(super) stored_range: Range<usize>,
     /// The covering packages, if the object is encrypted.
     pub(super) packages: Option<PackageRange>,
 }

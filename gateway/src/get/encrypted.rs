@@ -8,25 +8,27 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 use tenfour_encryption::extent::{Opener, PackageRange};
-use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, covering_packages};
+use tenfour_encryption::{
+    DataKey, DecryptError, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, covering_packages,
+};
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
 /// Limits `requested_range`, a range within an extent, to about `max_bytes`. Returns the limited
 /// range and the packages that cover it.
 pub(super) fn limit_to_packages(
-    requested: Range<usize>,
+    requested_range: Range<usize>,
     max_bytes: usize,
     extent: &Extent,
 ) -> (Range<usize>, PackageRange) {
     // Round up to a package boundary, so that no package is gathered twice.
-    let end = (requested.start + max_bytes)
-        .next_multiple_of(PLAIN_BYTES)
-        .min(requested.end);
-    let requested = requested.start..end;
+    let end = (requested_range.start + max_bytes)
+        .next_multiple_of(PACKAGE_PLAINTEXT_BYTES)
+        .min(requested_range.end);
+    let limited_range = requested_range.start..end;
     (
-        requested.clone(),
-        covering_packages(requested, extent.bytes as usize),
+        limited_range.clone(),
+        covering_packages(limited_range, extent.bytes as usize),
     )
 }
 
@@ -47,7 +49,7 @@ pub(super) struct EncryptedPackages {
     /// Plaintext bytes to skip at the start of the next package.
     skip_bytes: usize,
     remaining_bytes: usize,
-    stored: VecDeque<Bytes>,
+    ciphertext: VecDeque<Bytes>,
     /// Created when the first package is decrypted.
     opener: Option<Opener>,
 }
@@ -55,24 +57,28 @@ pub(super) struct EncryptedPackages {
 impl EncryptedPackages {
     pub(super) fn new(
         extent: Extent,
-        covering: &PackageRange,
-        requested: usize,
-        stored: Vec<Bytes>,
+        package_range: &PackageRange,
+        requested_bytes: usize,
+        ciphertext: Vec<Bytes>,
     ) -> Self {
-        let PackageRange { first, skipped, .. } = *covering;
+        let PackageRange {
+            first_package: first,
+            skip_bytes: skipped,
+            ..
+        } = *package_range;
         Self {
             extent,
             next_package: first,
             skip_bytes: skipped,
-            remaining_bytes: requested,
-            stored: stored.into(),
+            remaining_bytes: requested_bytes,
+            ciphertext: ciphertext.into(),
             opener: None,
         }
     }
 
     /// Returns an upper bound on the shared read memory that the packages hold.
-    pub(super) fn bytes(&self) -> usize {
-        self.stored.iter().map(Bytes::len).sum()
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.ciphertext.iter().map(Bytes::len).sum()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -83,72 +89,80 @@ impl EncryptedPackages {
     pub(super) fn decrypt(
         &mut self,
         key_state: &KeyState,
-        packages: usize,
-        memory: &BufferPool,
+        max_packages: usize,
+        buffer_pool: &BufferPool,
     ) -> Result<Bytes, ReadError> {
         let KeyState::Unlocked(key) = key_state else {
-            return Err(ReadError::Encrypted("no decryption key was provided"));
+            return Err(ReadError::Undecryptable("no decryption key was provided"));
         };
-        self.decrypt_with(key, packages, memory)
+        self.decrypt_with(key, max_packages, buffer_pool)
             .map_err(|DecryptError| {
-                ReadError::Encrypted("the data is damaged, or was encrypted with a different key")
+                ReadError::Undecryptable(
+                    "the data is damaged, or was encrypted with a different key",
+                )
             })
     }
 
     fn decrypt_with(
         &mut self,
         key: &DataKey,
-        packages: usize,
-        memory: &BufferPool,
+        max_packages: usize,
+        buffer_pool: &BufferPool,
     ) -> Result<Bytes, DecryptError> {
         let end = self.skip_bytes + self.remaining_bytes;
-        let packages = packages.min(end.div_ceil(PLAIN_BYTES));
-        let mut plain = memory.take(self.bytes().min(packages * PLAIN_BYTES));
-        for _ in 0..packages {
+        let package_count = max_packages.min(end.div_ceil(PACKAGE_PLAINTEXT_BYTES));
+        let mut plaintext = buffer_pool.take(
+            self.buffered_bytes()
+                .min(package_count * PACKAGE_PLAINTEXT_BYTES),
+        );
+        for _ in 0..package_count {
             let package = self.take_package();
             let opener = self.opener.get_or_insert_with(|| key.opener(&self.extent));
-            let plaintext_len =
-                opener.open(self.next_package, &package, plain.space(PLAIN_BYTES))?;
-            plain.advance(plaintext_len);
+            let plaintext_len = opener.open(
+                self.next_package,
+                &package,
+                plaintext.unfilled_space(PACKAGE_PLAINTEXT_BYTES),
+            )?;
+            plaintext.advance(plaintext_len);
             self.next_package += 1;
         }
-        let plain = Bytes::from_owner(plain);
-        let requested = self.skip_bytes..end.min(plain.len());
-        if requested.is_empty() {
+        let plaintext = Bytes::from_owner(plaintext);
+        let requested_range = self.skip_bytes..end.min(plaintext.len());
+        if requested_range.is_empty() {
             return Err(DecryptError);
         }
-        self.remaining_bytes -= requested.len();
+        self.remaining_bytes -= requested_range.len();
         self.skip_bytes = 0;
         // Copy small results, so that a slow client does not pin whole packages.
-        let is_small = requested.len() < plain.len() / 2;
+        let is_small = requested_range.len() < plaintext.len() / 2;
         Ok(if is_small {
-            Bytes::copy_from_slice(plain.get(requested).unwrap_or_default())
+            Bytes::copy_from_slice(plaintext.get(requested_range).unwrap_or_default())
         } else {
-            plain.slice(requested)
+            plaintext.slice(requested_range)
         })
     }
 
     /// Removes the next package and returns it as one contiguous buffer, even if it spans several
     /// shards.
     fn take_package(&mut self) -> Bytes {
-        if let Some(first) = self
-            .stored
+        if let Some(first_chunk) = self
+            .ciphertext
             .front_mut()
-            .filter(|first| first.len() >= PACKAGE_BYTES)
+            .filter(|first_chunk| first_chunk.len() >= PACKAGE_BYTES)
         {
-            let package = first.split_to(PACKAGE_BYTES);
-            if first.is_empty() {
-                self.stored.pop_front();
+            let package = first_chunk.split_to(PACKAGE_BYTES);
+            if first_chunk.is_empty() {
+                self.ciphertext.pop_front();
             }
             return package;
         }
-        let (mut package, mut missing) = (Vec::with_capacity(PACKAGE_BYTES), PACKAGE_BYTES);
-        while let Some(chunk) = self.stored.front_mut().filter(|_| missing > 0) {
-            let taken = chunk.split_to(missing.min(chunk.len()));
-            missing -= taken.len();
-            package.extend_from_slice(&taken);
+        let (mut package, mut missing_bytes) = (Vec::with_capacity(PACKAGE_BYTES), PACKAGE_BYTES);
+        while let Some(chunk) = self.ciphertext.front_mut().filter(|_| missing_bytes > 0) {
+            let prefix = chunk.split_to(missing_bytes.min(chunk.len()));
+            missing_bytes -= prefix.len();
+            package.extend_from_slice(&prefix);
             if chunk.is_empty() {
-                self.stored.pop_front();
+                self.ciphertext.pop_front();
             }
         }
         package.into()
@@ -172,67 +186,68 @@ mod tests {
     /// any length.
     fn read(
         key: &DataKey,
-        stored: &[u8],
+        ciphertext: &[u8],
         extent: &Extent,
         range: Range<usize>,
-        (max_bytes, chunk, batch_size): (usize, usize, usize),
+        (max_bytes, chunk_bytes, batch_size): (usize, usize, usize),
     ) -> Result<Vec<u8>, ReadError> {
-        let (mut read, mut gathered) = (Vec::new(), 0);
-        let memory = BufferPool::new(2 * PLAIN_BYTES);
-        while read.len() < range.len() {
-            let rest = range.start + read.len()..range.end;
-            let (requested, covering) = limit_to_packages(rest.clone(), max_bytes, extent);
+        let (mut output, mut gathered_bytes) = (Vec::new(), 0);
+        let buffer_pool = BufferPool::new(2 * PACKAGE_PLAINTEXT_BYTES);
+        while output.len() < range.len() {
+            let rest = range.start + output.len()..range.end;
+            let (step_range, package_range) = limit_to_packages(rest.clone(), max_bytes, extent);
             assert!(
-                requested.start == rest.start
-                    && (requested.len() >= max_bytes || requested.end == rest.end)
+                step_range.start == rest.start
+                    && (step_range.len() >= max_bytes || step_range.end == rest.end)
             );
-            let chunks = stored[covering.stored.clone()]
-                .chunks(chunk)
+            let chunks = ciphertext[package_range.stored_range.clone()]
+                .chunks(chunk_bytes)
                 .map(Bytes::copy_from_slice)
                 .collect();
-            gathered += covering.stored.len();
-            let mut packages = EncryptedPackages::new(*extent, &covering, requested.len(), chunks);
+            gathered_bytes += package_range.stored_range.len();
+            let mut packages =
+                EncryptedPackages::new(*extent, &package_range, step_range.len(), chunks);
             while !packages.is_empty() {
-                read.extend_from_slice(&packages.decrypt(
+                output.extend_from_slice(&packages.decrypt(
                     &KeyState::Unlocked(key.clone()),
                     batch_size,
-                    &memory,
+                    &buffer_pool,
                 )?);
             }
-            assert_eq!(packages.bytes(), 0);
+            assert_eq!(packages.buffered_bytes(), 0);
         }
         assert!(
-            gathered <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES,
+            gathered_bytes <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES,
             "a package was gathered twice"
         );
-        Ok(read)
+        Ok(output)
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn any_range_is_read_in_any_steps(
-            bytes in prop_oneof![1..100_usize, 1..5 * PLAIN_BYTES, (1..5_usize).prop_map(|count| count * PLAIN_BYTES)],
+        fn any_range_decrypts_correctly_with_any_step_size(
+            size in prop_oneof![1..100_usize, 1..5 * PACKAGE_PLAINTEXT_BYTES, (1..5_usize).prop_map(|count| count * PACKAGE_PLAINTEXT_BYTES)],
             ends in any::<[prop::sample::Index; 2]>(),
-            steps in (1..4 * PLAIN_BYTES, 1..2 * PACKAGE_BYTES, 1..5_usize),
-            damaged: Option<prop::sample::Index>,
+            steps in (1..4 * PACKAGE_PLAINTEXT_BYTES, 1..2 * PACKAGE_BYTES, 1..5_usize),
+            corruption_index: Option<prop::sample::Index>,
         ) {
-            let (key, plain): (_, Vec<u8>) = (DataKey::random(), (0..bytes).map(|at| (at / 7) as u8).collect());
-            let extent = Extent { stripe: STRIPE, offset: 5, bytes: bytes as u32 };
-            let mut stored = key.sealer(STRIPE, 5).seal_all(&plain);
-            let [a, b] = ends.map(|end| end.index(bytes));
+            let (key, plaintext): (_, Vec<u8>) = (DataKey::random(), (0..size).map(|offset| (offset / 7) as u8).collect());
+            let extent = Extent { stripe: STRIPE, offset: 5, bytes: size as u32 };
+            let mut ciphertext = key.sealer(STRIPE, 5).seal_all(&plaintext);
+            let [a, b] = ends.map(|end| end.index(size));
             let range = a.min(b)..a.max(b) + 1;
-            let Some(damaged) = damaged else {
-                prop_assert!(read(&key, &stored, &extent, range.clone(), steps).unwrap() == plain[range]);
+            let Some(corruption_index) = corruption_index else {
+                prop_assert!(read(&key, &ciphertext, &extent, range.clone(), steps).unwrap() == plaintext[range]);
                 return Ok(());
             };
-            let at = damaged.index(stored.len());
-            stored[at] ^= 1;
-            let is_hit = covering_packages(range.clone(), bytes).stored.contains(&at);
-            match read(&key, &stored, &extent, range.clone(), steps) {
-                Ok(read) => prop_assert!(!is_hit && read == plain[range]),
-                Err(error) => prop_assert!(is_hit, "{error}"),
+            let corrupt_offset = corruption_index.index(ciphertext.len());
+            ciphertext[corrupt_offset] ^= 1;
+            let is_range_corrupt = covering_packages(range.clone(), size).stored_range.contains(&corrupt_offset);
+            match read(&key, &ciphertext, &extent, range.clone(), steps) {
+                Ok(output) => prop_assert!(!is_range_corrupt && output == plaintext[range]),
+                Err(error) => prop_assert!(is_range_corrupt, "{error}"),
             }
         }
     }
@@ -245,7 +260,7 @@ mod tests {
             offset: 0,
             bytes: 10,
         };
-        let stored = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
+        let ciphertext = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
         for key_state in [
             KeyState::Unencrypted,
             KeyState::Locked,
@@ -255,11 +270,11 @@ mod tests {
                 extent,
                 &covering_packages(0..10, 10),
                 10,
-                vec![stored.clone()],
+                vec![ciphertext.clone()],
             );
             assert!(matches!(
                 packages.decrypt(&key_state, 1, &BufferPool::new(10)),
-                Err(ReadError::Encrypted(_))
+                Err(ReadError::Undecryptable(_))
             ));
         }
     }

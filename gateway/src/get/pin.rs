@@ -65,7 +65,7 @@ async fn renew_while_current(gateway: Gateway, object: ObjectVersion, mut ticket
             Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }
     }
-    sleep(gateway.shared.replaced_read_max).await;
+    sleep(gateway.shared.replaced_read_timeout).await;
     tracing::info!(
         "time limit reached for reading a replaced or deleted object; releasing its data although \
          the read continues"
@@ -85,7 +85,7 @@ async fn renew(
         .await?;
     let is_current = matches!(
         response.response,
-        IndexResponse::Object(Some(view)) if view.manifest.version == object.version
+        IndexResponse::Object(Some(view)) if view.manifest.version == object.version_command
     );
     Ok(is_current.then_some(ticket))
 }

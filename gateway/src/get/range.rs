@@ -6,24 +6,26 @@ use tenfour_types::Body;
 
 /// Returns the range to look up before the object's size is known. It always covers the requested
 /// bytes.
-pub(super) fn initial_range(requested: ReadRange) -> Option<(u64, u64)> {
-    match requested {
+pub(super) fn initial_range(requested_range: ReadRange) -> Option<(u64, u64)> {
+    match requested_range {
         ReadRange::Head => None,
-        ReadRange::All | ReadRange::Last(_) | ReadRange::Part(_) => Some((0, u64::MAX)),
-        ReadRange::From(first, end) => Some((first, end.unwrap_or(u64::MAX))),
+        ReadRange::All | ReadRange::Suffix(_) | ReadRange::Part(_) => Some((0, u64::MAX)),
+        ReadRange::From(start, end) => Some((start, end.unwrap_or(u64::MAX))),
     }
 }
 
 /// Returns the requested bytes as a half-open range.
 pub(super) fn resolve_range(
-    requested: ReadRange,
+    requested_range: ReadRange,
     view: &ObjectView,
 ) -> Result<(u64, u64), ReadError> {
     let size = view.manifest.size;
-    match requested {
+    match requested_range {
         ReadRange::Head => Ok((0, 0)),
         ReadRange::Part(number) => part_range(view, number).ok_or(ReadError::NoSuchPart),
-        _ => requested.resolve(size).ok_or(ReadError::Range { size }),
+        _ => requested_range
+            .resolve(size)
+            .ok_or(ReadError::InvalidRange { size }),
     }
 }
 
@@ -35,11 +37,11 @@ fn part_range(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
         Body::Extents(_) => (number == 1).then_some((0, size)),
         Body::Parts { parts, .. } => {
             let part = parts.first()?;
-            let first = view
+            let start = view
                 .segments
                 .first()
                 .map_or(size, |segment| segment.object_offset);
-            Some((first, first + part.bytes))
+            Some((start, start + part.bytes))
         }
     }
 }
@@ -68,7 +70,7 @@ mod tests {
         };
         let view = ObjectView {
             manifest,
-            parts: None,
+            part_count: None,
             segments: Vec::new(),
             attributes: Attributes::default(),
         };

@@ -1,6 +1,6 @@
 //! Identifies the object version being read, and builds metadata queries for it.
 
-use crate::commit::Authorized;
+use crate::commit::Authorization;
 use crate::gateway::Gateway;
 use tenfour_metadata_client::api::IndexQuery;
 use tenfour_types::{BucketId, CommandId, MetaGroupId, ObjectKey, VersionId, VersionRef};
@@ -10,38 +10,38 @@ pub(super) struct ObjectVersion {
     pub(super) group: MetaGroupId,
     bucket: BucketId,
     pub(super) key: ObjectKey,
-    pub(super) version: CommandId,
+    pub(super) version_command: CommandId,
     /// Set only in versioned buckets.
-    id: Option<VersionId>,
+    version_id: Option<VersionId>,
 }
 
 impl ObjectVersion {
     pub(super) fn new(
         gateway: &Gateway,
-        authorized: &Authorized,
+        authorization: &Authorization,
         key: &ObjectKey,
-        (version, id): (CommandId, VersionId),
+        (version_command, version_id): (CommandId, VersionId),
     ) -> Self {
-        let bucket = authorized.bucket.id;
-        let id = authorized.bucket.has_versions().then_some(id);
+        let bucket = authorization.bucket.id;
+        let version_id = authorization.bucket.has_versions().then_some(version_id);
         Self {
             group: gateway.metadata().group_of(bucket, key),
             bucket,
             key: key.clone(),
-            version,
-            id,
+            version_command,
+            version_id,
         }
     }
 
     /// Builds a query for the version's manifest, to check that it still exists.
     pub(super) fn head_query(&self) -> IndexQuery {
         let (bucket, key, range) = (self.bucket, self.key.clone(), None);
-        match self.id {
+        match self.version_id {
             None => IndexQuery::Object { bucket, key, range },
-            Some(id) => IndexQuery::Version {
+            Some(version_id) => IndexQuery::Version {
                 bucket,
                 key,
-                version: Some(VersionRef::Id(id)),
+                version: Some(VersionRef::Id(version_id)),
                 range,
                 part: None,
             },
@@ -50,19 +50,19 @@ impl ObjectVersion {
 
     /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
-        let (bucket, key, version) = (self.bucket, self.key.clone(), self.version);
-        match self.id {
+        let (bucket, key, version) = (self.bucket, self.key.clone(), self.version_command);
+        match self.version_id {
             None => IndexQuery::Segments {
                 bucket,
                 key,
                 version,
                 range,
             },
-            Some(id) => IndexQuery::VersionSegments {
+            Some(version_id) => IndexQuery::VersionSegments {
                 bucket,
                 key,
                 version,
-                id,
+                id: version_id,
                 range,
             },
         }

@@ -25,7 +25,7 @@ impl Gateway {
             .iter()
             .position(|candidate| *candidate == group)
             .unwrap_or(0);
-        Ok(owner(&live_gateways(&status), position) == Some(self.lease().id()))
+        Ok(assigned_gateway(&live_gateways(&status), position) == Some(self.lease().id()))
     }
 }
 
@@ -44,17 +44,17 @@ fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
         since_last_heartbeat
             .is_none_or(|since_last_heartbeat| since_last_heartbeat < LIVENESS_TIMEOUT.scaled())
     };
-    let mut live: Vec<LeaseId> = status
+    let mut live_leases: Vec<LeaseId> = status
         .gateways()
         .map(|(lease, _)| lease)
         .filter(is_alive)
         .collect();
-    live.sort_unstable();
-    live
+    live_leases.sort_unstable();
+    live_leases
 }
 
 /// Returns the gateway that is assigned the group at `position`.
-fn owner(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
+fn assigned_gateway(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
     live_gateways
         .get(position.checked_rem(live_gateways.len())?)
         .copied()
@@ -73,11 +73,11 @@ mod tests {
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 9_000), (LeaseId(2), 3_600_000)]),
             ..ClusterStatus::default()
         };
-        let live = live_gateways(&status);
+        let live_leases = live_gateways(&status);
         let owners: Vec<_> = (0..4)
-            .filter_map(|position| owner(&live, position))
+            .filter_map(|position| assigned_gateway(&live_leases, position))
             .collect();
         assert_eq!(owners, [1, 3, 1, 3].map(LeaseId));
-        assert_eq!(owner(&[], 0), None);
+        assert_eq!(assigned_gateway(&[], 0), None);
     }
 }

@@ -13,16 +13,16 @@ mod series;
 
 pub use scheduler::BackupScheduler;
 
-use crate::fanout::fan_out;
+use crate::fanout::write_stripe_shards;
 use crate::gateway::Gateway;
 use crate::stripe::{StripeBuilder, buffer_sizes};
-use series::{Series, lost_targets};
+use series::{Series, lost_disks_of_cluster};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::api::backup::FinishedBackup;
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{
     BackupInfo, Backups, ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
@@ -31,7 +31,7 @@ use tenfour_metadata_client::backup::{
 };
 use tenfour_metadata_client::{Export, LogPositions, MetadataError};
 use tenfour_ops::now_ms;
-use tenfour_types::{MetaGroupId, StripeId, TargetId, Wire};
+use tenfour_types::{DiskId, MetaGroupId, StripeId, Wire};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
@@ -90,9 +90,9 @@ impl Gateway {
 
     /// Allocates a unique backup number; rejected if another backup has been started in the
     /// meantime. A crash leaves the number unused.
-    async fn begin_backup(&self, command: ClusterCommand) -> Result<u64, BackupError> {
-        match self.metadata().cluster(command).await?? {
-            ClusterDone::Backup(number) => Ok(number),
+    async fn start_backup(&self, command: ClusterCommand) -> Result<u64, BackupError> {
+        match self.metadata().cluster_command(command).await?? {
+            ClusterSuccess::Backup(number) => Ok(number),
             _ => Err(MetadataError::Rejected(
                 "unexpected response type from the metadata service".to_owned(),
             )
@@ -107,23 +107,23 @@ impl Gateway {
         &self,
         series: &Series,
     ) -> Result<Option<BackupInfo>, BackupError> {
-        let Some((newest, base_positions)) = series.increment_base() else {
+        let Some((newest_backup, base_positions)) = series.increment_base() else {
             return Ok(None);
         };
         let number = self
-            .begin_backup(ClusterCommand::BeginBackup {
-                after: series.state.backups.last_started,
+            .start_backup(ClusterCommand::StartBackup {
+                last_known_number: series.state.backups.last_started,
             })
             .await?;
         hold::acquire(self).await?;
         let Some(exports) = self.metadata().export_since(&base_positions).await? else {
             return Ok(None);
         };
-        let (id, retention) = (series.state.full.series, series.retention);
+        let (series_id, retention) = (series.state.full.series, series.retention);
         let backup = PendingBackup {
             number,
-            series: id,
-            base: newest.number,
+            series_id,
+            base_number: newest_backup.number,
             lost_disks: None,
             retention,
         };
@@ -143,17 +143,19 @@ impl Gateway {
         rate_limit: Option<u64>,
         started_number: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
-        let (after, retention) = (series.state.backups.last_started, series.retention);
-        if !series.is_incremental {
+        let (last_started, retention) = (series.state.backups.last_started, series.retention);
+        if !series.supports_increments {
             let number = self
-                .begin_backup(ClusterCommand::BeginBackup { after })
+                .start_backup(ClusterCommand::StartBackup {
+                    last_known_number: last_started,
+                })
                 .await?;
             started_number.store(number, Ordering::Relaxed);
             hold::acquire(self).await?;
             let backup = PendingBackup {
                 number,
-                series: 0,
-                base: 0,
+                series_id: 0,
+                base_number: 0,
                 lost_disks: None,
                 retention,
             };
@@ -163,21 +165,23 @@ impl Gateway {
         }
         // Read before the snapshot, because disks that are lost later may hold chunks of this
         // backup.
-        let lost = lost_targets(self).await?;
+        let lost_disks = lost_disks_of_cluster(self).await?;
         let number = self
-            .begin_backup(ClusterCommand::BeginFullBackup { after })
+            .start_backup(ClusterCommand::StartFullBackup {
+                last_known_number: last_started,
+            })
             .await?;
         started_number.store(number, Ordering::Relaxed);
         hold::acquire(self).await?;
-        let series = match series.state.full.series {
+        let series_id = match series.state.full.series {
             0 => rand::random_range(1..=u128::MAX),
-            series => series,
+            series_id => series_id,
         };
         let backup = PendingBackup {
             number,
-            series,
-            base: 0,
-            lost_disks: Some(lost),
+            series_id,
+            base_number: 0,
+            lost_disks: Some(lost_disks),
             retention,
         };
         self.store_backup(backup, self.metadata().export_all().await?, rate_limit)
@@ -195,46 +199,46 @@ impl Gateway {
     ) -> Result<BackupInfo, BackupError> {
         let PendingBackup {
             number,
-            series,
-            base: after,
-            lost_disks: lost,
+            series_id,
+            base_number,
+            lost_disks,
             retention,
         } = backup;
         let taken_ms = now_ms();
         // 1. Write the snapshots in chunks, and the catalogue last. A crash leaves chunks that no
         //    catalogue references.
-        let mut writer = Writer {
+        let mut writer = BackupWriter {
             gateway: self,
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
             number,
             next_chunk: 1,
             rate_limit,
         };
-        let since = exports
+        let base_positions = exports
             .iter()
             .filter_map(|export| Some((export.group, export.since?)))
             .collect();
-        let mut parts = Vec::with_capacity(exports.len());
+        let mut snapshots = Vec::with_capacity(exports.len());
         for export in exports {
-            parts.push(writer.write_snapshot(export).await?);
+            snapshots.push(writer.write_snapshot(export).await?);
         }
         let catalogue = Catalogue {
             cluster: self.shared.cluster,
             number,
-            taken_ms,
-            parts,
+            created_ms: taken_ms,
+            snapshots,
         };
         let backup = BackupInfo {
             number,
             taken_ms,
             bytes: catalogue.bytes(),
             applied: catalogue
-                .parts
+                .snapshots
                 .iter()
                 .map(|part| (part.group, part.applied))
                 .collect(),
         };
-        let (catalogue, finish_command) = if series == 0 {
+        let (catalogue, finish_command) = if series_id == 0 {
             (
                 catalogue.to_bytes(),
                 ClusterCommand::FinishBackup {
@@ -244,30 +248,30 @@ impl Gateway {
         } else {
             let keep_from_ms =
                 taken_ms.saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
-            let finished = FinishedBackup {
+            let finished_backup = FinishedBackup {
                 backup: backup.clone(),
-                series,
-                lost,
+                series: series_id,
+                lost_disks,
                 keep_from_ms,
             };
-            let stored = Backup {
+            let stored_backup = Backup {
                 catalogue,
-                series,
-                parent: after,
-                since,
+                series: series_id,
+                parent: base_number,
+                base_log_indexes: base_positions,
             };
             (
-                stored.to_bytes(),
-                ClusterCommand::FinishSeriesBackup(finished),
+                stored_backup.to_bytes(),
+                ClusterCommand::FinishSeriesBackup(finished_backup),
             )
         };
         writer.write(chunk_stripe_id(number, 0), catalogue).await?;
         // 2. The backup is now restorable, even before it is recorded. A crash here leaves a backup
         //    that `status` does not show.
-        self.metadata().cluster(finish_command).await??;
+        self.metadata().cluster_command(finish_command).await??;
         tracing::info!(
             number,
-            after,
+            after = base_number,
             bytes = backup.bytes,
             "backed up the metadata"
         );
@@ -279,12 +283,12 @@ impl Gateway {
 struct PendingBackup {
     number: u64,
     /// Id of the backup series; 0 below cluster feature level 3.
-    series: u128,
+    series_id: u128,
     /// For an incremental backup, the number of the backup that it builds on; otherwise 0.
-    base: u64,
+    base_number: u64,
     /// The disks that are permanently out of service. Set only for full backups at cluster feature
     /// level 3 or higher.
-    lost_disks: Option<Vec<TargetId>>,
+    lost_disks: Option<Vec<DiskId>>,
     /// Backups older than this may be removed once this backup completes.
     retention: Duration,
 }
@@ -300,7 +304,7 @@ fn backup_positions(backup: &BackupInfo) -> LogPositions {
 }
 
 /// Writes the chunks of one backup.
-struct Writer<'a> {
+struct BackupWriter<'a> {
     gateway: &'a Gateway,
     sealer: Arc<Sealer>,
     number: u64,
@@ -310,36 +314,36 @@ struct Writer<'a> {
     rate_limit: Option<u64>,
 }
 
-impl Writer<'_> {
+impl BackupWriter<'_> {
     /// Writes one group's snapshot.
     async fn write_snapshot(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
         let mut snapshot = GroupSnapshot {
             group: export.group,
             applied: export.applied,
             first_chunk: self.next_chunk,
-            chunks: 0,
+            chunk_count: 0,
             bytes: 0,
         };
-        let mut pending = Vec::new();
+        let mut buffer = Vec::new();
         loop {
-            let chunk = export.next().await?;
+            let chunk = export.next_chunk().await?;
             let is_end = chunk.is_none();
             let chunk = chunk.unwrap_or_default();
             snapshot.bytes += chunk.len() as u64;
-            pending.extend_from_slice(&chunk);
-            while pending.len() >= CHUNK_BYTES_MAX || (is_end && !pending.is_empty()) {
-                let rest = pending.split_off(pending.len().min(CHUNK_BYTES_MAX));
-                let content = std::mem::replace(&mut pending, rest);
-                let duration = self.rate_limit.map(|rate_limit| {
+            buffer.extend_from_slice(&chunk);
+            while buffer.len() >= CHUNK_BYTES_MAX || (is_end && !buffer.is_empty()) {
+                let rest = buffer.split_off(buffer.len().min(CHUNK_BYTES_MAX));
+                let content = std::mem::replace(&mut buffer, rest);
+                let min_write_duration = self.rate_limit.map(|rate_limit| {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
-                let next_write_at = Instant::now() + duration.unwrap_or_default();
+                let next_write_at = Instant::now() + min_write_duration.unwrap_or_default();
                 self.write(chunk_stripe_id(self.number, self.next_chunk), content)
                     .await?;
                 // Pace each chunk separately, so that delays are not made up for in a burst.
                 sleep_until(next_write_at).await;
                 self.next_chunk += 1;
-                snapshot.chunks += 1;
+                snapshot.chunk_count += 1;
             }
             if is_end {
                 return Ok(snapshot);
@@ -350,21 +354,21 @@ impl Writer<'_> {
     /// Encrypts one chunk, and stores it as 14 durable shards.
     async fn write(&self, stripe: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
         let sealer = Arc::clone(&self.sealer);
-        let sealed = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));
-        let sealed = sealed.await.map_err(|error| store_error(&error))??;
+        let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));
+        let ciphertext = seal_task.await.map_err(|error| store_error(&error))??;
         let shared = &*self.gateway.shared;
-        let geometry = StripeGeometry::new(sealed.len()).ok_or(SealError::TooLong)?;
-        let memory = shared
+        let geometry = StripeGeometry::new(ciphertext.len()).ok_or(SealError::TooLong)?;
+        let buffers = shared
             .memory
             .take(&buffer_sizes(geometry))
             .await
             .map_err(|error| store_error(&error))?;
-        let mut builder = StripeBuilder::new(memory, geometry)
+        let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| BackupError::Store("no buffer is available".to_owned()))?;
-        builder.append(&sealed);
-        let encoded = builder.encode_yielding(stripe, &*shared.codec).await;
-        let encoded = encoded.map_err(|error| store_error(&error))?;
-        fan_out(shared, encoded, |_| {})
+        builder.append(&ciphertext);
+        let encode_result = builder.encode_yielding(stripe, &*shared.codec).await;
+        let encoded_stripe = encode_result.map_err(|error| store_error(&error))?;
+        write_stripe_shards(shared, encoded_stripe, |_| {})
             .await
             .map_err(|error| store_error(&error))?;
         Ok(())

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tenfour_kms::EncryptionRequest;
 use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
-use tenfour_ops::copy::Relay;
+use tenfour_ops::copy::RelaySource;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::encryption::bucket_default::Rule;
 use tenfour_ops::listing::{self, PageRequest};
@@ -31,26 +31,26 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Selects the objects to encrypt.
 #[derive(Clone, Debug, Default)]
-pub struct Scope {
+pub struct EncryptionScope {
     /// Only keys with this prefix.
     pub prefix: String,
     /// Only keys after this one.
-    pub after: Option<String>,
+    pub start_after: Option<String>,
     /// Rate limit in bytes per second.
-    pub bandwidth: Option<u64>,
+    pub rate_limit: Option<u64>,
 }
 
 /// Progress of a run. Current and noncurrent versions count alike; delete markers do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct EncryptionProgress {
     /// Versions encrypted by this run.
-    pub encrypted: u64,
+    pub encrypted_versions: u64,
     /// Total size of the versions encrypted by this run.
-    pub bytes: u64,
+    pub encrypted_bytes: u64,
     /// Versions that were already encrypted, or were replaced or deleted during the run.
-    pub skipped: u64,
+    pub skipped_versions: u64,
     /// Versions that are still plaintext because of an error.
-    pub failed: u64,
+    pub failed_versions: u64,
     /// All versions of all keys up to this one have been processed without error.
     pub resume_after: Option<String>,
 }
@@ -61,58 +61,63 @@ impl Gateway {
     pub async fn encrypt_bucket(
         &self,
         access: &AccessRequest,
-        scope: &Scope,
-        mut report: impl FnMut(&Progress, &VersionEntry, Option<OpError>),
-    ) -> Result<Progress, OpError> {
+        scope: &EncryptionScope,
+        mut on_progress: impl FnMut(&EncryptionProgress, &VersionEntry, Option<OpError>),
+    ) -> Result<EncryptionProgress, OpError> {
         let level_check = self.metadata().require_level(ENCRYPT_IN_PLACE).await;
         level_check.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
         let config = self.refresh_config().await?;
         let bucket = access.resolve_bucket(self).await?;
-        let mode = Rule::from_settings(&config.settings_of(bucket.id))
+        let encryption_request = Rule::from_settings(&config.bucket_settings(bucket.id))
             .unwrap_or_default()
             .to_request();
-        let (started, mut progress) = (Instant::now(), Progress::default());
+        let (started, mut progress) = (Instant::now(), EncryptionProgress::default());
         let request = PageRequest {
             prefix: scope.prefix.clone(),
             limit: LIST_KEYS_MAX as u32,
             ..PageRequest::default()
         };
-        let mut marker = scope.after.clone().map(|key| (key, None));
+        let mut marker = scope.start_after.clone().map(|key| (key, None));
         loop {
-            let listed = listing::versions(self, access, &request, marker.clone()).await?;
-            let is_last = !listed.is_truncated || listed.entries.is_empty();
-            for entry in listed.entries {
+            let page = listing::list_versions(self, access, &request, marker.clone()).await?;
+            let is_last_page = !page.is_truncated || page.entries.is_empty();
+            for entry in page.entries {
                 let VersionListEntry::Version(entry) = entry else {
                     continue;
                 };
-                let previous =
+                let previous_marker =
                     marker.replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
-                if let Some((key, _)) =
-                    previous.filter(|(key, _)| *key != entry.key && progress.failed == 0)
+                if let Some((key, _)) = previous_marker
+                    .filter(|(key, _)| *key != entry.key && progress.failed_versions == 0)
                 {
                     progress.resume_after = Some(key);
                 }
                 if entry.attributes.is_marker {
                     continue;
                 }
-                let outcome = self.encrypt_with_retries(access, &mode, &entry).await;
+                let outcome = self
+                    .encrypt_with_retries(access, &encryption_request, &entry)
+                    .await;
                 match outcome {
                     Ok(true) => {
-                        progress.encrypted += 1;
-                        progress.bytes += entry.size;
+                        progress.encrypted_versions += 1;
+                        progress.encrypted_bytes += entry.size;
                     }
-                    Ok(false) => progress.skipped += 1,
-                    Err(_) => progress.failed += 1,
+                    Ok(false) => progress.skipped_versions += 1,
+                    Err(_) => progress.failed_versions += 1,
                 }
-                report(&progress, &entry, outcome.err());
-                if let Some(bandwidth) = scope.bandwidth.filter(|bandwidth| *bandwidth > 0) {
+                on_progress(&progress, &entry, outcome.err());
+                if let Some(bandwidth) = scope.rate_limit.filter(|bandwidth| *bandwidth > 0) {
                     sleep_until(
-                        started + Duration::from_secs_f64(progress.bytes as f64 / bandwidth as f64),
+                        started
+                            + Duration::from_secs_f64(
+                                progress.encrypted_bytes as f64 / bandwidth as f64,
+                            ),
                     )
                     .await;
                 }
             }
-            if is_last {
+            if is_last_page {
                 return Ok(progress);
             }
         }
@@ -122,7 +127,7 @@ impl Gateway {
     async fn encrypt_with_retries(
         &self,
         access: &AccessRequest,
-        mode: &EncryptionRequest,
+        encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
         if entry.attributes.encryption.is_some() {
@@ -130,7 +135,10 @@ impl Gateway {
         }
         let (mut attempt, mut backoff) = (1, FIRST_BACKOFF.scaled());
         loop {
-            match self.encrypt_version(access, mode, entry).await {
+            match self
+                .encrypt_version(access, encryption_request, entry)
+                .await
+            {
                 Err(error) if is_replaced_or_deleted(&error) => return Ok(false),
                 Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {
                     sleep(backoff).await;
@@ -144,23 +152,23 @@ impl Gateway {
     async fn encrypt_version(
         &self,
         access: &AccessRequest,
-        mode: &EncryptionRequest,
+        encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
         let key =
             ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
-        let id = entry.attributes.id;
-        let version = if id.is_null() {
+        let version_id = entry.attributes.id;
+        let version = if version_id.is_null() {
             VersionRef::Null
         } else {
-            VersionRef::Id(id)
+            VersionRef::Id(version_id)
         };
         // The null version may have been overwritten since it was listed, possibly with plaintext
         // again.
         let head = self
             .get_version(access, &key, Some(version), ReadRange::Head)
             .await?;
-        let source = head.manifest.version;
+        let source_id = head.manifest.version;
         if head.attributes.encryption.is_some() {
             return Ok(false);
         }
@@ -174,23 +182,25 @@ impl Gateway {
         // Size and checksums of each part. Parts are written separately, since an extent cannot
         // span two parts.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
-        let (mut after, mut has_more) = (0, head.parts.is_some());
+        let (mut part_number_marker, mut has_more) = (0, head.part_count.is_some());
         if !has_more {
             parts.push((head.manifest.size, head.manifest.checksums.clone()));
         }
         while has_more {
-            let source_version = (source, head.attributes.id);
+            let source_version = (source_id, head.attributes.id);
             let page = reading::list_parts(
                 self,
                 access,
                 &key,
                 source_version,
-                after,
+                part_number_marker,
                 LIST_KEYS_MAX as u32,
             )
             .await?;
-            (after, has_more) = (
-                page.parts.last().map_or(after, |part| part.number),
+            (part_number_marker, has_more) = (
+                page.parts
+                    .last()
+                    .map_or(part_number_marker, |part| part.number),
                 page.has_more,
             );
             parts.extend(
@@ -201,23 +211,24 @@ impl Gateway {
         }
         drop(head);
 
-        let write_encryption = WriteEncryption::new(self, access, Some(mode.clone())).await?;
+        let write_encryption =
+            WriteEncryption::new(self, access, Some(encryption_request.clone())).await?;
         let encryption = write_encryption
             .encryption()
             .ok_or_else(|| OpError::unexpected("a data key request"))?;
         let authorizer = write_encryption.guard(access);
-        let authorized = self.authorize(&authorizer).await.map_err(ReadError::from)?;
-        let bucket = authorized.bucket.id;
-        let group = self.metadata().group_of(bucket, &key);
-        let (mut written, mut offset) = (DurableData::default(), 0);
+        let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
+        let bucket_id = authorization.bucket.id;
+        let group = self.metadata().group_of(bucket_id, &key);
+        let (mut written_data, mut offset) = (DurableData::default(), 0);
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
             let range = ReadRange::From(offset, Some(offset + size));
             offset += size;
             let opened_object = self.get_version(access, &key, Some(version), range).await?;
-            if opened_object.manifest.version != source {
+            if opened_object.manifest.version != source_id {
                 return Err(OpError::PreconditionFailed);
             }
-            let mut relay = Relay::new(
+            let mut relay = RelaySource::new(
                 Box::new(opened_object.body),
                 size,
                 checksums.iter().map(|checksum| checksum.kind).collect(),
@@ -225,13 +236,13 @@ impl Gateway {
             let outcome = self
                 .write_stripes(group, &mut write_encryption.attach_key(&mut relay))
                 .await;
-            let (summary, durable) = outcome.map_err(|error| relay.root_cause(error))?;
+            let (summary, part_data) = outcome.map_err(|error| relay.root_cause(error))?;
             // Verify the checksums, because the plaintext is the only other copy and is about to be
             // released.
             if summary.checksums != checksums {
                 return Err(OpError::ChecksumMismatch("checksum"));
             }
-            written.append(durable);
+            written_data.append(part_data);
         }
 
         let DurableData {
@@ -239,26 +250,26 @@ impl Gateway {
             rows: stripes,
             extents,
             ..
-        } = written;
-        let copy = EncryptedCopy {
-            source,
+        } = written_data;
+        let encrypted_copy = EncryptedCopy {
+            source: source_id,
             encryption: encryption.clone(),
             extents,
             stripes,
         };
-        let command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
-            bucket,
+        let make_command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
+            bucket: bucket_id,
             key: key.clone(),
             version,
-            copy: copy.clone(),
+            copy: encrypted_copy.clone(),
         };
         self.commit_stripes(
             &authorizer,
-            authorized,
+            authorization,
             &key,
-            Some(bucket),
+            Some(bucket_id),
             tickets,
-            command,
+            make_command,
         )
         .await?;
         Ok(true)
@@ -272,7 +283,9 @@ fn is_replaced_or_deleted(error: &OpError) -> bool {
         OpError::PreconditionFailed
             | OpError::NoSuchKey
             | OpError::Read(
-                ReadError::NoSuchVersion | ReadError::Marker { .. } | ReadError::Range { .. }
+                ReadError::NoSuchVersion
+                    | ReadError::DeleteMarker { .. }
+                    | ReadError::InvalidRange { .. }
             )
     )
 }

@@ -56,7 +56,7 @@ impl Gateway {
     pub fn start_lifecycle(&self) -> LifecycleTask {
         let scanner = LifecycleScanner {
             gateway: self.clone(),
-            day: self.shared.lifecycle_day,
+            day_length: self.shared.lifecycle_day,
             rules_cache: RulesCache::default(),
             permits: Semaphore::new(CONCURRENT_ROUNDS_MAX),
         };
@@ -79,7 +79,7 @@ enum RoundError {
 
 struct LifecycleScanner {
     gateway: Gateway,
-    day: Duration,
+    day_length: Duration,
     rules_cache: RulesCache,
     permits: Semaphore,
 }
@@ -103,14 +103,17 @@ impl LifecycleScanner {
     }
 
     async fn run_group(&self, group: MetaGroupId) {
-        let mut stall = StallDetector::default();
+        let mut stall_detector = StallDetector::default();
         loop {
-            sleep((self.day / POLLS_PER_DAY).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1))
-                .await;
+            sleep(
+                (self.day_length / POLLS_PER_DAY)
+                    .clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1),
+            )
+            .await;
             if self.next_bucket_with_rules(BucketId(0)).is_none() {
                 continue;
             }
-            match self.scan_if_due(group, &mut stall).await {
+            match self.scan_if_due(group, &mut stall_detector).await {
                 Ok(()) => {}
                 Err(RoundError::TakenOver) => {
                     tracing::debug!(%group, "another gateway has taken over the lifecycle scan");
@@ -131,7 +134,7 @@ impl LifecycleScanner {
     async fn scan_if_due(
         &self,
         group: MetaGroupId,
-        stall: &mut StallDetector,
+        stall_detector: &mut StallDetector,
     ) -> Result<(), RoundError> {
         // The semaphore is closed only at shutdown.
         let Ok(_permit) = self.permits.acquire().await else {
@@ -140,22 +143,22 @@ impl LifecycleScanner {
         let now_ms = self.cluster_time(group).await?;
         // The local clock only triggers a refresh of cluster time, which takes effect at the next
         // poll.
-        if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
+        if now_ms < midnight_before(tenfour_ops::now_ms(), self.day_length) {
             self.gateway.metadata().refresh_time().await;
         }
         if now_ms == 0 {
             return Ok(());
         }
         let (saved_progress, midnight_ms) = (
-            self.progress(group).await?,
-            midnight_before(now_ms, self.day),
+            self.read_progress(group).await?,
+            midnight_before(now_ms, self.day_length),
         );
         if saved_progress.is_done && saved_progress.midnight_ms >= midnight_ms {
             return Ok(());
         }
         let is_assigned = self.gateway.is_assigned(group).await?;
         if !is_assigned
-            && !stall.is_stalled(&saved_progress, Instant::now(), self.takeover_timeout())
+            && !stall_detector.is_stalled(&saved_progress, Instant::now(), self.takeover_timeout())
         {
             return Ok(());
         }
@@ -174,16 +177,16 @@ impl LifecycleScanner {
     }
 
     fn takeover_timeout(&self) -> Duration {
-        (self.day / TAKEOVER_DAY_DIVISOR)
+        (self.day_length / TAKEOVER_DAY_DIVISOR)
             .clamp(TAKEOVER_TIMEOUT_RANGE.0, TAKEOVER_TIMEOUT_RANGE.1)
             .scaled()
     }
 
     /// Returns the first bucket with enabled rules whose id is at least `min_id`.
-    fn next_bucket_with_rules(&self, from: BucketId) -> Option<BucketWithRules> {
+    fn next_bucket_with_rules(&self, min_id: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
-        let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT);
-        buckets.range(from..).find_map(|(bucket, ())| {
+        let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);
+        buckets.range(min_id..).find_map(|(bucket, ())| {
             let settings = config.settings.get(bucket)?;
             let rules = self.rules_cache.get(*bucket, settings)?;
             let has_enabled_rule = rules.rules.iter().any(|rule| rule.is_enabled);
@@ -209,7 +212,7 @@ impl LifecycleScanner {
         }
     }
 
-    async fn progress(&self, group: MetaGroupId) -> Result<LifecycleRound, MetadataError> {
+    async fn read_progress(&self, group: MetaGroupId) -> Result<LifecycleRound, MetadataError> {
         match self
             .gateway
             .metadata()
@@ -248,7 +251,7 @@ mod tests {
 
     #[test]
     fn stalled_round_can_be_taken_over() {
-        let (mut stall, timeout, started) = (
+        let (mut stall_detector, timeout, started) = (
             StallDetector::default(),
             Duration::from_secs(900),
             Instant::now(),
@@ -257,19 +260,23 @@ mod tests {
             midnight_ms: 1,
             ..LifecycleRound::default()
         };
-        let advanced = LifecycleRound {
+        let advanced_round = LifecycleRound {
             rows: 7,
             ..round.clone()
         };
         for (progress, seconds, is_stalled) in [
             (&round, 0, false),
             (&round, 899, false),
-            (&advanced, 900, false),
-            (&advanced, 1799, false),
-            (&advanced, 1800, true),
+            (&advanced_round, 900, false),
+            (&advanced_round, 1799, false),
+            (&advanced_round, 1800, true),
         ] {
             assert_eq!(
-                stall.is_stalled(progress, started + Duration::from_secs(seconds), timeout),
+                stall_detector.is_stalled(
+                    progress,
+                    started + Duration::from_secs(seconds),
+                    timeout
+                ),
                 is_stalled,
                 "{seconds}"
             );

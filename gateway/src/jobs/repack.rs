@@ -24,7 +24,7 @@ use tenfour_metadata_client::api::index::{RepackPage, Repackable};
 use tenfour_metadata_client::api::{
     Bucket, ClusterQuery, ClusterResponse, Config, IndexCommand, IndexQuery, IndexResponse,
 };
-use tenfour_ops::counters::count;
+use tenfour_ops::counters::increment;
 use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError,
 };
@@ -122,8 +122,8 @@ impl Gateway {
     ) -> Result<(), MetadataError> {
         let is_allowed = self.metadata().level() >= REPACKING && self.is_assigned(group).await?;
         if is_allowed && (has_automatic_backups || self.backups().await?.newest().is_none()) {
-            let moved = self.repack(group).await?;
-            tracing::debug!(%group, moved, "repacked small objects");
+            let moved_count = self.repack(group).await?;
+            tracing::debug!(%group, moved = moved_count, "repacked small objects");
         }
         Ok(())
     }
@@ -132,19 +132,19 @@ impl Gateway {
     /// number moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
-        let (mut after, mut moved) = (None, 0);
+        let (mut marker, mut moved_count) = (None, 0);
         loop {
             let started = Instant::now();
             if self.is_nearly_full().await? {
                 tracing::warn!(
                     %group,
-                    moved,
+                    moved = moved_count,
                     "not repacking small objects while the disks are nearly full"
                 );
-                return Ok(moved);
+                return Ok(moved_count);
             }
             let query = IndexQuery::Repackable {
-                after,
+                after: marker,
                 limit: ROWS_PER_PAGE,
                 bytes_max: SMALL_BYTES_MAX as u32,
             };
@@ -164,13 +164,13 @@ impl Gateway {
                     .or_default();
                 batch.push(object);
                 if is_full(batch.iter().map(|object| object.extent.bytes as usize)) {
-                    moved += self.repack_batch(group, batch).await;
+                    moved_count += self.repack_batch(group, batch).await;
                 }
             }
             if next_marker.is_none() {
-                return Ok(moved);
+                return Ok(moved_count);
             }
-            after = next_marker;
+            marker = next_marker;
             sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         }
     }
@@ -187,34 +187,38 @@ impl Gateway {
     /// are skipped; if the rest no longer fill a stripe, they stay in `batch`.
     async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<Repackable>) -> usize {
         let reads = std::mem::take(batch).into_iter().map(|object| async move {
-            let loaded_objects = self.read_object(&object).await;
-            loaded_objects
+            let read_result = self.read_object(&object).await;
+            read_result
                 .inspect_err(|error| log_skipped(&object, error))
                 .ok()
-                .map(|small| (object, small))
+                .map(|small_object| (object, small_object))
         });
         let reads = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
         let loaded_objects: Vec<(Repackable, SmallObject)> =
             reads.filter_map(std::future::ready).collect().await;
-        let (objects, small): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
-        if !is_full(small.iter().map(|small| small.bytes.len())) {
+        let (objects, small_objects): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
+        if !is_full(
+            small_objects
+                .iter()
+                .map(|small_object| small_object.bytes.len()),
+        ) {
             *batch = objects;
             return 0;
         }
-        let handles = self.packer.write_together(group, small);
+        let handles = self.packer.write_together(group, small_objects);
         let rebinds = objects
             .into_iter()
             .zip(handles)
-            .map(|(object, handles)| async move {
-                let moved = self.rebind(&object, handles).await;
-                moved
+            .map(|(object, handle)| async move {
+                let rebind_result = self.rebind(&object, handle).await;
+                rebind_result
                     .inspect_err(|error| log_skipped(&object, error))
                     .is_ok()
             });
         join_all(rebinds)
             .await
             .into_iter()
-            .filter(|moved| *moved)
+            .filter(|was_moved| *was_moved)
             .count()
     }
 
@@ -228,7 +232,7 @@ impl Gateway {
                 ReadRange::All,
             )
             .await?;
-        let key = match opened_object.attributes.encryption.as_deref() {
+        let data_key = match opened_object.attributes.encryption.as_deref() {
             Some(encryption) => Some(
                 self.shared
                     .keys
@@ -237,16 +241,16 @@ impl Gateway {
             ),
             None => None,
         };
-        if let Some(key) = &key {
-            opened_object.body.unlock(key.clone());
+        if let Some(data_key) = &data_key {
+            opened_object.body.unlock(data_key.clone());
         }
         let size = opened_object.manifest.size;
-        let mut small = self
+        let mut small_object = self
             .packer
-            .reserve(size, key.as_ref())
+            .reserve(size, data_key.as_ref())
             .await?
             .ok_or(WriteError::Overloaded)?;
-        let mut rest = small.bytes.as_mut_slice();
+        let mut rest = small_object.bytes.as_mut_slice();
         while let Some(bytes) = opened_object.body.next().await.transpose()? {
             let (destination, remainder) = std::mem::take(&mut rest)
                 .split_at_mut_checked(bytes.len())
@@ -263,10 +267,10 @@ impl Gateway {
             .checksums
             .iter()
             .find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
-        let checksum_matches =
-            checksum.is_none_or(|checksum| checksum.value == crc64(&small.bytes).to_be_bytes());
+        let checksum_matches = checksum
+            .is_none_or(|checksum| checksum.value == crc64(&small_object.bytes).to_be_bytes());
         if checksum_matches {
-            Ok(small)
+            Ok(small_object)
         } else {
             Err(RepackError::Changed)
         }
@@ -278,12 +282,12 @@ impl Gateway {
             ticket,
             row,
             extent,
-            batch: _held,
+            batch: _batch,
             ..
         } = handle.wait().await?;
         let authorizer = InternalAccess(object.bucket);
-        let authorized = self.authorize(&authorizer).await?;
-        let command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
+        let authorization = self.authorize(&authorizer).await?;
+        let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: object.key.clone(),
             version: version_of(object),
@@ -294,29 +298,30 @@ impl Gateway {
         let bucket = Some(object.bucket);
         self.commit_stripes(
             &authorizer,
-            authorized,
+            authorization,
             &object.key,
             bucket,
             vec![ticket],
-            command,
+            make_command,
         )
         .await?;
-        count(&self.counters().repacked_objects);
+        increment(&self.counters().repacked_objects);
         Ok(())
     }
 }
 
 fn is_nearly_full(status: &ClusterStatus) -> bool {
-    let statuses = status.targets.values().flatten();
-    let writable =
-        statuses.filter(|target| target.healthy && status.map.accepts_shards(target.target));
-    let (used, capacity) = writable.fold((0_u64, 0_u64), |(used, capacity), target| {
-        (
-            used.saturating_add(target.used_bytes),
-            capacity.saturating_add(target.capacity_bytes),
-        )
-    });
-    capacity > 0 && capacity.saturating_sub(used) <= capacity / MIN_FREE_DIVISOR
+    let statuses = status.disks.values().flatten();
+    let writable_disks = statuses
+        .filter(|disk_status| disk_status.healthy && status.map.accepts_shards(disk_status.disk));
+    let (used_bytes, capacity) =
+        writable_disks.fold((0_u64, 0_u64), |(used, capacity), disk_status| {
+            (
+                used.saturating_add(disk_status.used_bytes),
+                capacity.saturating_add(disk_status.capacity_bytes),
+            )
+        });
+    capacity > 0 && capacity.saturating_sub(used_bytes) <= capacity / MIN_FREE_DIVISOR
 }
 
 fn log_skipped(object: &Repackable, error: &RepackError) {
@@ -339,14 +344,14 @@ fn version_of(object: &Repackable) -> VersionRef {
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState};
-    use tenfour_types::shard_service::TargetStatus;
-    use tenfour_types::{NodeId, TargetId};
+    use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState};
+    use tenfour_types::shard_service::DiskStatus;
+    use tenfour_types::{DiskId, NodeId};
 
     #[test]
-    fn repacking_stops_below_a_sixteenth_free() {
-        let (node, id) = (NodeId(1), TargetId(1));
-        let is_full = |used_bytes, healthy| {
+    fn repacking_stops_when_at_most_a_sixteenth_is_free() {
+        let (node, id) = (NodeId(1), DiskId(1));
+        let is_nearly_full_at = |used_bytes, healthy| {
             let mut map = ClusterMap::default();
             let state = NodeState::Up;
             map.nodes.insert(
@@ -357,33 +362,33 @@ mod tests {
                     state,
                 },
             );
-            map.targets.insert(
+            map.disks.insert(
                 id,
-                Target {
+                Disk {
                     node,
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
-            let (target, capacity_bytes) = (id, 1600);
-            let status = TargetStatus {
-                target,
+            let (disk, capacity_bytes) = (id, 1600);
+            let status = DiskStatus {
+                disk,
                 healthy,
                 shards: 0,
                 used_bytes,
                 capacity_bytes,
                 flushes: 0,
             };
-            let (map, targets) = (Arc::new(map), [(node, vec![status])].into());
+            let (map, disks) = (Arc::new(map), [(node, vec![status])].into());
             is_nearly_full(&ClusterStatus {
                 map,
-                targets,
+                disks,
                 ..ClusterStatus::default()
             })
         };
-        assert!(is_full(1500, true) && !is_full(1499, true));
+        assert!(is_nearly_full_at(1500, true) && !is_nearly_full_at(1499, true));
         assert!(
-            !is_full(1600, false),
+            !is_nearly_full_at(1600, false),
             "the usage of an unhealthy disk is unknown"
         );
         assert!(!is_nearly_full(&ClusterStatus::default()));

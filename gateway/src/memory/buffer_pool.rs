@@ -16,13 +16,13 @@ const IDLE_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct BufferPool {
     buffer_bytes: usize,
     /// Used in LIFO order, since the last buffer is the most likely to be in the CPU cache.
-    idle: Arc<Mutex<VecDeque<Box<[u8]>>>>,
+    idle_buffers: Arc<Mutex<VecDeque<Box<[u8]>>>>,
 }
 
 /// A buffer that returns to its pool when dropped.
 pub(crate) struct PooledBuffer {
     memory: Box<[u8]>,
-    filled: usize,
+    filled_bytes: usize,
     pool: Option<BufferPool>,
     is_cross_thread: bool,
 }
@@ -31,7 +31,7 @@ impl BufferPool {
     pub(crate) fn new(buffer_bytes: usize) -> Self {
         Self {
             buffer_bytes,
-            idle: Arc::default(),
+            idle_buffers: Arc::default(),
         }
     }
 
@@ -39,8 +39,10 @@ impl BufferPool {
     /// unpooled allocation, so that a small long-lived buffer wastes no memory.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let is_poolable = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
-        let idle = is_poolable.then(|| self.idle.lock().pop_back()).flatten();
-        let memory = idle.unwrap_or_else(|| {
+        let idle_buffer = is_poolable
+            .then(|| self.idle_buffers.lock().pop_back())
+            .flatten();
+        let memory = idle_buffer.unwrap_or_else(|| {
             vec![
                 0;
                 if is_poolable {
@@ -53,7 +55,7 @@ impl BufferPool {
         });
         PooledBuffer {
             memory,
-            filled: 0,
+            filled_bytes: 0,
             pool: is_poolable.then(|| self.clone()),
             is_cross_thread: false,
         }
@@ -62,25 +64,27 @@ impl BufferPool {
 
 impl PooledBuffer {
     /// Returns up to `max_bytes` of unfilled space, whose contents are arbitrary.
-    pub(crate) fn space(&mut self, max_bytes: usize) -> &mut [u8] {
-        let end = self.memory.len().min(self.filled + max_bytes);
-        self.memory.get_mut(self.filled..end).unwrap_or_default()
+    pub(crate) fn unfilled_space(&mut self, max_bytes: usize) -> &mut [u8] {
+        let end = self.memory.len().min(self.filled_bytes + max_bytes);
+        self.memory
+            .get_mut(self.filled_bytes..end)
+            .unwrap_or_default()
     }
 
     /// Marks `bytes` more bytes as filled.
     pub(crate) fn advance(&mut self, bytes: usize) {
-        self.filled = self.memory.len().min(self.filled + bytes);
+        self.filled_bytes = self.memory.len().min(self.filled_bytes + bytes);
     }
 
     /// Marks the buffer as read by another thread. It is then reused as late as possible, because
     /// writing to memory in another core's cache is slow.
-    pub(crate) fn for_other_thread(mut self) -> Self {
+    pub(crate) fn mark_cross_thread(mut self) -> Self {
         self.is_cross_thread = true;
         self
     }
 
     pub(crate) fn filled(&self) -> &[u8] {
-        self.memory.get(..self.filled).unwrap_or_default()
+        self.memory.get(..self.filled_bytes).unwrap_or_default()
     }
 }
 
@@ -93,13 +97,13 @@ impl AsRef<[u8]> for PooledBuffer {
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let Some(pool) = &self.pool else { return };
-        let mut idle = pool.idle.lock();
-        if (idle.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
+        let mut idle_buffers = pool.idle_buffers.lock();
+        if (idle_buffers.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
             let memory = std::mem::take(&mut self.memory);
             if self.is_cross_thread {
-                idle.push_front(memory);
+                idle_buffers.push_front(memory);
             } else {
-                idle.push_back(memory);
+                idle_buffers.push_back(memory);
             }
         }
     }
@@ -113,14 +117,17 @@ mod tests {
     fn reused_buffer_exposes_no_old_data() {
         let pool = BufferPool::new(100);
         let mut first = pool.take(100);
-        first.space(60).fill(7);
+        first.unfilled_space(60).fill(7);
         first.advance(60);
-        assert_eq!((first.space(60).len(), first.filled()), (40, &[7; 60][..]));
+        assert_eq!(
+            (first.unfilled_space(60).len(), first.filled()),
+            (40, &[7; 60][..])
+        );
         let address = first.filled().as_ptr();
         drop(first);
         let mut second = pool.take(90);
         assert!(second.filled().is_empty());
-        second.space(2).fill(1);
+        second.unfilled_space(2).fill(1);
         second.advance(2);
         assert_eq!(
             (second.filled(), second.filled().as_ptr()),
@@ -132,15 +139,15 @@ mod tests {
     fn other_sizes_bypass_the_pool() {
         let pool = BufferPool::new(100);
         for bytes in [0, 74, 101] {
-            assert_eq!(pool.take(bytes).space(1000).len(), bytes);
+            assert_eq!(pool.take(bytes).unfilled_space(1000).len(), bytes);
         }
-        assert!(pool.idle.lock().is_empty());
+        assert!(pool.idle_buffers.lock().is_empty());
     }
 
     #[test]
     fn idle_memory_is_bounded() {
         let pool = BufferPool::new(IDLE_BYTES_MAX / 4);
         drop([(); 9].map(|()| pool.take(IDLE_BYTES_MAX / 4)));
-        assert_eq!(pool.idle.lock().len(), 4);
+        assert_eq!(pool.idle_buffers.lock().len(), 4);
     }
 }

@@ -20,7 +20,7 @@ pub(crate) trait Readahead: Send + 'static {
 }
 
 /// The time at which an entry was gathered, and a unique sequence number.
-type Key = (Instant, u64);
+type EntryKey = (Instant, u64);
 
 pub(crate) struct ReadaheadPool {
     entries: Mutex<Entries>,
@@ -30,7 +30,7 @@ pub(crate) struct ReadaheadPool {
 #[derive(Default)]
 struct Entries {
     next_sequence: u64,
-    by_age: BTreeMap<Key, Arc<dyn Reclaim>>,
+    by_age: BTreeMap<EntryKey, Arc<dyn Reclaim>>,
 }
 
 /// An entry that can be evicted.
@@ -49,7 +49,7 @@ impl<T: Readahead> Reclaim for Mutex<Option<T>> {
 /// A reader's handle to its entry. Dropping it removes the entry.
 pub(crate) struct ReadaheadHandle<T> {
     pool: Arc<ReadaheadPool>,
-    key: Key,
+    key: EntryKey,
     readahead: Arc<Mutex<Option<T>>>,
 }
 
@@ -84,12 +84,12 @@ impl ReadaheadPool {
 
     /// Evicts the oldest entry if it is old enough, and returns its size in bytes.
     pub(crate) fn reclaim_oldest(&self) -> Option<usize> {
-        let oldest = {
+        let oldest_entry = {
             let mut entries = self.entries.lock();
-            let oldest = entries.by_age.first_entry()?;
-            (oldest.key().0.elapsed() >= self.min_retention).then(|| oldest.remove())?
+            let oldest_entry = entries.by_age.first_entry()?;
+            (oldest_entry.key().0.elapsed() >= self.min_retention).then(|| oldest_entry.remove())?
         };
-        Some(oldest.reclaim())
+        Some(oldest_entry.reclaim())
     }
 }
 
@@ -123,10 +123,11 @@ mod tests {
         Arc::get_mut(&mut pool).unwrap().min_retention = hour;
         let now = Instant::now();
         drop(pool.put(0_u32, now));
-        let kept = pool.put(1_u32, now);
+        let handle = pool.put(1_u32, now);
         assert_eq!(pool.reclaim_oldest(), None);
-        assert_eq!(kept.take(), Some(1));
-        let [young, old, older] = [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * hour));
+        assert_eq!(handle.take(), Some(1));
+        let [new_entry, hour_old_entry, oldest_entry] =
+            [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * hour));
         assert_eq!(
             (
                 pool.reclaim_oldest(),
@@ -136,7 +137,7 @@ mod tests {
             (Some(2), Some(1), None)
         );
         assert_eq!(
-            (young.take(), old.take(), older.take()),
+            (new_entry.take(), hour_old_entry.take(), oldest_entry.take()),
             (Some(0), None, None)
         );
     }

@@ -16,16 +16,16 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, Provider, Remote};
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 use tokio::sync::oneshot;
 
 #[derive(Default)]
 pub(crate) struct Credits {
-    table: Mutex<Table>,
+    table: Mutex<CreditTable>,
 }
 
 #[derive(Default)]
-struct Table {
+struct CreditTable {
     nodes: HashMap<NodeId, NodeCredits>,
     /// At most one waiter per stripe being written.
     queue: WaitQueue<oneshot::Sender<Vec<Credit>>>,
@@ -34,11 +34,11 @@ struct Table {
 struct NodeCredits {
     link_state: LinkState,
     /// Number of slots that the node granted on its last connection.
-    slots: usize,
+    slot_count: usize,
     /// Used in FIFO order. Older nodes revoke a slot's grant after 7 idle days, and close the
     /// connection if the slot is then written to. Rotating through the slots prevents this, as long
     /// as more records than slots are written in that time.
-    free: VecDeque<(u16, Remote)>,
+    free_slots: VecDeque<(u16, Remote)>,
 }
 
 enum LinkState {
@@ -49,7 +49,7 @@ enum LinkState {
 
 impl LinkState {
     fn is_link(&self, link: &Link) -> bool {
-        matches!(self, Self::Connected(node_credits) if node_credits.id() == link.id())
+        matches!(self, Self::Connected(current_link) if current_link.id() == link.id())
     }
 }
 
@@ -92,7 +92,7 @@ impl Credits {
             }
             (
                 table.queue.join(nodes, sender),
-                table.serve(self, nodes.to_vec()),
+                table.serve_waiters(self, nodes.to_vec()),
             )
         };
         deliver(allocations);
@@ -109,12 +109,12 @@ impl Credits {
             .lock()
             .nodes
             .get(&node)
-            .map_or(0, |node_credits| node_credits.slots)
+            .map_or(0, |node_credits| node_credits.slot_count)
     }
 
     /// Registers a new connection and its slots.
     pub(super) fn open(self: &Arc<Self>, link: Arc<Link>, slots: &[Remote]) {
-        let free = slots
+        let free_slots = slots
             .iter()
             .enumerate()
             .map(|(slot, remote)| (slot as u16, *remote))
@@ -126,11 +126,11 @@ impl Credits {
                 node,
                 NodeCredits {
                     link_state: LinkState::Connected(link),
-                    slots: slots.len(),
-                    free,
+                    slot_count: slots.len(),
+                    free_slots,
                 },
             );
-            table.serve(self, vec![node])
+            table.serve_waiters(self, vec![node])
         };
         deliver(allocations);
     }
@@ -139,20 +139,20 @@ impl Credits {
     /// if a request is waiting for the node's slots.
     pub(super) fn set_dormant(&self, node: NodeId, dormancy: &Arc<Dormancy>) -> bool {
         let mut table = self.table.lock();
-        if table.queue.first(node).is_some() {
+        if table.queue.first_ticket(node).is_some() {
             return false;
         }
-        let slots: usize = table
+        let slot_count: usize = table
             .nodes
             .get(&node)
-            .map_or(0, |node_credits| node_credits.slots);
+            .map_or(0, |node_credits| node_credits.slot_count);
         let link_state = LinkState::Dormant(Arc::clone(dormancy));
         table.nodes.insert(
             node,
             NodeCredits {
                 link_state,
-                slots,
-                free: VecDeque::new(),
+                slot_count,
+                free_slots: VecDeque::new(),
             },
         );
         true
@@ -164,17 +164,17 @@ impl Credits {
     }
 
     /// Handles a failure to reconnect a dormant node, like a closed connection.
-    pub(super) fn wake_failed(self: &Arc<Self>, node: NodeId) {
+    pub(super) fn handle_wake_failure(self: &Arc<Self>, node: NodeId) {
         self.remove_node(node, |state| matches!(state, LinkState::Dormant(_)));
     }
 
-    fn remove_node(self: &Arc<Self>, node: NodeId, matches: impl Fn(&LinkState) -> bool) {
+    fn remove_node(self: &Arc<Self>, node: NodeId, should_remove: impl Fn(&LinkState) -> bool) {
         let allocations = {
             let mut table = self.table.lock();
             if !table
                 .nodes
                 .get(&node)
-                .is_some_and(|node_credits| matches(&node_credits.link_state))
+                .is_some_and(|node_credits| should_remove(&node_credits.link_state))
             {
                 return;
             }
@@ -182,18 +182,18 @@ impl Credits {
             let mut changed_nodes = Vec::new();
             while let Some(entry) = table
                 .queue
-                .first(node)
+                .first_ticket(node)
                 .and_then(|ticket| table.queue.leave(ticket))
             {
                 changed_nodes.extend(entry.nodes);
             }
-            table.serve(self, changed_nodes)
+            table.serve_waiters(self, changed_nodes)
         };
         deliver(allocations);
     }
 
     /// Returns a slot to the free list.
-    pub(super) fn put(self: &Arc<Self>, link: &Link, slot: u16, remote: Remote) {
+    pub(super) fn release_slot(self: &Arc<Self>, link: &Link, slot: u16, remote: Remote) {
         let allocations = {
             let mut table = self.table.lock();
             match table
@@ -201,10 +201,10 @@ impl Credits {
                 .get_mut(&link.node())
                 .filter(|node_credits| node_credits.link_state.is_link(link))
             {
-                Some(node_credits) => node_credits.free.push_back((slot, remote)),
+                Some(node_credits) => node_credits.free_slots.push_back((slot, remote)),
                 None => return,
             }
-            table.serve(self, vec![link.node()])
+            table.serve_waiters(self, vec![link.node()])
         };
         deliver(allocations);
     }
@@ -215,7 +215,7 @@ impl Credits {
             .lock()
             .nodes
             .values()
-            .map(|node_credits| node_credits.free.len())
+            .map(|node_credits| node_credits.free_slots.len())
             .sum()
     }
 }
@@ -230,10 +230,10 @@ impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         let allocations = {
             let mut table = self.credits.table.lock();
-            let Some(cancelled) = table.queue.leave(self.ticket) else {
+            let Some(cancelled_entry) = table.queue.leave(self.ticket) else {
                 return;
             };
-            table.serve(self.credits, cancelled.nodes)
+            table.serve_waiters(self.credits, cancelled_entry.nodes)
         };
         deliver(allocations);
     }
@@ -247,16 +247,20 @@ fn deliver(allocations: Vec<Allocation>) {
     }
 }
 
-impl Table {
+impl CreditTable {
     /// Serves the waiters of `changed_nodes`, the nodes at which credits were returned or a waiter
     /// left. A waiter that can never be satisfied fails, so that it does not block others.
-    fn serve(&mut self, owner: &Arc<Credits>, mut changed_nodes: Vec<NodeId>) -> Vec<Allocation> {
+    fn serve_waiters(
+        &mut self,
+        owner: &Arc<Credits>,
+        mut changed_nodes: Vec<NodeId>,
+    ) -> Vec<Allocation> {
         let mut allocations = Vec::new();
         while let Some(node) = changed_nodes.pop() {
-            let Some((ticket, nodes)) = self.queue.ready_at(node) else {
+            let Some((ticket, nodes)) = self.queue.ready_waiter_at(node) else {
                 continue;
             };
-            let credits = take(&mut self.nodes, nodes, owner);
+            let credits = take_credits(&mut self.nodes, nodes, owner);
             if credits.is_none() && self.has_slots_for(nodes) {
                 continue;
             }
@@ -272,18 +276,18 @@ impl Table {
     /// have fewer than the previous one.
     fn has_slots_for(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
-            let requested = nodes.iter().filter(|other| *other == node).count();
+            let requested_slots = nodes.iter().filter(|other| *other == node).count();
             let node_credits = self
                 .nodes
                 .get(node)
                 .filter(|node_credits| matches!(node_credits.link_state, LinkState::Connected(_)));
-            node_credits.is_none_or(|node_credits| requested <= node_credits.slots)
+            node_credits.is_none_or(|node_credits| requested_slots <= node_credits.slot_count)
         })
     }
 }
 
 /// Takes one credit per entry of `nodes`, or none at all.
-fn take(
+fn take_credits(
     credits_by_node: &mut HashMap<NodeId, NodeCredits>,
     nodes: &[NodeId],
     owner: &Arc<Credits>,
@@ -297,7 +301,7 @@ fn take(
             .count();
         credits_by_node
             .get(node)
-            .is_some_and(|node_credits| node_credits.free.len() > earlier_requests)
+            .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_requests)
     });
     if !has_enough {
         return None;
@@ -309,7 +313,7 @@ fn take(
             let LinkState::Connected(link) = &node_credits.link_state else {
                 return None;
             };
-            let (slot, remote) = node_credits.free.pop_front()?;
+            let (slot, remote) = node_credits.free_slots.pop_front()?;
             Some(Credit {
                 link: link.clone(),
                 slot,
@@ -330,14 +334,14 @@ impl Credit {
     /// under `tag`. An error here means that posting failed.
     pub(crate) fn post(
         mut self,
-        target: TargetId,
+        disk: DiskId,
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
     ) -> Result<(), NodeError> {
         match self
             .link
-            .store(target, self.slot, self.remote, record, inbox, tag)
+            .store(disk, self.slot, self.remote, record, inbox, tag)
         {
             // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
@@ -352,7 +356,7 @@ impl Credit {
 impl Drop for Credit {
     fn drop(&mut self) {
         if let Some(owner) = self.owner.take() {
-            owner.put(&self.link, self.slot, self.remote);
+            owner.release_slot(&self.link, self.slot, self.remote);
         }
     }
 }
@@ -366,13 +370,13 @@ mod tests {
     use tenfour_rdma::{ClusterKey, ConnectOptions, Domain, DomainConfig, Endpoint};
 
     /// Connects a node that grants `slot_count` slots.
-    async fn open(credits: &Arc<Credits>, node: u32, slots: usize) -> Arc<Link> {
+    async fn connect_node(credits: &Arc<Credits>, node: u32, slot_count: usize) -> Arc<Link> {
         let config = DomainConfig::new(Provider::Tcp, "credits", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
         let endpoint: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
         let mut listener = domain.listen(&endpoint).await.unwrap();
         let endpoint = listener.local_endpoint();
-        let accepted = async {
+        let accept_future = async {
             listener
                 .accept()
                 .await
@@ -383,9 +387,9 @@ mod tests {
         };
         let (connection, _) = tokio::join!(
             domain.connect(&endpoint, ConnectOptions::default()),
-            accepted
+            accept_future
         );
-        let link = Arc::new(Link::new(NodeId(node), connection.unwrap(), slots));
+        let link = Arc::new(Link::new(NodeId(node), connection.unwrap(), slot_count));
         credits.open(
             link.clone(),
             &vec![
@@ -394,7 +398,7 @@ mod tests {
                     bytes: 1,
                     key: 1
                 };
-                slots
+                slot_count
             ],
         );
         link
@@ -403,49 +407,49 @@ mod tests {
     #[tokio::test]
     async fn slots_are_used_round_robin() {
         let credits = Arc::new(Credits::default());
-        open(&credits, 1, 3).await;
-        let mut used = Vec::new();
+        connect_node(&credits, 1, 3).await;
+        let mut used_slots = Vec::new();
         for _ in 0..6 {
-            let one_slot_request = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-            used.extend(one_slot_request.iter().map(|credit| credit.slot));
+            let acquired_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+            used_slots.extend(acquired_credits.iter().map(|credit| credit.slot));
         }
-        assert_eq!(used, [0, 1, 2, 0, 1, 2]);
+        assert_eq!(used_slots, [0, 1, 2, 0, 1, 2]);
     }
 
     #[tokio::test]
-    async fn waiter_is_served_when_slots_free_or_predecessors_cancel() {
+    async fn waiter_is_served_when_slots_are_freed_or_earlier_waiters_cancel() {
         let credits = Arc::new(Credits::default());
-        let first_link = open(&credits, 1, 1).await;
-        open(&credits, 2, 1).await;
+        let first_link = connect_node(&credits, 1, 1).await;
+        connect_node(&credits, 2, 1).await;
         let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut first = pin!(credits.acquire_all(&[NodeId(1), NodeId(2)]));
-        assert!(poll!(&mut first).is_pending());
+        let mut first_waiter = pin!(credits.acquire_all(&[NodeId(1), NodeId(2)]));
+        assert!(poll!(&mut first_waiter).is_pending());
         {
-            let mut second = pin!(credits.acquire_all(&[NodeId(2)]));
+            let mut second_waiter = pin!(credits.acquire_all(&[NodeId(2)]));
             assert!(
-                poll!(&mut second).is_pending(),
+                poll!(&mut second_waiter).is_pending(),
                 "the second waiter overtook the first"
             );
             drop(held_credits);
-            assert!(poll!(&mut first).is_ready() && poll!(&mut second).is_ready());
+            assert!(poll!(&mut first_waiter).is_ready() && poll!(&mut second_waiter).is_ready());
         }
         assert_eq!(credits.free_count(), 2);
 
-        let _held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut first = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
-        let mut second = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
-        let mut third = pin!(credits.acquire_all(&[NodeId(2)]));
-        assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
-        assert!(poll!(&mut third).is_pending());
-        drop(first);
-        assert!(poll!(&mut third).is_pending());
+        let _held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+        let mut first_waiter = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
+        let mut second_waiter = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
+        let mut third_waiter = pin!(credits.acquire_all(&[NodeId(2)]));
+        assert!(poll!(&mut first_waiter).is_pending() && poll!(&mut second_waiter).is_pending());
+        assert!(poll!(&mut third_waiter).is_pending());
+        drop(first_waiter);
+        assert!(poll!(&mut third_waiter).is_pending());
         credits.close(&first_link);
         assert!(matches!(
-            poll!(&mut second),
+            poll!(&mut second_waiter),
             Poll::Ready(Err(NodeUnavailable))
         ));
         assert!(
-            poll!(&mut third).is_ready(),
+            poll!(&mut third_waiter).is_ready(),
             "no earlier waiter should remain"
         );
     }
@@ -453,14 +457,14 @@ mod tests {
     #[tokio::test]
     async fn unsatisfiable_waiter_fails_without_blocking_others() {
         let credits = Arc::new(Credits::default());
-        open(&credits, 1, 2).await;
-        let _held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+        connect_node(&credits, 1, 2).await;
+        let _held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut two_slot_request = pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]));
         let mut one_slot_request = pin!(credits.acquire_all(&[NodeId(1)]));
         assert!(
             poll!(&mut two_slot_request).is_pending() && poll!(&mut one_slot_request).is_pending()
         );
-        open(&credits, 1, 1).await;
+        connect_node(&credits, 1, 1).await;
         assert!(matches!(
             poll!(&mut two_slot_request),
             Poll::Ready(Err(NodeUnavailable))
@@ -477,27 +481,27 @@ mod tests {
     async fn acquire_wakes_dormant_node() {
         let credits = Arc::new(Credits::default());
         let dormancy = Arc::new(Dormancy::new(&Arc::default()));
-        open(&credits, 2, 1).await;
+        connect_node(&credits, 2, 1).await;
         dormancy.enter();
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         let mut two_node_request = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut two_node_request).is_pending());
         assert!(
-            poll!(pin!(dormancy.woken())).is_ready(),
+            poll!(pin!(dormancy.wait_until_woken())).is_ready(),
             "the dormant node should be woken"
         );
-        let link = open(&credits, 1, 1).await;
+        let link = connect_node(&credits, 1, 1).await;
         assert_eq!(two_node_request.await.unwrap().len(), 2);
 
         let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut waiting = Box::pin(credits.acquire_all(&[NodeId(1)]));
-        assert!(poll!(&mut waiting).is_pending());
+        let mut waiter = Box::pin(credits.acquire_all(&[NodeId(1)]));
+        assert!(poll!(&mut waiter).is_pending());
         assert!(
             !credits.set_dormant(NodeId(1), &dormancy),
             "a node with a waiter must not become dormant"
         );
         drop(held_credits);
-        drop(waiting.await.unwrap());
+        drop(waiter.await.unwrap());
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         assert_eq!(credits.slot_count(NodeId(1)), 1);
         credits.close(&link);
@@ -506,7 +510,7 @@ mod tests {
             poll!(&mut one_slot_request).is_pending(),
             "closing the old connection should not affect the waiter"
         );
-        credits.wake_failed(NodeId(1));
+        credits.handle_wake_failure(NodeId(1));
         assert!(matches!(
             poll!(&mut one_slot_request),
             Poll::Ready(Err(NodeUnavailable))

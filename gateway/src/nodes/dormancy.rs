@@ -22,7 +22,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The dormancy state of one node.
 pub(super) struct Dormancy {
     state: Mutex<State>,
-    woken: Notify,
+    wake_notify: Notify,
     /// Number of dormant nodes, shared by all of them.
     dormant_count: Arc<AtomicUsize>,
 }
@@ -39,7 +39,7 @@ impl Dormancy {
     pub(super) fn new(dormant_count: &Arc<AtomicUsize>) -> Self {
         Self {
             state: Mutex::new(State::Awake),
-            woken: Notify::new(),
+            wake_notify: Notify::new(),
             dormant_count: Arc::clone(dormant_count),
         }
     }
@@ -65,14 +65,14 @@ impl Dormancy {
         let mut state = self.state.lock();
         if *state == State::Dormant {
             *state = State::Waking(Instant::now());
-            self.woken.notify_one();
+            self.wake_notify.notify_one();
         }
     }
 
     /// Waits for `wake` if the node is dormant.
-    pub(super) async fn woken(&self) {
+    pub(super) async fn wait_until_woken(&self) {
         while *self.state.lock() == State::Dormant {
-            self.woken.notified().await;
+            self.wake_notify.notified().await;
         }
     }
 
@@ -99,17 +99,17 @@ mod tests {
         let dormancy = Dormancy::new(&dormant_count);
         dormancy.wake();
         assert!(
-            !dormancy.is_dormant() && poll!(pin!(dormancy.woken())).is_ready(),
+            !dormancy.is_dormant() && poll!(pin!(dormancy.wait_until_woken())).is_ready(),
             "a new node must not be dormant"
         );
         dormancy.enter();
         dormancy.enter();
         assert_eq!(dormant_count.load(Ordering::Relaxed), 1);
-        let mut woken = pin!(dormancy.woken());
-        assert!(poll!(&mut woken).is_pending() && !dormancy.is_late(Duration::ZERO));
+        let mut wake_future = pin!(dormancy.wait_until_woken());
+        assert!(poll!(&mut wake_future).is_pending() && !dormancy.is_late(Duration::ZERO));
         dormancy.wake();
         dormancy.wake();
-        assert!(poll!(&mut woken).is_ready() && dormancy.is_dormant());
+        assert!(poll!(&mut wake_future).is_ready() && dormancy.is_dormant());
         sleep(Duration::from_millis(2)).await;
         assert!(
             dormancy.is_late(Duration::from_millis(1))

@@ -12,8 +12,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_types::backoff::jitter;
 use tenfour_types::level::CLUSTER_QUERIES;
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{Scaled, TargetId};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{DiskId, Scaled};
 use tokio::time::{sleep, timeout};
 
 /// Maximum interval between refreshes. The response lists every disk in the cluster.
@@ -29,85 +29,89 @@ const TOLERATED_EXCESS_UNITS: u64 = 2;
 /// The fill level of each disk.
 #[derive(Default)]
 pub(crate) struct DiskFill {
-    free: HashMap<TargetId, u64>,
+    free_units: HashMap<DiskId, u64>,
     /// Disks that are clearly fuller than average, with their excess in units.
-    excess_units: HashMap<TargetId, u64>,
+    excess_units: HashMap<DiskId, u64>,
 }
 
 impl DiskFill {
     pub(crate) fn from_statuses<'a>(
-        targets: impl Iterator<Item = &'a TargetStatus> + Clone,
+        statuses: impl Iterator<Item = &'a DiskStatus> + Clone,
     ) -> Self {
-        let healthy_targets = targets.filter(|target| target.healthy && target.capacity_bytes > 0);
-        let sum = |bytes: fn(&TargetStatus) -> u64| {
-            healthy_targets
+        let healthy_disks = statuses.filter(|status| status.healthy && status.capacity_bytes > 0);
+        let sum_bytes = |field: fn(&DiskStatus) -> u64| {
+            healthy_disks
                 .clone()
-                .map(bytes)
+                .map(field)
                 .fold(0, u64::saturating_add)
         };
-        let units = |used: u64, capacity: u64| {
+        let to_units = |used: u64, capacity: u64| {
             (u128::from(used) * u128::from(FILL_UNITS) / u128::from(capacity.max(1)))
                 .min(FILL_UNITS.into()) as u64
         };
-        let average = units(
-            sum(|target| target.used_bytes),
-            sum(|target| target.capacity_bytes),
+        let average_units = to_units(
+            sum_bytes(|status| status.used_bytes),
+            sum_bytes(|status| status.capacity_bytes),
         );
-        let used = healthy_targets.map(|target| {
+        let used_units = healthy_disks.map(|status| {
             (
-                target.target,
-                units(target.used_bytes, target.capacity_bytes),
+                status.disk,
+                to_units(status.used_bytes, status.capacity_bytes),
             )
         });
-        let excess_units = used
-            .clone()
-            .map(|(id, used)| (id, used.saturating_sub(average + TOLERATED_EXCESS_UNITS)));
+        let excess_units = used_units.clone().map(|(id, units)| {
+            (
+                id,
+                units.saturating_sub(average_units + TOLERATED_EXCESS_UNITS),
+            )
+        });
         Self {
-            free: used
-                .map(|(id, used)| (id, (FILL_UNITS - used).max(1)))
+            free_units: used_units
+                .map(|(id, units)| (id, (FILL_UNITS - units).max(1)))
                 .collect(),
             excess_units: excess_units.filter(|(_, excess)| *excess > 0).collect(),
         }
     }
 
     /// Returns a disk's free space in units. At least 1, because the data may be stale.
-    pub(crate) fn free(&self, target: TargetId) -> u64 {
-        self.free.get(&target).copied().unwrap_or(FILL_UNITS)
+    pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
+        self.free_units.get(&disk).copied().unwrap_or(FILL_UNITS)
     }
 
     /// Returns how many units a disk is above the tolerated fill, or 0.
-    pub(crate) fn excess(&self, target: TargetId) -> u64 {
-        self.excess_units.get(&target).copied().unwrap_or(0)
+    pub(crate) fn excess_units(&self, disk: DiskId) -> u64 {
+        self.excess_units.get(&disk).copied().unwrap_or(0)
     }
 }
 
 /// Refreshes the fill levels periodically.
-pub(super) async fn watch(nodes: Nodes, metadata: Metadata) {
+pub(super) async fn refresh_fill_periodically(nodes: Nodes, metadata: Metadata) {
     loop {
-        if let Some(fill) = fetch(&metadata).await {
-            nodes.shared.fill.store(fill.into());
+        if let Some(fill) = fetch_disk_fill(&metadata).await {
+            nodes.shared.disk_fill.store(fill.into());
         }
         sleep(MIN_REFRESH_INTERVAL.scaled()).await;
         // Add jitter, so that gateways that started together do not query together.
         let max_wait: Duration = REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
         let delay: Duration = max_wait / 2 + jitter(max_wait / 2, rand::random());
-        let _ = timeout(delay.scaled(), nodes.shared.disk_full.notified()).await;
+        let _ = timeout(delay.scaled(), nodes.shared.disk_full_notify.notified()).await;
     }
 }
 
 /// Fetches the fill levels. During an upgrade, falls back to the full cluster status, which is much
 /// larger.
-async fn fetch(metadata: &Metadata) -> Option<DiskFill> {
-    let is_supported: bool = CLUSTER_QUERIES.level_of(&ClusterQuery::Targets) <= metadata.level();
+async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFill> {
+    let is_supported: bool =
+        CLUSTER_QUERIES.level_of(&ClusterQuery::DiskStatuses) <= metadata.level();
     let query = if is_supported {
-        ClusterQuery::Targets
+        ClusterQuery::DiskStatuses
     } else {
         ClusterQuery::Status
     };
     match metadata.cluster_query(query).await.ok()? {
-        ClusterResponse::Targets(targets) => Some(DiskFill::from_statuses(targets.iter())),
+        ClusterResponse::DiskStatuses(statuses) => Some(DiskFill::from_statuses(statuses.iter())),
         ClusterResponse::Status(status) => {
-            Some(DiskFill::from_statuses(status.targets.values().flatten()))
+            Some(DiskFill::from_statuses(status.disks.values().flatten()))
         }
         _ => None,
     }
@@ -119,20 +123,20 @@ mod tests {
 
     #[test]
     fn only_clearly_fuller_disks_are_avoided() {
-        let target = |(id, used_bytes)| TargetStatus {
-            target: TargetId(id),
+        let disk_status = |(id, used_bytes)| DiskStatus {
+            disk: DiskId(id),
             healthy: true,
             shards: 0,
             used_bytes,
             capacity_bytes: 6400,
             flushes: 0,
         };
-        let statuses = [(1, 3000), (2, 3200), (3, 3300), (4, 6400)].map(target);
+        let statuses = [(1, 3000), (2, 3200), (3, 3300), (4, 6400)].map(disk_status);
         let fill = DiskFill::from_statuses(statuses.iter());
         assert_eq!(
-            [1, 2, 3, 4, 9].map(|id| fill.excess(TargetId(id))),
+            [1, 2, 3, 4, 9].map(|id| fill.excess_units(DiskId(id))),
             [0, 0, 0, 23, 0]
         );
-        assert_eq!([1, 4, 9].map(|id| fill.free(TargetId(id))), [34, 1, 64]);
+        assert_eq!([1, 4, 9].map(|id| fill.free_units(DiskId(id))), [34, 1, 64]);
     }
 }

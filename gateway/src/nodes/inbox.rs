@@ -14,8 +14,8 @@ pub(crate) struct Inbox<T> {
 }
 
 struct State<T> {
-    arrived: Vec<T>,
-    urgent: bool,
+    responses: Vec<T>,
+    has_urgent: bool,
     threshold: usize,
     waker: Option<Waker>,
 }
@@ -23,8 +23,8 @@ struct State<T> {
 impl<T> Inbox<T> {
     pub(crate) fn new() -> Arc<Self> {
         let state = State {
-            arrived: Vec::new(),
-            urgent: false,
+            responses: Vec::new(),
+            has_urgent: false,
             threshold: 1,
             waker: None,
         };
@@ -34,11 +34,11 @@ impl<T> Inbox<T> {
     }
 
     /// Adds a response. An urgent one wakes the waiter at once.
-    pub(crate) fn deliver(&self, response: T, urgent: bool) {
+    pub(crate) fn deliver(&self, response: T, is_urgent: bool) {
         let waker = {
             let mut state = self.state.lock();
-            state.arrived.push(response);
-            state.urgent |= urgent;
+            state.responses.push(response);
+            state.has_urgent |= is_urgent;
             if state.is_due() {
                 state.waker.take()
             } else {
@@ -51,13 +51,13 @@ impl<T> Inbox<T> {
     }
 
     /// Waits until `min_responses` responses or an urgent one have arrived, and takes them all.
-    pub(crate) async fn take(&self, at_least: usize) -> Vec<T> {
+    pub(crate) async fn take(&self, min_responses: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
-            state.threshold = at_least.max(1);
+            state.threshold = min_responses.max(1);
             if state.is_due() {
-                state.urgent = false;
-                return Poll::Ready(std::mem::take(&mut state.arrived));
+                state.has_urgent = false;
+                return Poll::Ready(std::mem::take(&mut state.responses));
             }
             if !state
                 .waker
@@ -74,14 +74,14 @@ impl<T> Inbox<T> {
     /// Takes all responses that have arrived, without waiting.
     pub(crate) fn take_now(&self) -> Vec<T> {
         let mut state = self.state.lock();
-        state.urgent = false;
-        std::mem::take(&mut state.arrived)
+        state.has_urgent = false;
+        std::mem::take(&mut state.responses)
     }
 }
 
 impl<T> State<T> {
     fn is_due(&self) -> bool {
-        self.arrived.len() >= self.threshold || (self.urgent && !self.arrived.is_empty())
+        self.responses.len() >= self.threshold || (self.has_urgent && !self.responses.is_empty())
     }
 }
 
@@ -93,13 +93,13 @@ mod tests {
     #[tokio::test]
     async fn waiter_wakes_on_threshold_or_urgent_response() {
         let inbox = Inbox::new();
-        let mut waiting = Box::pin(inbox.take(3));
+        let mut take_future = Box::pin(inbox.take(3));
         for number in 0..2 {
             inbox.deliver(number, false);
-            assert!((&mut waiting).now_or_never().is_none());
+            assert!((&mut take_future).now_or_never().is_none());
         }
         inbox.deliver(2, false);
-        assert_eq!(waiting.await, [0, 1, 2]);
+        assert_eq!(take_future.await, [0, 1, 2]);
         inbox.deliver(3, true);
         assert_eq!(inbox.take(3).await, [3]);
         inbox.deliver(4, false);

@@ -18,7 +18,7 @@ use tenfour_rdma::{
 };
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, ShardTable, ToNode};
-use tenfour_types::{Epoch, Level, NodeId, TargetId, Wire};
+use tenfour_types::{DiskId, Epoch, Level, NodeId, Wire};
 use tokio::sync::oneshot;
 
 /// Maximum number of outstanding requests per node, excluding stores. Further ones fail with
@@ -38,11 +38,11 @@ pub(crate) enum NodeError {
 
 /// Proof that a node acknowledged a record as durable. Constructed only from that acknowledgement.
 #[derive(Debug)]
-pub(crate) struct Stored(());
+pub(crate) struct StoreAck(());
 
 pub(crate) struct StoreResponse {
     pub(crate) tag: usize,
-    pub(crate) result: Result<Stored, NodeError>,
+    pub(crate) result: Result<StoreAck, NodeError>,
 }
 
 /// The response to a fetch: the memory that the node wrote to, and the table to verify it with.
@@ -61,7 +61,7 @@ struct State {
     stores: HashMap<u16, PendingStore>,
     requests: HashMap<u32, PendingRequest>,
     last_request_id: u32,
-    outstanding: OutstandingRequests,
+    outstanding_requests: OutstandingRequests,
     /// Time of the last request other than a probe.
     last_used: Instant,
     is_probing: bool,
@@ -69,7 +69,7 @@ struct State {
 }
 
 struct PendingStore {
-    target: TargetId,
+    disk: DiskId,
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     sent_at: Instant,
@@ -108,12 +108,12 @@ pub(super) enum ResponseLatency {
 
 impl Link {
     /// `slot_count` is the number of staging slots that the node granted.
-    pub(super) fn new(node: NodeId, connection: Connection, slots: usize) -> Self {
+    pub(super) fn new(node: NodeId, connection: Connection, slot_count: usize) -> Self {
         let state = State {
             stores: HashMap::new(),
             requests: HashMap::new(),
             last_request_id: 0,
-            outstanding: OutstandingRequests::new(slots),
+            outstanding_requests: OutstandingRequests::new(slot_count),
             last_used: Instant::now(),
             is_probing: false,
             is_dead: false,
@@ -157,7 +157,7 @@ impl Link {
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
         self.state
             .lock()
-            .outstanding
+            .outstanding_requests
             .lateness(threshold, include_stores, Instant::now())
     }
 
@@ -165,14 +165,14 @@ impl Link {
     pub(super) fn is_silent(&self, threshold: Duration) -> bool {
         self.state
             .lock()
-            .outstanding
+            .outstanding_requests
             .is_silent(threshold, Instant::now())
     }
 
     /// Writes a record for `disk` into a staging slot.
     pub(super) fn store(
         &self,
-        target: TargetId,
+        disk: DiskId,
         slot: u16,
         remote: Remote,
         record: Frozen,
@@ -184,11 +184,11 @@ impl Link {
             let mut state = self.state.lock();
             state.check_alive()?;
             state
-                .outstanding
-                .record_request(RequestKind::Store(target), now);
+                .outstanding_requests
+                .record_request(RequestKind::Store(disk), now);
             state.last_used = now;
             let store = PendingStore {
-                target,
+                disk,
                 inbox: inbox.clone(),
                 tag,
                 sent_at: now,
@@ -214,7 +214,7 @@ impl Link {
         };
         // If the entry is gone, the connection has just failed and the inbox was already notified.
         let mut state = self.state.lock();
-        state.outstanding.cancel(RequestKind::Store(target));
+        state.outstanding_requests.cancel(RequestKind::Store(disk));
         if state.stores.remove(&slot).is_some() {
             Err(failure)
         } else {
@@ -228,7 +228,7 @@ impl Link {
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,
-        (epoch, level): (Epoch, Level),
+        (epoch, feature_level): (Epoch, Level),
         range: Range<usize>,
         buffer: Buffer,
         inbox: &Arc<Inbox<FetchResponse>>,
@@ -253,32 +253,32 @@ impl Link {
             inbox: inbox.clone(),
             tag,
         };
-        self.send_request(RequestKind::Fetch(shard.target), waiter, |waiter| {
-            if level >= VERIFY_AT_READER {
+        self.send_request(RequestKind::Fetch(shard.disk), waiter, |request_id| {
+            if feature_level >= VERIFY_AT_READER {
                 ToNode::FetchUnverified {
                     epoch,
-                    request: waiter,
+                    request: request_id,
                     shard,
                     offset,
                     bytes,
-                    into: destination,
+                    destination,
                 }
-            } else if level > Level::FIRST {
+            } else if feature_level > Level::FIRST {
                 ToNode::FetchAtEpoch {
                     epoch,
-                    request: waiter,
+                    request: request_id,
                     shard,
                     offset,
                     bytes,
-                    into: destination,
+                    destination,
                 }
             } else {
                 ToNode::Fetch {
-                    request: waiter,
+                    request: request_id,
                     shard,
                     offset,
                     bytes,
-                    into: destination,
+                    destination,
                 }
             }
         })
@@ -287,10 +287,10 @@ impl Link {
     /// Sends a request and waits for the response.
     pub(crate) async fn call(
         &self,
-        message: impl FnOnce(u32) -> ToNode,
+        make_message: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, NodeError> {
         let (sender, receiver) = oneshot::channel();
-        self.send_request(RequestKind::Node, Waiter::Call(sender), message)?;
+        self.send_request(RequestKind::Node, Waiter::Call(sender), make_message)?;
         receiver.await.map_err(|_| NodeError::Disconnected)
     }
 
@@ -309,23 +309,23 @@ impl Link {
         &self,
         kind: RequestKind,
         waiter: Waiter,
-        message: impl FnOnce(u32) -> ToNode,
+        make_message: impl FnOnce(u32) -> ToNode,
     ) -> Result<(), NodeError> {
-        let number = {
+        let request_id = {
             let now = Instant::now();
             let mut state = self.state.lock();
             if state.requests.len() >= REQUESTS_MAX {
                 return Err(NodeError::Busy);
             }
             state.check_alive()?;
-            state.outstanding.record_request(kind, now);
+            state.outstanding_requests.record_request(kind, now);
             if !matches!(waiter, Waiter::Probe) {
                 state.last_used = now;
             }
             state.last_request_id = state.last_request_id.wrapping_add(1);
-            let number = state.last_request_id;
+            let request_id = state.last_request_id;
             state.requests.insert(
-                number,
+                request_id,
                 PendingRequest {
                     kind,
                     sent_at: now,
@@ -333,13 +333,13 @@ impl Link {
                     _completion: None,
                 },
             );
-            number
+            request_id
         };
-        let message = Bytes::from(message(number).to_bytes());
+        let message = Bytes::from(make_message(request_id).to_bytes());
         let failure = match self.connection.post_send(message).now_or_never() {
             Some(Ok(completion)) => {
-                if let Some(pending) = self.state.lock().requests.get_mut(&number) {
-                    pending._completion = Some(completion);
+                if let Some(pending_request) = self.state.lock().requests.get_mut(&request_id) {
+                    pending_request._completion = Some(completion);
                 }
                 return Ok(());
             }
@@ -347,8 +347,8 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
         };
         let mut state = self.state.lock();
-        state.outstanding.cancel(kind);
-        if state.requests.remove(&number).is_some() {
+        state.outstanding_requests.cancel(kind);
+        if state.requests.remove(&request_id).is_some() {
             Err(failure)
         } else {
             Ok(())
@@ -366,42 +366,42 @@ impl Link {
             let store = state.stores.remove(&slot);
             if let Some(store) = &store {
                 state
-                    .outstanding
-                    .record_response(RequestKind::Store(store.target), Instant::now());
+                    .outstanding_requests
+                    .record_response(RequestKind::Store(store.disk), Instant::now());
             }
             store
         };
         let Some(store) = store else {
             return ResponseLatency::Other;
         };
-        let result = result.map(|()| Stored(())).map_err(NodeError::Rejected);
-        let urgent = result.is_err();
+        let result = result.map(|()| StoreAck(())).map_err(NodeError::Rejected);
+        let is_urgent = result.is_err();
         store.inbox.deliver(
             StoreResponse {
                 tag: store.tag,
                 result,
             },
-            urgent,
+            is_urgent,
         );
         ResponseLatency::Store(store.sent_at.elapsed())
     }
 
     /// Delivers the response to the request with this id.
-    pub(super) fn complete_request(&self, number: u32, message: FromNode) -> ResponseLatency {
-        let pending = {
+    pub(super) fn complete_request(&self, request_id: u32, message: FromNode) -> ResponseLatency {
+        let pending_request = {
             let mut state = self.state.lock();
             state.is_probing = false;
-            let pending = state.requests.remove(&number);
-            if let Some(pending) = &pending {
+            let pending_request = state.requests.remove(&request_id);
+            if let Some(pending_request) = &pending_request {
                 state
-                    .outstanding
-                    .record_response(pending.kind, Instant::now());
+                    .outstanding_requests
+                    .record_response(pending_request.kind, Instant::now());
             }
-            pending
+            pending_request
         };
         let Some(PendingRequest {
             sent_at, waiter, ..
-        }) = pending
+        }) = pending_request
         else {
             return ResponseLatency::Other;
         };
@@ -410,8 +410,8 @@ impl Link {
                 let result = result
                     .map(|table| (grant, table))
                     .map_err(NodeError::Rejected);
-                let urgent = result.is_err();
-                inbox.deliver(FetchResponse { tag, result }, urgent);
+                let is_urgent = result.is_err();
+                inbox.deliver(FetchResponse { tag, result }, is_urgent);
                 return ResponseLatency::Fetch(sent_at.elapsed());
             }
             (Waiter::Fetch { inbox, tag, .. }, _) => {
@@ -424,7 +424,7 @@ impl Link {
                 );
             }
             // The caller may have stopped waiting.
-            (Waiter::Call(response), message) => drop(response.send(message)),
+            (Waiter::Call(sender), message) => drop(sender.send(message)),
             (Waiter::Probe, _) => {}
         }
         ResponseLatency::Other
@@ -433,7 +433,7 @@ impl Link {
     /// Releases a fetch and its memory before the node has responded. This is a deliberate bug,
     /// which tests enable to check that it is detected.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
-        let matches = |pending: &mut PendingRequest| match &pending.waiter {
+        let is_this_fetch = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch {
                 inbox: pending_inbox,
                 tag: pending_tag,
@@ -442,19 +442,19 @@ impl Link {
             _ => false,
         };
         let mut state = self.state.lock();
-        let removed: Vec<_> = state
+        let removed_requests: Vec<_> = state
             .requests
-            .extract_if(|_, pending| matches(pending))
+            .extract_if(|_, pending| is_this_fetch(pending))
             .collect();
-        removed
+        removed_requests
             .iter()
-            .for_each(|(_, pending)| state.outstanding.cancel(pending.kind));
+            .for_each(|(_, pending)| state.outstanding_requests.cancel(pending.kind));
         drop(state);
-        drop(removed);
+        drop(removed_requests);
     }
 
     /// Marks the connection dead and fails all outstanding requests.
-    pub(super) fn fail(&self) {
+    pub(super) fn fail_all_requests(&self) {
         let (stores, requests) = {
             let mut state = self.state.lock();
             state.is_dead = true;
@@ -472,8 +472,8 @@ impl Link {
                 true,
             );
         }
-        for pending in requests.into_values() {
-            if let Waiter::Fetch { inbox, tag, .. } = pending.waiter {
+        for pending_request in requests.into_values() {
+            if let Waiter::Fetch { inbox, tag, .. } = pending_request.waiter {
                 inbox.deliver(
                     FetchResponse {
                         tag,

@@ -20,7 +20,7 @@ mod wait_queue;
 pub(crate) use credits::Credit;
 pub(crate) use fill::DiskFill;
 pub(crate) use inbox::Inbox;
-pub(crate) use link::{FetchResponse, Link, NodeError, StoreResponse, Stored};
+pub(crate) use link::{FetchResponse, Link, NodeError, StoreAck, StoreResponse};
 pub(crate) use rejections::RejectReason;
 
 use crate::latency::LatencyTracker;
@@ -39,7 +39,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_rdma::Domain;
 use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::shard_service::{ShardError, ShardRef};
-use tenfour_types::{ClusterId, Epoch, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{ClusterId, DiskId, Epoch, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
@@ -70,12 +70,12 @@ pub(crate) struct HealthView(Arc<HealthSnapshot>);
 /// All lists are sorted by id.
 #[derive(Default)]
 struct HealthSnapshot {
-    connected: Vec<NodeId>,
+    connected_nodes: Vec<NodeId>,
     /// Nodes that have been silent for longer than the hedge threshold.
     late_nodes: Vec<NodeId>,
     /// Disks that have been silent for longer than the hedge threshold, even if their nodes
     /// respond.
-    late_targets: Vec<TargetId>,
+    late_disks: Vec<DiskId>,
     /// Number of nodes that are late or have late disks.
     slow_node_count: usize,
 }
@@ -84,26 +84,26 @@ impl HealthView {
     /// Whether a disk should be tried first. Lateness is ignored if the number of slow nodes
     /// exceeds both the parity count and a third of all nodes, since the cause then lies outside
     /// the nodes.
-    pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
+    pub(crate) fn is_ready(&self, node: NodeId, disk: DiskId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
-            || snapshot.late_targets.binary_search(&target).is_ok();
-        let slow_max = PARITY_SHARDS.max(snapshot.connected.len() / 3);
-        self.is_connected(node) && (!is_late || snapshot.slow_node_count > slow_max)
+            || snapshot.late_disks.binary_search(&disk).is_ok();
+        let max_slow_nodes = PARITY_SHARDS.max(snapshot.connected_nodes.len() / 3);
+        self.is_connected(node) && (!is_late || snapshot.slow_node_count > max_slow_nodes)
     }
 
     /// Returns a view in which nodes `0..node_count` are connected.
     #[cfg(test)]
-    pub(crate) fn all_connected(nodes: u32) -> Self {
+    pub(crate) fn all_connected(node_count: u32) -> Self {
         Self(Arc::new(HealthSnapshot {
-            connected: (0..nodes).map(NodeId).collect(),
+            connected_nodes: (0..node_count).map(NodeId).collect(),
             ..HealthSnapshot::default()
         }))
     }
 
     /// Whether the node is connected or dormant, even if it is late.
     pub(crate) fn is_connected(&self, node: NodeId) -> bool {
-        self.0.connected.binary_search(&node).is_ok()
+        self.0.connected_nodes.binary_search(&node).is_ok()
     }
 }
 
@@ -126,14 +126,18 @@ pub(crate) struct Shared {
     /// Cached views for writes and for reads.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
-    fill: ArcSwap<DiskFill>,
-    disk_full: Notify,
-    suspects: mpsc::Sender<recheck::Suspect>,
+    disk_fill: ArcSwap<DiskFill>,
+    disk_full_notify: Notify,
+    recheck_sender: mpsc::Sender<recheck::Suspect>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Shared {
-    fn new(config: NodesConfig, domain: Domain, suspects: mpsc::Sender<recheck::Suspect>) -> Self {
+    fn new(
+        config: NodesConfig,
+        domain: Domain,
+        recheck_sender: mpsc::Sender<recheck::Suspect>,
+    ) -> Self {
         Self {
             config,
             link_offset: usize::from(rand::random::<u16>()),
@@ -143,9 +147,9 @@ impl Shared {
             dormant_count: Arc::default(),
             cached_views: Default::default(),
             rejections: RecentRejections::default(),
-            fill: ArcSwap::default(),
-            disk_full: Notify::new(),
-            suspects,
+            disk_fill: ArcSwap::default(),
+            disk_full_notify: Notify::new(),
+            recheck_sender,
             tasks: Mutex::default(),
         }
     }
@@ -153,14 +157,14 @@ impl Shared {
 
 impl Nodes {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
-        let (suspects, suspects_receiver) = mpsc::channel(recheck::SUSPECTS_MAX);
-        let shared = Arc::new(Shared::new(config, domain, suspects));
+        let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECTS_MAX);
+        let shared = Arc::new(Shared::new(config, domain, recheck_sender));
         let nodes = Self { shared };
         nodes.apply_map(&metadata.map());
         let tasks = [
             tokio::spawn(monitor(nodes.clone(), metadata.clone())),
-            tokio::spawn(fill::watch(nodes.clone(), metadata)),
-            tokio::spawn(recheck::run(nodes.clone(), suspects_receiver)),
+            tokio::spawn(fill::refresh_fill_periodically(nodes.clone(), metadata)),
+            tokio::spawn(recheck::run(nodes.clone(), recheck_receiver)),
         ];
         nodes.shared.tasks.lock().extend(tasks);
         nodes
@@ -186,7 +190,7 @@ impl Nodes {
     pub(crate) fn ready_count(&self) -> usize {
         let down_after: Duration = self.shared.config.down_after;
         let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
-            Some(link) => !link.lateness(down_after, true).node,
+            Some(link) => !link.lateness(down_after, true).is_node_late,
             None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_after),
         };
         self.shared
@@ -200,9 +204,13 @@ impl Nodes {
     /// Wakes the dormant nodes that hold a stripe's shards, and waits up to `WAKE_TIMEOUT` for them
     /// to connect.
     pub(crate) async fn wake_holders(&self, map: &ClusterMap, row: &StripeRow) {
-        let dormant = self.start_waking(map, row);
+        let dormant_peers = self.start_waking(map, row);
         let deadline = Instant::now() + WAKE_TIMEOUT.scaled();
-        while dormant.iter().any(|peer| peer.dormancy().is_dormant()) && Instant::now() < deadline {
+        while dormant_peers
+            .iter()
+            .any(|peer| peer.dormancy().is_dormant())
+            && Instant::now() < deadline
+        {
             tokio::time::sleep(WAKE_POLL_INTERVAL).await;
         }
     }
@@ -217,16 +225,16 @@ impl Nodes {
             return Vec::new();
         }
         let holders = ShardIndex::all().filter_map(|index| map.holders(row, index).next());
-        let dormant: Vec<Arc<Peer>> = {
+        let dormant_peers: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
-            let holder_peers = holders.filter_map(|target| peers.get(&map.node_of(target)?));
+            let holder_peers = holders.filter_map(|disk| peers.get(&map.node_of(disk)?));
             holder_peers
                 .filter(|peer| peer.dormancy().is_dormant())
                 .cloned()
                 .collect()
         };
-        dormant.iter().for_each(|peer| peer.dormancy().wake());
-        dormant
+        dormant_peers.iter().for_each(|peer| peer.dormancy().wake());
+        dormant_peers
     }
 
     /// Returns the connection to a node, if any. A dormant node is woken, so that a later call may
@@ -243,7 +251,7 @@ impl Nodes {
 
     /// Returns the view for writes. A node is late after two hedge delays of silence with a request
     /// outstanding.
-    pub(crate) fn view(&self) -> HealthView {
+    pub(crate) fn view_for_writing(&self) -> HealthView {
         let late_after: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
         self.cached_view(0, || self.compute_view(late_after, true))
     }
@@ -259,15 +267,15 @@ impl Nodes {
         self.cached_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
     }
 
-    fn cached_view(&self, slot: usize, compute: impl FnOnce() -> HealthView) -> HealthView {
+    fn cached_view(&self, cache_index: usize, compute: impl FnOnce() -> HealthView) -> HealthView {
         if self.shared.peers.read().len() <= ALWAYS_CONNECTED_MAX {
             return compute();
         }
         // Hold the lock while computing, so that concurrent callers share the result.
-        let mut cached = self.shared.cached_views[slot].lock();
-        match &*cached {
+        let mut cached_view = self.shared.cached_views[cache_index].lock();
+        match &*cached_view {
             Some((computed_at, view)) if computed_at.elapsed() < VIEW_CACHE_TTL => view.clone(),
-            _ => cached.insert((Instant::now(), compute())).1.clone(),
+            _ => cached_view.insert((Instant::now(), compute())).1.clone(),
         }
     }
 
@@ -280,21 +288,23 @@ impl Nodes {
             let Some(link) = peer.link() else {
                 if peer.dormancy().is_dormant() {
                     let is_late: bool = peer.dormancy().is_late(late_after);
-                    view.connected.push(*node);
+                    view.connected_nodes.push(*node);
                     view.late_nodes.extend(is_late.then_some(*node));
                     view.slow_node_count += usize::from(is_late);
                 }
                 continue;
             };
-            let late = link.lateness(late_after, include_stores);
-            view.connected.push(*node);
-            view.slow_node_count += usize::from(late.node || !late.targets.is_empty());
-            view.late_nodes.extend(late.node.then_some(*node));
-            view.late_targets.extend(late.targets);
+            let lateness = link.lateness(late_after, include_stores);
+            view.connected_nodes.push(*node);
+            view.slow_node_count +=
+                usize::from(lateness.is_node_late || !lateness.disks.is_empty());
+            view.late_nodes
+                .extend(lateness.is_node_late.then_some(*node));
+            view.late_disks.extend(lateness.disks);
         }
-        view.connected.sort_unstable();
+        view.connected_nodes.sort_unstable();
         view.late_nodes.sort_unstable();
-        view.late_targets.sort_unstable();
+        view.late_disks.sort_unstable();
         HealthView(Arc::new(view))
     }
 
@@ -313,28 +323,28 @@ impl Nodes {
     }
 
     /// Records that a disk rejected a shard.
-    pub(crate) fn record_rejection(&self, target: TargetId, error: ShardError) {
-        self.shared.rejections.record(target, error);
-        if error == ShardError::TargetFull {
-            self.shared.disk_full.notify_one();
+    pub(crate) fn record_rejection(&self, disk: DiskId, error: ShardError) {
+        self.shared.rejections.record(disk, error);
+        if error == ShardError::DiskFull {
+            self.shared.disk_full_notify.notify_one();
         }
     }
 
     /// Asks a node to verify its copy of a shard that arrived damaged, since the node may be
     /// unaware of the damage.
-    pub(crate) fn recheck(&self, node: NodeId, shard: ShardRef) {
+    pub(crate) fn request_recheck(&self, node: NodeId, shard: ShardRef) {
         // Drop the report if the queue is full.
-        let _ = self.shared.suspects.try_send((node, shard));
+        let _ = self.shared.recheck_sender.try_send((node, shard));
     }
 
     /// Returns the disks that recently rejected a shard, with the reasons.
-    pub(crate) fn rejecting_targets(&self) -> BTreeMap<TargetId, RejectReason> {
+    pub(crate) fn rejecting_disks(&self) -> BTreeMap<DiskId, RejectReason> {
         self.shared.rejections.current()
     }
 
     /// Returns the fill levels of the disks.
-    pub(crate) fn fill(&self) -> Arc<DiskFill> {
-        self.shared.fill.load_full()
+    pub(crate) fn disk_fill(&self) -> Arc<DiskFill> {
+        self.shared.disk_fill.load_full()
     }
 
     /// Stops the background tasks and closes all connections.
@@ -350,7 +360,7 @@ impl Nodes {
             .map(|(_, peer)| peer)
             .collect();
         for peer in peers {
-            if let Some(link) = peer.abandon(&self.shared.credits) {
+            if let Some(link) = peer.shut_down(&self.shared.credits) {
                 link.connection().close().await;
             }
         }
@@ -371,7 +381,7 @@ impl Nodes {
         peers.retain(|id, peer| {
             let is_in_map = map.nodes.contains_key(id);
             if !is_in_map {
-                peer.abandon(&self.shared.credits);
+                peer.shut_down(&self.shared.credits);
             }
             is_in_map
         });
@@ -392,7 +402,7 @@ async fn monitor(nodes: Nodes, metadata: Metadata) {
             nodes.apply_map(&map);
         }
         for link in nodes
-            .view()
+            .view_for_writing()
             .0
             .late_nodes
             .iter()
@@ -409,17 +419,17 @@ mod tests {
 
     #[test]
     fn late_nodes_are_avoided_unless_too_many_are_late() {
-        let avoids = |nodes: u32, late: u32| {
+        let avoids_late_node = |node_count: u32, late_count: u32| {
             let snapshot = HealthSnapshot {
-                connected: (0..nodes).map(NodeId).collect(),
-                late_nodes: (0..late).map(NodeId).collect(),
-                slow_node_count: late as usize,
+                connected_nodes: (0..node_count).map(NodeId).collect(),
+                late_nodes: (0..late_count).map(NodeId).collect(),
+                slow_node_count: late_count as usize,
                 ..HealthSnapshot::default()
             };
             let view = HealthView(Arc::new(snapshot));
-            !view.is_ready(NodeId(0), TargetId(0))
+            !view.is_ready(NodeId(0), DiskId(0))
         };
-        assert!(avoids(14, 4) && !avoids(14, 5));
-        assert!(avoids(60, 20) && !avoids(60, 21));
+        assert!(avoids_late_node(14, 4) && !avoids_late_node(14, 5));
+        assert!(avoids_late_node(60, 20) && !avoids_late_node(60, 21));
     }
 }

@@ -3,14 +3,14 @@
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 
 /// Stores and fetches are tracked separately, since a disk that hangs in a flush may still serve
 /// reads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum RequestKind {
-    Store(TargetId),
-    Fetch(TargetId),
+    Store(DiskId),
+    Fetch(DiskId),
     /// A request that is not specific to a disk.
     Node,
 }
@@ -22,32 +22,32 @@ struct PendingCount {
 }
 
 pub(super) struct OutstandingRequests {
-    slots: usize,
-    pending: HashMap<RequestKind, PendingCount>,
+    slot_count: usize,
+    pending_by_kind: HashMap<RequestKind, PendingCount>,
     /// Time of the last response of any kind.
-    last_response: Option<Instant>,
+    last_response_at: Option<Instant>,
 }
 
 /// Whether a node is overdue with responses, and which of its disks are.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Lateness {
     /// Whether the node as a whole is late.
-    pub(super) node: bool,
-    pub(super) targets: Vec<TargetId>,
+    pub(super) is_node_late: bool,
+    pub(super) disks: Vec<DiskId>,
 }
 
 impl OutstandingRequests {
     /// `slot_count` is the number of staging slots that the node granted.
-    pub(super) fn new(slots: usize) -> Self {
+    pub(super) fn new(slot_count: usize) -> Self {
         Self {
-            slots,
-            pending: HashMap::new(),
-            last_response: None,
+            slot_count,
+            pending_by_kind: HashMap::new(),
+            last_response_at: None,
         }
     }
 
     pub(super) fn record_request(&mut self, kind: RequestKind, now: Instant) {
-        self.pending
+        self.pending_by_kind
             .entry(kind)
             .or_insert(PendingCount {
                 count: 0,
@@ -57,8 +57,8 @@ impl OutstandingRequests {
     }
 
     pub(super) fn record_response(&mut self, kind: RequestKind, now: Instant) {
-        self.last_response = Some(now);
-        if let Some(pending) = self.pending.get_mut(&kind) {
+        self.last_response_at = Some(now);
+        if let Some(pending) = self.pending_by_kind.get_mut(&kind) {
             pending.last_progress_at = now;
         }
         self.cancel(kind);
@@ -66,10 +66,10 @@ impl OutstandingRequests {
 
     /// Removes one outstanding request without counting it as a response.
     pub(super) fn cancel(&mut self, kind: RequestKind) {
-        if let Some(pending) = self.pending.get_mut(&kind) {
+        if let Some(pending) = self.pending_by_kind.get_mut(&kind) {
             pending.count -= 1;
             if pending.count == 0 {
-                self.pending.remove(&kind);
+                self.pending_by_kind.remove(&kind);
             }
         }
     }
@@ -78,8 +78,8 @@ impl OutstandingRequests {
     pub(super) fn is_silent(&self, threshold: Duration, now: Instant) -> bool {
         let is_overdue =
             |pending: &PendingCount| now.duration_since(pending.last_progress_at) >= threshold;
-        self.pending.values().any(|pending| {
-            is_overdue(pending) && Some(pending.last_progress_at) >= self.last_response
+        self.pending_by_kind.values().any(|pending| {
+            is_overdue(pending) && Some(pending.last_progress_at) >= self.last_response_at
         })
     }
 
@@ -92,19 +92,19 @@ impl OutstandingRequests {
         include_stores: bool,
         now: Instant,
     ) -> Lateness {
-        let mut late = Lateness::default();
+        let mut lateness = Lateness::default();
         let mut used_slots = 0;
-        for (kind, pending) in &self.pending {
+        for (kind, pending) in &self.pending_by_kind {
             let is_store = matches!(kind, RequestKind::Store(_));
             if now.duration_since(pending.last_progress_at) < threshold
                 || (is_store && !include_stores)
             {
                 continue;
             }
-            late.node |= Some(pending.last_progress_at) >= self.last_response;
+            lateness.is_node_late |= Some(pending.last_progress_at) >= self.last_response_at;
             match kind {
-                RequestKind::Store(target) | RequestKind::Fetch(target) => {
-                    late.targets.push(*target);
+                RequestKind::Store(disk) | RequestKind::Fetch(disk) => {
+                    lateness.disks.push(*disk);
                 }
                 RequestKind::Node => {}
             }
@@ -112,8 +112,8 @@ impl OutstandingRequests {
                 used_slots += pending.count;
             }
         }
-        late.node |= used_slots > 0 && used_slots >= self.slots;
-        late
+        lateness.is_node_late |= used_slots > 0 && used_slots >= self.slot_count;
+        lateness
     }
 }
 
@@ -122,35 +122,36 @@ mod tests {
     use super::*;
 
     const THRESHOLD: Duration = Duration::from_millis(100);
-    const HUNG: TargetId = TargetId(1);
-    const HEALTHY: TargetId = TargetId(2);
+    const HUNG_DISK: DiskId = DiskId(1);
+    const HEALTHY_DISK: DiskId = DiskId(2);
 
-    fn late(node: bool, targets: &[TargetId]) -> Lateness {
+    fn lateness(is_node_late: bool, disks: &[DiskId]) -> Lateness {
         Lateness {
-            node,
-            targets: targets.to_vec(),
+            is_node_late,
+            disks: disks.to_vec(),
         }
     }
 
     #[test]
     fn node_is_late_without_any_response_since_request() {
         let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
-        outstanding.record_request(RequestKind::Store(HUNG), start);
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), start);
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + THRESHOLD / 2),
-            late(false, &[])
+            lateness(false, &[])
         );
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
-            late(true, &[HUNG])
+            lateness(true, &[HUNG_DISK])
         );
         assert_eq!(
             outstanding.lateness(THRESHOLD, false, start + THRESHOLD),
-            late(false, &[]),
+            lateness(false, &[]),
             "a hung store must not affect reads"
         );
         assert_eq!(
-            [THRESHOLD / 2, THRESHOLD].map(|since| outstanding.is_silent(THRESHOLD, start + since)),
+            [THRESHOLD / 2, THRESHOLD]
+                .map(|elapsed| outstanding.is_silent(THRESHOLD, start + elapsed)),
             [false, true]
         );
         // The node responds to a probe, so only the disk is late.
@@ -158,57 +159,57 @@ mod tests {
         outstanding.record_response(RequestKind::Node, start + THRESHOLD);
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + 9 * THRESHOLD),
-            late(false, &[HUNG])
+            lateness(false, &[HUNG_DISK])
         );
         assert!(!outstanding.is_silent(THRESHOLD, start + 9 * THRESHOLD));
         // The node is late again once another request gets no response.
-        outstanding.record_request(RequestKind::Fetch(HEALTHY), start + 2 * THRESHOLD);
+        outstanding.record_request(RequestKind::Fetch(HEALTHY_DISK), start + 2 * THRESHOLD);
         assert!(
             outstanding
                 .lateness(THRESHOLD, false, start + 3 * THRESHOLD)
-                .node
+                .is_node_late
         );
-        outstanding.record_response(RequestKind::Fetch(HEALTHY), start + 3 * THRESHOLD);
-        outstanding.record_response(RequestKind::Store(HUNG), start + 3 * THRESHOLD);
+        outstanding.record_response(RequestKind::Fetch(HEALTHY_DISK), start + 3 * THRESHOLD);
+        outstanding.record_response(RequestKind::Store(HUNG_DISK), start + 3 * THRESHOLD);
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + 9 * THRESHOLD),
-            late(false, &[])
+            lateness(false, &[])
         );
     }
 
     #[test]
     fn slow_but_steady_node_is_not_late() {
         let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
-        (0..3).for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY), start));
-        outstanding.record_response(RequestKind::Store(HEALTHY), start + THRESHOLD);
+        (0..3).for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY_DISK), start));
+        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), start + THRESHOLD);
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + THRESHOLD * 3 / 2),
-            late(false, &[])
+            lateness(false, &[])
         );
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + 2 * THRESHOLD),
-            late(true, &[HEALTHY])
+            lateness(true, &[HEALTHY_DISK])
         );
     }
 
     #[test]
     fn node_is_late_when_hung_disk_holds_all_slots() {
         let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(2));
-        outstanding.record_request(RequestKind::Store(HUNG), start);
-        outstanding.record_request(RequestKind::Store(HEALTHY), start);
-        outstanding.record_response(RequestKind::Store(HEALTHY), start + THRESHOLD);
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), start);
+        outstanding.record_request(RequestKind::Store(HEALTHY_DISK), start);
+        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), start + THRESHOLD);
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
-            late(false, &[HUNG])
+            lateness(false, &[HUNG_DISK])
         );
-        outstanding.record_request(RequestKind::Store(HUNG), start + THRESHOLD);
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), start + THRESHOLD);
         assert_eq!(
             outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
-            late(true, &[HUNG])
+            lateness(true, &[HUNG_DISK])
         );
         assert_eq!(
             outstanding.lateness(THRESHOLD, false, start + THRESHOLD),
-            late(false, &[])
+            lateness(false, &[])
         );
     }
 }

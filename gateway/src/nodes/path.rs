@@ -26,7 +26,7 @@ const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// worked.
 const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
-const AVOIDED_MAX: usize = 16;
+const FAILED_ENDPOINTS_MAX: usize = 16;
 
 /// Why no endpoint of a node works.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub(super) enum AttemptError {
     #[error("the node's first message is not a slot grant")]
     UnexpectedMessage,
     #[error("the node did not send its slot grant")]
-    NoGreeting,
+    NoSlotGrant,
 }
 
 /// An established connection and the slots that the node granted.
@@ -64,19 +64,19 @@ pub(super) struct NodeConnection {
 }
 
 /// Connection history of one node's endpoints.
-pub(super) struct Paths {
+pub(super) struct EndpointSelector {
     node: NodeId,
     /// Selects the preferred one of several equivalent links.
     link_offset: usize,
     avoid_duration: Duration,
     /// Endpoints that failed, with the reason.
-    avoided: Vec<(Endpoint, Instant, String)>,
+    failed_endpoints: Vec<(Endpoint, Instant, String)>,
     /// The last endpoint that worked until its connection broke.
-    broken: Option<BrokenEndpoint>,
+    last_broken: Option<BrokenEndpoint>,
     /// The endpoint that was last logged.
     logged_endpoint: Option<Endpoint>,
     /// Whether the node's rejection of this gateway has been logged.
-    logged_rejection: bool,
+    has_logged_rejection: bool,
 }
 
 /// An endpoint whose connection broke.
@@ -87,87 +87,88 @@ struct BrokenEndpoint {
     has_failed: bool,
 }
 
-impl Paths {
-    pub(super) fn new(node: NodeId, link_offset: usize, avoid_for: Duration) -> Self {
+impl EndpointSelector {
+    pub(super) fn new(node: NodeId, link_offset: usize, avoid_duration: Duration) -> Self {
         Self {
             node,
             link_offset,
-            avoid_duration: avoid_for,
-            avoided: Vec::new(),
-            broken: None,
+            avoid_duration,
+            failed_endpoints: Vec::new(),
+            last_broken: None,
             logged_endpoint: None,
-            logged_rejection: false,
+            has_logged_rejection: false,
         }
     }
 
     /// Connects to the node over the best available endpoint.
     pub(super) async fn connect(
         &mut self,
-        advertised: &[String],
+        advertised_endpoints: &[String],
         domain: &Domain,
         hello: &Hello,
     ) -> Result<NodeConnection, PathError> {
-        let usable = domain.candidate_endpoints(advertised, self.link_offset);
-        self.avoided
-            .retain(|(endpoint, ..)| usable.contains(endpoint));
-        let order = self.by_preference(&usable);
-        let mut cause = PathError::NoUsableEndpoint(advertised.to_vec());
-        for (number, endpoint) in order.iter().copied().enumerate() {
-            let limit = self
-                .connect_timeout(endpoint, order.get(number + 1).copied())
+        let usable_endpoints = domain.candidate_endpoints(advertised_endpoints, self.link_offset);
+        self.failed_endpoints
+            .retain(|(endpoint, ..)| usable_endpoints.contains(endpoint));
+        let ordered_endpoints = self.order_by_preference(&usable_endpoints);
+        let mut last_error = PathError::NoUsableEndpoint(advertised_endpoints.to_vec());
+        for (index, endpoint) in ordered_endpoints.iter().copied().enumerate() {
+            let attempt_timeout = self
+                .connect_timeout(endpoint, ordered_endpoints.get(index + 1).copied())
                 .scaled();
-            let result = timeout(limit, self.attempt(endpoint, domain, hello)).await;
+            let result = timeout(attempt_timeout, self.try_connect(endpoint, domain, hello)).await;
             match result.unwrap_or(Err(AttemptError::Timeout)) {
-                Ok(connected) => {
-                    self.log_endpoint(&connected.endpoint, &usable);
-                    return Ok(connected);
+                Ok(connection) => {
+                    self.log_endpoint(&connection.endpoint, &usable_endpoints);
+                    return Ok(connection);
                 }
                 Err(reason) => {
-                    self.avoid(endpoint, reason.to_string());
-                    cause = PathError::Failed(endpoint.clone(), reason);
+                    self.record_failure(endpoint, reason.to_string());
+                    last_error = PathError::Failed(endpoint.clone(), reason);
                 }
             }
         }
-        Err(cause)
+        Err(last_error)
     }
 
     /// Orders the endpoints for connection attempts. Failed endpoints come last. An endpoint whose
     /// connection broke comes after its provider's other links, but before other providers.
-    fn by_preference<'a>(&self, usable: &'a [Endpoint]) -> Vec<&'a Endpoint> {
-        let broken = self.recently_broken();
-        let is_broken = |link: &Endpoint| broken.is_some_and(|broken| broken.endpoint == *link);
-        let was_retried = broken.is_some_and(|broken| broken.has_failed);
+    fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
+        let broken_endpoint = self.recently_broken();
+        let is_broken =
+            |link: &Endpoint| broken_endpoint.is_some_and(|broken| broken.endpoint == *link);
+        let was_retried = broken_endpoint.is_some_and(|broken| broken.has_failed);
         let has_failed =
-            |link: &&Endpoint| self.is_avoided(link) && (was_retried || !is_broken(link));
-        let (mut failed, mut preferred): (Vec<&Endpoint>, Vec<&Endpoint>) =
-            usable.iter().partition(has_failed);
-        for links in preferred.chunk_by_mut(|a, b| a.provider() == b.provider()) {
+            |link: &&Endpoint| self.has_failed_recently(link) && (was_retried || !is_broken(link));
+        let (mut failed_endpoints, mut preferred_endpoints): (Vec<&Endpoint>, Vec<&Endpoint>) =
+            usable_endpoints.iter().partition(has_failed);
+        for links in preferred_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider()) {
             links.sort_by_key(|link| is_broken(link));
         }
-        for links in failed.chunk_by_mut(|a, b| a.provider() == b.provider()) {
+        for links in failed_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider()) {
             links.sort_by_key(|link| !is_broken(link));
         }
-        preferred.extend(failed);
-        preferred
+        preferred_endpoints.extend(failed_endpoints);
+        preferred_endpoints
     }
 
     /// Returns the timeout for `endpoint`, given that `next_endpoint` is tried after it.
-    fn connect_timeout(&self, endpoint: &Endpoint, next: Option<&Endpoint>) -> Duration {
+    fn connect_timeout(&self, endpoint: &Endpoint, next_endpoint: Option<&Endpoint>) -> Duration {
         let is_alternative =
             |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
         let is_expected_elsewhere = self
             .recently_broken()
             .is_some_and(|link| is_alternative(&link.endpoint));
-        match self.is_avoided(endpoint) {
+        match self.has_failed_recently(endpoint) {
             true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
-            false if next.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
+            false if next_endpoint.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
             // One timeout for connecting, and one for the slot grant.
             _ => CONNECT_TIMEOUT * 2,
         }
     }
 
     fn recently_broken(&self) -> Option<&BrokenEndpoint> {
-        self.broken
+        self.last_broken
             .as_ref()
             .filter(|broken| broken.broken_at.elapsed() < self.avoid_duration)
     }
@@ -176,38 +177,38 @@ impl Paths {
     pub(super) async fn try_upgrade(
         &mut self,
         current: &Endpoint,
-        advertised: &[String],
+        advertised_endpoints: &[String],
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
-        let usable = domain.candidate_endpoints(advertised, self.link_offset);
-        let current_index = usable
+        let usable_endpoints = domain.candidate_endpoints(advertised_endpoints, self.link_offset);
+        let current_index = usable_endpoints
             .iter()
             .position(|endpoint| endpoint == current)
-            .unwrap_or(usable.len());
-        let connected = self
-            .connect_first(usable.get(..current_index)?, domain, hello)
+            .unwrap_or(usable_endpoints.len());
+        let connection = self
+            .connect_first(usable_endpoints.get(..current_index)?, domain, hello)
             .await?;
-        self.log_endpoint(&connected.endpoint, &usable);
-        Some(connected)
+        self.log_endpoint(&connection.endpoint, &usable_endpoints);
+        Some(connection)
     }
 
     /// Tries to connect over another link, after `current` has stopped responding.
     pub(super) async fn fail_over(
         &mut self,
         current: &Endpoint,
-        advertised: &[String],
+        advertised_endpoints: &[String],
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
-        let others = self.alternatives(current, advertised, domain);
-        let connected = self.connect_first(&others, domain, hello).await?;
-        self.avoid(current, "the connection stopped responding".to_owned());
+        let alternatives = self.alternatives(current, advertised_endpoints, domain);
+        let connection = self.connect_first(&alternatives, domain, hello).await?;
+        self.record_failure(current, "the connection stopped responding".to_owned());
         self.log_endpoint(
-            &connected.endpoint,
-            &domain.candidate_endpoints(advertised, self.link_offset),
+            &connection.endpoint,
+            &domain.candidate_endpoints(advertised_endpoints, self.link_offset),
         );
-        Some(connected)
+        Some(connection)
     }
 
     async fn connect_first(
@@ -217,12 +218,13 @@ impl Paths {
         hello: &Hello,
     ) -> Option<NodeConnection> {
         for endpoint in endpoints {
-            match self.attempt(endpoint, domain, hello).await {
-                Ok(connected) => {
-                    self.avoided.retain(|(avoided, ..)| avoided != endpoint);
-                    return Some(connected);
+            match self.try_connect(endpoint, domain, hello).await {
+                Ok(connection) => {
+                    self.failed_endpoints
+                        .retain(|(failed_endpoint, ..)| failed_endpoint != endpoint);
+                    return Some(connection);
                 }
-                Err(reason) => self.avoid(endpoint, reason.to_string()),
+                Err(reason) => self.record_failure(endpoint, reason.to_string()),
             }
         }
         None
@@ -232,42 +234,46 @@ impl Paths {
     pub(super) fn alternatives(
         &self,
         current: &Endpoint,
-        advertised: &[String],
+        advertised_endpoints: &[String],
         domain: &Domain,
     ) -> Vec<Endpoint> {
-        let mut usable = domain.candidate_endpoints(advertised, self.link_offset);
-        usable.retain(|endpoint| endpoint.provider() == current.provider() && endpoint != current);
-        usable
+        let mut usable_endpoints =
+            domain.candidate_endpoints(advertised_endpoints, self.link_offset);
+        usable_endpoints
+            .retain(|endpoint| endpoint.provider() == current.provider() && endpoint != current);
+        usable_endpoints
     }
 
     /// Opens another connection to `current`, and returns it if the node grants it more than
     /// `slot_count` slots.
     pub(super) async fn connect_with_more_slots(
         current: &Endpoint,
-        slots: usize,
+        slot_count: usize,
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
         let connection = domain.connect(current, connect_options(hello)).await.ok()?;
-        let other = finish_handshake(connection, current, hello).await.ok()?;
-        if other.slots.len() > slots {
-            return Some(other);
+        let new_connection = finish_handshake(connection, current, hello).await.ok()?;
+        if new_connection.slots.len() > slot_count {
+            return Some(new_connection);
         }
-        other.connection.close().await;
+        new_connection.connection.close().await;
         None
     }
 
     /// Connects to one endpoint, verifies the node's identity and receives its slots.
-    async fn attempt(
+    async fn try_connect(
         &mut self,
         endpoint: &Endpoint,
         domain: &Domain,
         hello: &Hello,
     ) -> Result<NodeConnection, AttemptError> {
-        let connected = domain.connect(endpoint, connect_options(hello)).await;
-        match &connected {
-            Ok(_) => self.logged_rejection = false,
-            Err(ConnectError::Rejected) if !std::mem::replace(&mut self.logged_rejection, true) => {
+        let connect_result = domain.connect(endpoint, connect_options(hello)).await;
+        match &connect_result {
+            Ok(_) => self.has_logged_rejection = false,
+            Err(ConnectError::Rejected)
+                if !std::mem::replace(&mut self.has_logged_rejection, true) =>
+            {
                 tracing::warn!(
                     node = %self.node,
                     %endpoint,
@@ -276,18 +282,18 @@ impl Paths {
             }
             Err(_) => {}
         }
-        finish_handshake(connected?, endpoint, hello).await
+        finish_handshake(connect_result?, endpoint, hello).await
     }
 
     /// Whether any endpoint is preferred to `current`.
     pub(super) fn can_upgrade(
         &self,
         current: &Endpoint,
-        advertised: &[String],
+        advertised_endpoints: &[String],
         domain: &Domain,
     ) -> bool {
         domain
-            .candidate_endpoints(advertised, self.link_offset)
+            .candidate_endpoints(advertised_endpoints, self.link_offset)
             .first()
             .is_some_and(|best| best != current)
     }
@@ -299,58 +305,70 @@ impl Paths {
         endpoint: &Endpoint,
         connected_at: Instant,
         reason: &str,
-        advertised: &[String],
+        advertised_endpoints: &[String],
         domain: &Domain,
     ) {
         if connected_at.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
-            self.avoid(
+            self.record_failure(
                 endpoint,
                 format!("disconnected right after connecting: {reason}"),
             );
-        } else if !self.alternatives(endpoint, advertised, domain).is_empty() {
+        } else if !self
+            .alternatives(endpoint, advertised_endpoints, domain)
+            .is_empty()
+        {
             self.deprioritize(endpoint, format!("disconnected: {reason}"));
         }
     }
 
     /// Moves `endpoint` behind the other links of its provider.
     fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
-        self.avoid(endpoint, reason);
-        self.broken = Some(BrokenEndpoint {
+        self.record_failure(endpoint, reason);
+        self.last_broken = Some(BrokenEndpoint {
             endpoint: endpoint.clone(),
             broken_at: Instant::now(),
             has_failed: false,
         });
     }
 
-    fn is_avoided(&self, endpoint: &Endpoint) -> bool {
-        self.avoided.iter().any(|(avoided, failed_at, _)| {
-            avoided == endpoint && failed_at.elapsed() < self.avoid_duration
-        })
+    fn has_failed_recently(&self, endpoint: &Endpoint) -> bool {
+        self.failed_endpoints
+            .iter()
+            .any(|(failed_endpoint, failed_at, _)| {
+                failed_endpoint == endpoint && failed_at.elapsed() < self.avoid_duration
+            })
     }
 
-    fn avoid(&mut self, endpoint: &Endpoint, reason: String) {
-        self.avoided.retain(|(avoided, ..)| avoided != endpoint);
+    fn record_failure(&mut self, endpoint: &Endpoint, reason: String) {
+        self.failed_endpoints
+            .retain(|(failed_endpoint, ..)| failed_endpoint != endpoint);
         if let Some(broken) = self
-            .broken
+            .last_broken
             .as_mut()
             .filter(|broken| broken.endpoint == *endpoint)
         {
             broken.has_failed = true;
         }
-        if self.avoided.len() < AVOIDED_MAX {
-            self.avoided
+        if self.failed_endpoints.len() < FAILED_ENDPOINTS_MAX {
+            self.failed_endpoints
                 .push((endpoint.clone(), Instant::now(), reason));
         }
     }
 
     /// Logs the endpoint in use if it has changed.
-    fn log_endpoint(&mut self, endpoint: &Endpoint, usable: &[Endpoint]) {
+    fn log_endpoint(&mut self, endpoint: &Endpoint, usable_endpoints: &[Endpoint]) {
         if self.logged_endpoint.replace(endpoint.clone()).as_ref() == Some(endpoint) {
             return;
         }
-        let better = usable.iter().take_while(|better| *better != endpoint);
-        let reasons: Vec<String> = better
-            .filter_map(|better| self.avoided.iter().find(|(avoided, ..)| avoided == better))
+        let preferred_endpoints = usable_endpoints
+            .iter()
+            .take_while(|better| *better != endpoint);
+        let reasons: Vec<String> = preferred_endpoints
+            .filter_map(|endpoint| {
+                self.failed_endpoints
+                    .iter()
+                    .find(|(failed_endpoint, ..)| failed_endpoint == endpoint)
+            })
             .map(|(endpoint, _, reason)| format!("{endpoint}: {reason}"))
             .collect();
         if reasons.is_empty() {
@@ -369,7 +387,7 @@ impl Paths {
 fn connect_options(hello: &Hello) -> ConnectOptions {
     ConnectOptions {
         private_data: hello.to_bytes(),
-        deadline: CONNECT_TIMEOUT,
+        timeout: CONNECT_TIMEOUT,
     }
 }
 
@@ -394,7 +412,7 @@ async fn finish_handshake(
             }),
             _ => Err(AttemptError::UnexpectedMessage),
         },
-        _ => Err(AttemptError::NoGreeting),
+        _ => Err(AttemptError::NoSlotGrant),
     }
 }
 
@@ -414,50 +432,50 @@ mod tests {
 
     #[test]
     fn reconnect_does_not_wait_on_unreachable_address() {
-        let usable: [Endpoint; 3] =
+        let usable_endpoints: [Endpoint; 3] =
             ["tcp:10.0.1.7:1", "tcp:10.0.2.7:1", "shm:/a"].map(|text| text.parse().unwrap());
-        let [unreachable, reachable, other] = &usable;
-        let mut paths = Paths::new(NodeId(1), 0, Duration::from_secs(3600));
+        let [unreachable_endpoint, reachable_endpoint, shm_endpoint] = &usable_endpoints;
+        let mut selector = EndpointSelector::new(NodeId(1), 0, Duration::from_secs(3600));
         let full_timeout = CONNECT_TIMEOUT * 2;
-        let connection_plan = |paths: &Paths| {
-            let order = paths.by_preference(&usable);
-            let next = order.iter().copied().skip(1).map(Some).chain([None]);
-            let timeout = order
+        let connection_plan = |selector: &EndpointSelector| {
+            let order = selector.order_by_preference(&usable_endpoints);
+            let next_endpoints = order.iter().copied().skip(1).map(Some).chain([None]);
+            let timeouts = order
                 .iter()
-                .zip(next)
-                .map(|(link, next)| paths.connect_timeout(link, next));
-            (timeout.collect::<Vec<_>>(), order)
+                .zip(next_endpoints)
+                .map(|(link, next)| selector.connect_timeout(link, next));
+            (timeouts.collect::<Vec<_>>(), order)
         };
         assert_eq!(
-            connection_plan(&paths),
+            connection_plan(&selector),
             (
                 vec![FIRST_ATTEMPT_TIMEOUT, full_timeout, full_timeout],
-                vec![unreachable, reachable, other]
+                vec![unreachable_endpoint, reachable_endpoint, shm_endpoint]
             )
         );
-        paths.deprioritize(reachable, "disconnected".to_owned());
+        selector.deprioritize(reachable_endpoint, "disconnected".to_owned());
         assert_eq!(
-            connection_plan(&paths),
+            connection_plan(&selector),
             (
                 vec![FIRST_ATTEMPT_TIMEOUT, full_timeout, full_timeout],
-                vec![unreachable, reachable, other]
+                vec![unreachable_endpoint, reachable_endpoint, shm_endpoint]
             )
         );
-        paths.avoid(unreachable, "no answer".to_owned());
+        selector.record_failure(unreachable_endpoint, "no answer".to_owned());
         assert_eq!(
-            connection_plan(&paths),
+            connection_plan(&selector),
             (
                 vec![full_timeout, full_timeout, RETRY_ATTEMPT_TIMEOUT],
-                vec![reachable, other, unreachable]
+                vec![reachable_endpoint, shm_endpoint, unreachable_endpoint]
             )
         );
-        paths.avoid(reachable, "refused".to_owned());
-        paths.avoid(other, "refused".to_owned());
+        selector.record_failure(reachable_endpoint, "refused".to_owned());
+        selector.record_failure(shm_endpoint, "refused".to_owned());
         assert_eq!(
-            connection_plan(&paths),
+            connection_plan(&selector),
             (
                 vec![full_timeout, RETRY_ATTEMPT_TIMEOUT, full_timeout],
-                vec![reachable, unreachable, other]
+                vec![reachable_endpoint, unreachable_endpoint, shm_endpoint]
             )
         );
     }

@@ -3,7 +3,7 @@
 
 use super::dormancy::{ALWAYS_CONNECTED_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
-use super::path::{NodeConnection, Paths};
+use super::path::{EndpointSelector, NodeConnection};
 use super::{Shared, credits::Credits};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
@@ -94,24 +94,24 @@ impl Peer {
 
     /// Updates the node's map entry.
     pub(super) fn update(&self, node: &Node) {
-        let mut current = self.node.lock();
-        if *current != *node {
-            current.clone_from(node);
+        let mut current_node = self.node.lock();
+        if *current_node != *node {
+            current_node.clone_from(node);
         }
     }
 
     /// Stops the peer and fails its requests. Returns its connection, if any, for the caller to
     /// close.
-    pub(super) fn abandon(&self, credits: &Arc<Credits>) -> Option<Arc<Link>> {
+    pub(super) fn shut_down(&self, credits: &Arc<Credits>) -> Option<Arc<Link>> {
         if let Some(task) = self.task.lock().take() {
             task.abort();
         }
         if self.dormancy.leave() {
-            credits.wake_failed(self.id);
+            credits.handle_wake_failure(self.id);
         }
         let link = self.link.lock().take()?;
         credits.close(&link);
-        link.fail();
+        link.fail_all_requests();
         Some(link)
     }
 }
@@ -150,18 +150,19 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
     let Some(context) = PeerContext::new(&peer, &shared) else {
         return;
     };
-    let mut paths = Paths::new(peer.id, context.link_offset, context.upgrade_interval);
+    let mut selector =
+        EndpointSelector::new(peer.id, context.link_offset, context.upgrade_interval);
     drop(context);
     // Connect once after a random delay, to learn whether the node is reachable before it is
     // needed.
     let _ = timeout(
         jitter(INITIAL_CONNECT_SPREAD, rand::random()).scaled(),
-        peer.dormancy.woken(),
+        peer.dormancy.wait_until_woken(),
     )
     .await;
     peer.dormancy.wake();
     loop {
-        while timeout(DORMANT_POLL_INTERVAL, peer.dormancy.woken())
+        while timeout(DORMANT_POLL_INTERVAL, peer.dormancy.wait_until_woken())
             .await
             .is_err()
             && shared.strong_count() > 0
@@ -169,15 +170,16 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
         let Some(context) = PeerContext::new(&peer, &shared) else {
             return;
         };
-        match paths
+        match selector
             .connect(&peer.endpoints(), &context.domain, &context.hello)
             .await
         {
-            Ok(connected) => {
+            Ok(node_connection) => {
                 backoff.reset();
-                let mut next = Some(connected);
-                while let Some(connected) = next {
-                    next = serve(&peer, &context, &shared, &mut paths, connected).await;
+                let mut next_connection = Some(node_connection);
+                while let Some(node_connection) = next_connection {
+                    next_connection =
+                        serve(&peer, &context, &shared, &mut selector, node_connection).await;
                 }
             }
             Err(reason) => {
@@ -187,7 +189,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
                     "failed to connect to the node"
                 );
                 if peer.dormancy.leave() {
-                    context.credits.wake_failed(peer.id);
+                    context.credits.handle_wake_failure(peer.id);
                 }
             }
         }
@@ -204,17 +206,17 @@ async fn serve(
     peer: &Peer,
     context: &PeerContext,
     shared: &Weak<Shared>,
-    paths: &mut Paths,
-    connected: NodeConnection,
+    selector: &mut EndpointSelector,
+    node_connection: NodeConnection,
 ) -> Option<NodeConnection> {
-    let (endpoint, connected_at, slots) = (
-        connected.endpoint().clone(),
-        connected.connected_at(),
-        connected.slots.len(),
+    let (endpoint, connected_at, slot_count) = (
+        node_connection.endpoint().clone(),
+        node_connection.connected_at(),
+        node_connection.slots.len(),
     );
-    let link = Arc::new(Link::new(peer.id, connected.connection, slots));
+    let link = Arc::new(Link::new(peer.id, node_connection.connection, slot_count));
     *peer.link.lock() = Some(link.clone());
-    context.credits.open(link.clone(), &connected.slots);
+    context.credits.open(link.clone(), &node_connection.slots);
     peer.dormancy.leave();
     let mut receive_loop = Box::pin(receive_messages(
         link.clone(),
@@ -223,7 +225,7 @@ async fn serve(
     ));
     let reason = tokio::select! {
         reason = &mut receive_loop => reason,
-        replacement = wait_for_upgrade(peer, context, paths, &link, (&endpoint, slots)) => {
+        replacement = wait_for_upgrade(peer, context, selector, &link, (&endpoint, slot_count)) => {
             // Requests in flight complete on the old connection, and new ones use the new
             // connection.
             tokio::spawn(retire(link, receive_loop, context.down_after));
@@ -237,9 +239,9 @@ async fn serve(
     };
     peer.link.lock().take();
     context.credits.close(&link);
-    link.fail();
+    link.fail_all_requests();
     tracing::info!(node = %peer.id, why = reason, "connection to the node closed");
-    paths.record_disconnect(
+    selector.record_disconnect(
         &endpoint,
         connected_at,
         &reason,
@@ -257,44 +259,53 @@ async fn serve(
 async fn wait_for_upgrade(
     peer: &Peer,
     context: &PeerContext,
-    paths: &mut Paths,
+    selector: &mut EndpointSelector,
     link: &Link,
-    (current, slots): (&Endpoint, usize),
+    (current, slot_count): (&Endpoint, usize),
 ) -> NodeConnection {
-    let (mut polls, mut next_poll) = (0_u64, Instant::now() + context.upgrade_interval);
+    let (mut poll_count, mut next_poll_at) = (0_u64, Instant::now() + context.upgrade_interval);
     // Keep this future across iterations: detecting silence takes two checks, which upgrade polls
     // must not reset.
-    let mut unresponsive = Box::pin(wait_until_unresponsive(link, context.down_after));
+    let mut unresponsive_future = Box::pin(wait_until_unresponsive(link, context.down_after));
     loop {
-        let advertised = peer.endpoints();
-        let has_alternatives = !paths
-            .alternatives(current, &advertised, &context.domain)
+        let advertised_endpoints = peer.endpoints();
+        let has_alternatives = !selector
+            .alternatives(current, &advertised_endpoints, &context.domain)
             .is_empty();
         tokio::select! {
-            () = sleep_until(next_poll) => {}
-            () = &mut unresponsive, if has_alternatives => {
-                unresponsive.set(wait_until_unresponsive(link, context.down_after));
-                if let Some(other) = paths.fail_over(current, &advertised, &context.domain, &context.hello).await {
-                    return other;
+            () = sleep_until(next_poll_at) => {}
+            () = &mut unresponsive_future, if has_alternatives => {
+                unresponsive_future.set(wait_until_unresponsive(link, context.down_after));
+                if let Some(replacement) = selector.fail_over(current, &advertised_endpoints, &context.domain, &context.hello).await {
+                    return replacement;
                 }
                 continue;
             }
         }
-        polls += 1;
-        next_poll = Instant::now() + context.upgrade_interval;
-        let advertised = peer.endpoints();
-        if paths.can_upgrade(current, &advertised, &context.domain)
-            && let Some(replacement) = paths
-                .try_upgrade(current, &advertised, &context.domain, &context.hello)
+        poll_count += 1;
+        next_poll_at = Instant::now() + context.upgrade_interval;
+        let advertised_endpoints = peer.endpoints();
+        if selector.can_upgrade(current, &advertised_endpoints, &context.domain)
+            && let Some(replacement) = selector
+                .try_upgrade(
+                    current,
+                    &advertised_endpoints,
+                    &context.domain,
+                    &context.hello,
+                )
                 .await
         {
             return replacement;
         }
-        if slots < usize::from(SLOTS_PER_PEER)
-            && should_request_slots(polls)
-            && let Some(replacement) =
-                Paths::connect_with_more_slots(current, slots, &context.domain, &context.hello)
-                    .await
+        if slot_count < usize::from(SLOTS_PER_PEER)
+            && should_request_slots(poll_count)
+            && let Some(replacement) = EndpointSelector::connect_with_more_slots(
+                current,
+                slot_count,
+                &context.domain,
+                &context.hello,
+            )
+            .await
         {
             return replacement;
         }
@@ -320,8 +331,8 @@ async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Sha
 
 /// Whether to request more slots at this 1-based poll. The interval doubles up to
 /// `SLOT_REQUEST_BACKOFF_MAX`.
-fn should_request_slots(polls: u64) -> bool {
-    polls.is_power_of_two() || polls.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
+fn should_request_slots(poll_count: u64) -> bool {
+    poll_count.is_power_of_two() || poll_count.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }
 
 /// Resolves when the node has been silent for `down_after` and ignores a probe.
@@ -354,7 +365,7 @@ async fn retire(link: Arc<Link>, receive_loop: impl Future<Output = String>, dow
         () = drain => {}
         () = sleep(RETIRE_TIMEOUT.scaled()) => {}
     }
-    link.fail();
+    link.fail_all_requests();
     link.connection().close().await;
 }
 
@@ -370,9 +381,13 @@ async fn receive_messages(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<S
             Err(error) => return error.to_string(),
         };
         let latency = match FromNode::from_bytes(&message) {
-            Ok(FromNode::Stored { slot, result, next }) => {
+            Ok(FromNode::Stored {
+                slot,
+                result,
+                next_grant: next_slot_buffer,
+            }) => {
                 let latency = link.complete_store(slot, result);
-                credits.put(&link, slot, next);
+                credits.release_slot(&link, slot, next_slot_buffer);
                 latency
             }
             Ok(
@@ -414,7 +429,7 @@ mod tests {
     }
 
     /// Starts a mock node that grants each peer two slots.
-    async fn node(key: &ClusterKey) -> Node {
+    async fn start_mock_node(key: &ClusterKey) -> Node {
         let domain = domain("node", key);
         let mut listener = domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
@@ -479,20 +494,23 @@ mod tests {
             mpsc::channel(1).0,
         ));
         let dormant_count = || shared.dormant_count.load(Ordering::Relaxed);
-        let reachable = Peer::start(NodeId(1), &node(&key).await, &shared, true);
+        let reachable_peer = Peer::start(NodeId(1), &start_mock_node(&key).await, &shared, true);
         let unreachable_peer = Peer::start(NodeId(2), &foreign_listener().await, &shared, true);
         assert_eq!(
             (
                 dormant_count(),
-                reachable.link().is_none(),
+                reachable_peer.link().is_none(),
                 unreachable_peer.link().is_none()
             ),
             (2, true, true)
         );
 
-        let slots = shared.credits.acquire_all(&[NodeId(1), NodeId(1)]).await;
+        let credits = shared.credits.acquire_all(&[NodeId(1), NodeId(1)]).await;
         assert_eq!(
-            (slots.map(|slots| slots.len()), reachable.link().is_some()),
+            (
+                credits.map(|slots| slots.len()),
+                reachable_peer.link().is_some()
+            ),
             (Ok(2), true)
         );
         assert!(
@@ -504,8 +522,8 @@ mod tests {
             sleep(Duration::from_millis(1)).await;
         }
 
-        assert!(reachable.try_go_dormant(&shared.credits));
-        reachable.abandon(&shared.credits).unwrap();
+        assert!(reachable_peer.try_go_dormant(&shared.credits));
+        reachable_peer.shut_down(&shared.credits).unwrap();
         assert!(
             shared.credits.acquire_all(&[NodeId(1)]).await.is_err(),
             "a peer that was shut down must grant no slots"
@@ -515,7 +533,7 @@ mod tests {
     #[test]
     fn slot_requests_back_off_but_never_stop() {
         let request_polls: Vec<u64> = (1..=64)
-            .filter(|polls| should_request_slots(*polls))
+            .filter(|poll_count| should_request_slots(*poll_count))
             .collect();
         assert_eq!(request_polls, [1, 2, 4, 8, 16, 32, 48, 64]);
     }

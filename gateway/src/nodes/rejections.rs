@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{Scaled, TargetId};
+use tenfour_types::{DiskId, Scaled};
 
 /// How long a rejection is remembered. It is short because garbage collection frees space.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
@@ -23,37 +23,37 @@ pub(crate) enum RejectReason {
 impl RejectReason {
     fn from_error(error: ShardError) -> Option<Self> {
         match error {
-            ShardError::TargetFull => Some(Self::Full),
-            ShardError::TargetOut | ShardError::UnknownTarget => Some(Self::Out),
+            ShardError::DiskFull => Some(Self::Full),
+            ShardError::DiskOut | ShardError::UnknownDisk => Some(Self::Out),
             _ => None,
         }
     }
 }
 
 #[derive(Default)]
-pub(super) struct RecentRejections(Mutex<HashMap<TargetId, (RejectReason, Instant)>>);
+pub(super) struct RecentRejections(Mutex<HashMap<DiskId, (RejectReason, Instant)>>);
 
 impl RecentRejections {
     /// Records a rejection, unless the error says nothing about later stores.
-    pub(super) fn record(&self, target: TargetId, error: ShardError) {
+    pub(super) fn record(&self, disk: DiskId, error: ShardError) {
         let Some(reason) = RejectReason::from_error(error) else {
             return;
         };
         let mut rejections = self.0.lock();
         rejections.retain(|_, (_, rejected_at)| rejected_at.elapsed() < REJECTION_TTL.scaled());
         if rejections.len() < REJECTIONS_MAX {
-            rejections.insert(target, (reason, Instant::now()));
+            rejections.insert(disk, (reason, Instant::now()));
         }
     }
 
     /// Returns the unexpired rejections.
-    pub(super) fn current(&self) -> BTreeMap<TargetId, RejectReason> {
+    pub(super) fn current(&self) -> BTreeMap<DiskId, RejectReason> {
         let rejections = self.0.lock();
         let unexpired = rejections
             .iter()
             .filter(|(_, (_, rejected_at))| rejected_at.elapsed() < REJECTION_TTL.scaled());
         unexpired
-            .map(|(target, (reason, _))| (*target, *reason))
+            .map(|(disk, (reason, _))| (*disk, *reason))
             .collect()
     }
 }
@@ -63,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lasting_rejections_are_recorded_with_reason() {
+    fn only_persistent_rejections_are_recorded() {
         let rejections = RecentRejections::default();
-        rejections.record(TargetId(1), ShardError::TargetFull);
-        rejections.record(TargetId(2), ShardError::TargetOut);
-        rejections.record(TargetId(3), ShardError::Overloaded);
+        rejections.record(DiskId(1), ShardError::DiskFull);
+        rejections.record(DiskId(2), ShardError::DiskOut);
+        rejections.record(DiskId(3), ShardError::Overloaded);
         assert_eq!(
             rejections.current(),
             [
-                (TargetId(1), RejectReason::Full),
-                (TargetId(2), RejectReason::Out)
+                (DiskId(1), RejectReason::Full),
+                (DiskId(2), RejectReason::Out)
             ]
             .into()
         );

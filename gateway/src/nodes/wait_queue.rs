@@ -56,17 +56,17 @@ impl<T> WaitQueue<T> {
 
     /// Returns the ticket and nodes of the first waiter at `node`, if it is also first at all its
     /// other nodes.
-    pub(super) fn ready_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
-        let ticket = self.first(node)?;
+    pub(super) fn ready_waiter_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
+        let ticket = self.first_ticket(node)?;
         let nodes = &self.entries.get(&ticket)?.nodes;
         nodes
             .iter()
-            .all(|node| self.first(*node) == Some(ticket))
+            .all(|node| self.first_ticket(*node) == Some(ticket))
             .then_some((ticket, nodes))
     }
 
     /// Returns the ticket of the first waiter at `node`.
-    pub(super) fn first(&self, node: NodeId) -> Option<u64> {
+    pub(super) fn first_ticket(&self, node: NodeId) -> Option<u64> {
         self.by_node
             .range((node, 0)..=(node, u64::MAX))
             .next()
@@ -79,7 +79,9 @@ mod tests {
     use super::*;
 
     fn ready_ticket(queue: &WaitQueue<()>, node: u32) -> Option<u64> {
-        queue.ready_at(NodeId(node)).map(|(ticket, _)| ticket)
+        queue
+            .ready_waiter_at(NodeId(node))
+            .map(|(ticket, _)| ticket)
     }
 
     #[test]
@@ -88,10 +90,10 @@ mod tests {
         let first = queue.join(&[NodeId(1), NodeId(2), NodeId(1)], ());
         let second = queue.join(&[NodeId(2), NodeId(3)], ());
         let third = queue.join(&[NodeId(3)], ());
-        let other = queue.join(&[NodeId(4)], ());
+        let unrelated_ticket = queue.join(&[NodeId(4)], ());
         assert_eq!(
             [1, 2, 3, 4, 5].map(|node| ready_ticket(&queue, node)),
-            [Some(first), Some(first), None, Some(other), None]
+            [Some(first), Some(first), None, Some(unrelated_ticket), None]
         );
         assert!(queue.leave(first).is_some() && queue.leave(first).is_none());
         assert_eq!(
@@ -104,7 +106,7 @@ mod tests {
             [None, Some(third)]
         );
         queue.leave(third);
-        queue.leave(other);
+        queue.leave(unrelated_ticket);
         assert!(queue.entries.is_empty() && queue.by_node.is_empty());
     }
 }

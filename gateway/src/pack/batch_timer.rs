@@ -47,12 +47,12 @@ impl Default for BatchTimer {
 impl BatchTimer {
     /// Returns the time until which `pending_count` objects should wait, unless a batch finishes or
     /// more objects arrive. Returns `None` if they should be written now.
-    pub(super) fn wait_until(&self, pending_count: usize, now: Instant) -> Option<Instant> {
+    pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch, self.linger) {
             (Some((_, started)), _) => {
                 started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX)
             }
-            (None, Some((expected, deadline))) if pending_count < expected => deadline,
+            (None, Some((expected_count, deadline))) if pending_count < expected_count => deadline,
             _ => return None,
         };
         (deadline > now).then_some(deadline)
@@ -71,16 +71,17 @@ impl BatchTimer {
         &mut self,
         number: u64,
         started: Instant,
-        objects: usize,
+        object_count: usize,
         pending_count: usize,
         now: Instant,
     ) {
-        self.newest_batch.take_if(|(newest, _)| *newest == number);
+        self.newest_batch
+            .take_if(|(newest_number, _)| *newest_number == number);
         let latency = now - started;
         self.typical_latency =
             (self.typical_latency * (LATENCY_SMOOTHING - 1) + latency) / LATENCY_SMOOTHING;
         self.linger = Some((
-            pending_count + objects,
+            pending_count + object_count,
             now + self.typical_latency.min(latency) / LINGER_DIVISOR,
         ));
     }
@@ -96,7 +97,7 @@ mod tests {
     fn lone_object_never_waits() {
         let (mut timer, mut now) = (BatchTimer::default(), Instant::now());
         for _ in 0..3 {
-            assert_eq!(timer.wait_until(1, now), None);
+            assert_eq!(timer.batch_deadline(1, now), None);
             let number = timer.start_batch(now);
             timer.finish_batch(number, now, 1, 0, now + 4 * MS);
             now += 4 * MS;
@@ -107,21 +108,21 @@ mod tests {
     fn later_object_waits_for_running_batch_then_lingers() {
         let (mut timer, started) = (BatchTimer::default(), Instant::now());
         let number = timer.start_batch(started);
-        assert!(timer.wait_until(3, started + MS).is_some());
+        assert!(timer.batch_deadline(3, started + MS).is_some());
         let finished_at = started + 4 * MS;
         timer.finish_batch(number, started, 5, 3, finished_at);
         assert_eq!(
-            timer.wait_until(7, finished_at),
+            timer.batch_deadline(7, finished_at),
             Some(finished_at + MS),
             "one of the five clients has not sent again yet"
         );
         assert_eq!(
-            timer.wait_until(8, finished_at),
+            timer.batch_deadline(8, finished_at),
             None,
             "all expected objects have arrived"
         );
         assert_eq!(
-            timer.wait_until(7, finished_at + MS),
+            timer.batch_deadline(7, finished_at + MS),
             None,
             "the linger time has expired"
         );
@@ -130,17 +131,20 @@ mod tests {
     #[test]
     fn late_batch_does_not_block_others() {
         let (mut timer, started) = (BatchTimer::default(), Instant::now());
-        let late = timer.start_batch(started);
-        let deadline = timer.wait_until(1, started + MS).unwrap();
+        let late_batch = timer.start_batch(started);
+        let deadline = timer.batch_deadline(1, started + MS).unwrap();
         assert_eq!(deadline, started + LATE_FACTOR * INITIAL_LATENCY);
-        assert_eq!(timer.wait_until(1, deadline), None);
+        assert_eq!(timer.batch_deadline(1, deadline), None);
         // The late batch does not delay objects that arrive after the next batch either.
-        let next = timer.start_batch(deadline);
-        timer.finish_batch(next, deadline, 1, 0, deadline + MS);
-        assert_eq!(timer.wait_until(1, deadline + MS), None);
+        let next_batch = timer.start_batch(deadline);
+        timer.finish_batch(next_batch, deadline, 1, 0, deadline + MS);
+        assert_eq!(timer.batch_deadline(1, deadline + MS), None);
         // The wait stays capped, however long the late batch took.
-        timer.finish_batch(late, started, 1, 0, started + 1000 * MS);
+        timer.finish_batch(late_batch, started, 1, 0, started + 1000 * MS);
         timer.start_batch(started);
-        assert_eq!(timer.wait_until(1, started), Some(started + LATE_AFTER_MAX));
+        assert_eq!(
+            timer.batch_deadline(1, started),
+            Some(started + LATE_AFTER_MAX)
+        );
     }
 }

@@ -9,10 +9,10 @@ use tenfour_types::record::record_bytes;
 /// Objects up to this size count as short.
 pub(super) const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Aligning short objects to shards may use this many times the disk space of a contiguous layout.
-const DISK_FACTOR_MAX: usize = 2;
+const SPACE_FACTOR_MAX: usize = 2;
 /// For longer objects, padding costs more than a GET from two nodes. All shards together may
 /// therefore use at most this many halves of the objects' size (1.5 times).
-const DISK_HALVES_MAX: usize = 3;
+const LONG_OBJECT_SPACE_HALVES_MAX: usize = 3;
 
 /// The layout of a shared stripe.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub(super) struct Layout {
 /// and a GET reads one more node per shard boundary crossed. Returns `None` if there is no data, or
 /// more than fits in a stripe.
 pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
-    let dense = contiguous(lengths)?;
+    let contiguous_layout = plan_contiguous(lengths)?;
     if lengths.len() == 1 {
-        return Some(dense);
+        return Some(contiguous_layout);
     }
     let separate_bytes: usize = lengths
         .iter()
@@ -40,14 +40,14 @@ pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
         .iter()
         .all(|bytes| *bytes <= stored_bytes(SHORT_BYTES_MAX));
     let max_bytes = if is_short {
-        DISK_FACTOR_MAX * disk_bytes(dense.geometry)
+        SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
-        DISK_HALVES_MAX * lengths.iter().sum::<usize>() / (2 * TOTAL_SHARDS)
+        LONG_OBJECT_SPACE_HALVES_MAX * lengths.iter().sum::<usize>() / (2 * TOTAL_SHARDS)
     };
     let max_bytes = max_bytes.min(separate_bytes);
-    let aligned =
-        shard_aligned(lengths).filter(|aligned| disk_bytes(aligned.geometry) <= max_bytes);
-    Some(aligned.unwrap_or(dense))
+    let aligned_layout =
+        plan_shard_aligned(lengths).filter(|layout| disk_bytes(layout.geometry) <= max_bytes);
+    Some(aligned_layout.unwrap_or(contiguous_layout))
 }
 
 /// Returns the bytes that each node stores for the stripe.
@@ -55,7 +55,7 @@ fn disk_bytes(geometry: StripeGeometry) -> usize {
     record_bytes(geometry.shard_bytes)
 }
 
-fn contiguous(lengths: &[usize]) -> Option<Layout> {
+fn plan_contiguous(lengths: &[usize]) -> Option<Layout> {
     let mut end = 0;
     let ranges = lengths.iter().map(|bytes| {
         end += bytes;
@@ -69,22 +69,22 @@ fn contiguous(lengths: &[usize]) -> Option<Layout> {
 }
 
 /// Places the objects longest first, each in the least full shard.
-fn shard_aligned(lengths: &[usize]) -> Option<Layout> {
+fn plan_shard_aligned(lengths: &[usize]) -> Option<Layout> {
     let mut longest_first: Vec<usize> = (0..lengths.len()).collect();
-    longest_first.sort_by_key(|object| std::cmp::Reverse(lengths.get(*object)));
-    let mut filled = [0; DATA_SHARDS];
+    longest_first.sort_by_key(|object_index| std::cmp::Reverse(lengths.get(*object_index)));
+    let mut shard_fill = [0; DATA_SHARDS];
     let mut shard_positions = vec![(0, 0..0); lengths.len()];
-    for object in longest_first {
-        let (shard, end) = filled
+    for object_index in longest_first {
+        let (shard, end) = shard_fill
             .iter_mut()
             .enumerate()
-            .min_by_key(|(_, filled)| **filled)?;
+            .min_by_key(|(_, fill)| **fill)?;
         let start = *end;
-        *end += lengths.get(object)?;
-        *shard_positions.get_mut(object)? = (shard, start..*end);
+        *end += lengths.get(object_index)?;
+        *shard_positions.get_mut(object_index)? = (shard, start..*end);
     }
-    let fullest = filled.into_iter().max()?;
-    let shard_bytes = fullest
+    let max_fill = shard_fill.into_iter().max()?;
+    let shard_bytes = max_fill
         .next_multiple_of(SHARD_ALIGN_BYTES)
         .max(SHARD_BYTES_MIN);
     let to_stripe_range = |(shard, range): (usize, Range<usize>)| {
@@ -147,10 +147,10 @@ mod tests {
 
     #[test]
     fn larger_objects_are_aligned_only_with_little_padding() {
-        let (image, disk) = (100 << 10, |layout: &Layout| {
+        let (object_bytes, total_disk_bytes) = (100 << 10, |layout: &Layout| {
             TOTAL_SHARDS * disk_bytes(layout.geometry)
         });
-        let ten_objects = plan_layout(&[image; 10]).unwrap();
+        let ten_objects = plan_layout(&[object_bytes; 10]).unwrap();
         assert_eq!(shards_touched(&ten_objects), [1; 10]);
         for (count, shards_max) in [
             (3, 4),
@@ -162,16 +162,16 @@ mod tests {
             (20, 1),
             (27, 2),
         ] {
-            let layout = plan_layout(&vec![image; count]).unwrap();
+            let layout = plan_layout(&vec![object_bytes; count]).unwrap();
             assert!(
                 shards_touched(&layout).into_iter().max() <= Some(shards_max),
                 "{layout:?}"
             );
             // The overhead includes headers, and padding of records to disk blocks.
             assert!(
-                disk(&layout) <= count * image * 3 / 2,
+                total_disk_bytes(&layout) <= count * object_bytes * 3 / 2,
                 "{count}: {}",
-                disk(&layout)
+                total_disk_bytes(&layout)
             );
         }
     }
@@ -185,13 +185,13 @@ mod tests {
             ],
         ) {
             let layout = plan_layout(&lengths).unwrap();
-            let mut places = layout.ranges.clone();
-            prop_assert!(places.iter().zip(&lengths).all(|(place, bytes)| place.len() == *bytes));
-            places.sort_by_key(|place| place.start);
-            prop_assert!(places.windows(2).all(|pair| pair[0].end <= pair[1].start));
-            prop_assert!(places.last().unwrap().end <= layout.geometry.data_bytes);
-            let alone: usize = lengths.iter().map(|bytes| disk_bytes(StripeGeometry::new(*bytes).unwrap())).sum();
-            prop_assert!(disk_bytes(layout.geometry) <= alone);
+            let mut ranges = layout.ranges.clone();
+            prop_assert!(ranges.iter().zip(&lengths).all(|(place, bytes)| place.len() == *bytes));
+            ranges.sort_by_key(|place| place.start);
+            prop_assert!(ranges.windows(2).all(|pair| pair[0].end <= pair[1].start));
+            prop_assert!(ranges.last().unwrap().end <= layout.geometry.data_bytes);
+            let separate_bytes: usize = lengths.iter().map(|bytes| disk_bytes(StripeGeometry::new(*bytes).unwrap())).sum();
+            prop_assert!(disk_bytes(layout.geometry) <= separate_bytes);
         }
     }
 }

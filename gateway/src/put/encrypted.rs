@@ -12,7 +12,7 @@ use crate::etag::EtagHasher;
 use crate::shared::Shared;
 use crate::stripe::{StripeBuilder, StripeError};
 use std::sync::atomic::Ordering;
-use tenfour_encryption::{PLAIN_BYTES, Sealer, TRAILER_BYTES};
+use tenfour_encryption::{PACKAGE_PLAINTEXT_BYTES, Sealer, TRAILER_BYTES};
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use tenfour_rdma::Buffer;
@@ -27,34 +27,37 @@ impl StripePlanner {
         (buffers, geometry): (Vec<Buffer>, StripeGeometry),
         source: &mut dyn Source,
         mut sealer: Sealer,
-        etag: &mut EtagHasher,
+        etag_hasher: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
         let memory = &shared.memory;
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
         let planned_bytes = self.object_bytes(geometry.data_bytes);
         let mut scratch = Vec::new(); // For packages that span two shards.
-        let (started, mut filled, mut ends_early) = (Instant::now(), 0, false);
-        while filled < planned_bytes && !ends_early {
-            let (needed, mut received) = (PLAIN_BYTES.min(planned_bytes - filled), 0);
-            let mut package = memory.encrypt_buffers.take(needed);
-            while received < needed && !ends_early {
-                let bytes = source.read(package.space(needed - received)).await?;
-                if bytes == 0 {
+        let (started, mut filled_bytes, mut ends_early) = (Instant::now(), 0, false);
+        while filled_bytes < planned_bytes && !ends_early {
+            let (package_bytes, mut received_bytes) =
+                (PACKAGE_PLAINTEXT_BYTES.min(planned_bytes - filled_bytes), 0);
+            let mut package = memory.encrypt_buffers.take(package_bytes);
+            while received_bytes < package_bytes && !ends_early {
+                let read_bytes = source
+                    .read(package.unfilled_space(package_bytes - received_bytes))
+                    .await?;
+                if read_bytes == 0 {
                     return Err(SourceError::Truncated.into());
                 }
-                package.advance(bytes);
-                received += bytes;
-                ends_early = filled + received < planned_bytes
-                    && (self.is_exhausted(source, filled + received)
+                package.advance(read_bytes);
+                received_bytes += read_bytes;
+                ends_early = filled_bytes + received_bytes < planned_bytes
+                    && (self.is_exhausted(source, filled_bytes + received_bytes)
                         || self
                             .should_end_early(memory, geometry, started, source)
                             .await?);
             }
-            filled += received;
+            filled_bytes += received_bytes;
             let (is_last, sealed_bytes) = (
-                ends_early || filled == planned_bytes,
-                received + TRAILER_BYTES,
+                ends_early || filled_bytes == planned_bytes,
+                received_bytes + TRAILER_BYTES,
             );
             if let Some(destination) = builder.unfilled().get_mut(..sealed_bytes) {
                 sealer.seal_into(package.filled(), is_last, destination);
@@ -64,7 +67,10 @@ impl StripePlanner {
                 sealer.seal(package.filled(), is_last, &mut scratch);
                 builder.append(&scratch);
             }
-            etag.add_plaintext(package).await.map_err(internal_error)?;
+            etag_hasher
+                .add_plaintext(package)
+                .await
+                .map_err(internal_error)?;
         }
         if ends_early {
             builder = builder
@@ -74,8 +80,8 @@ impl StripePlanner {
         shared
             .counters
             .encrypted_bytes
-            .fetch_add(filled as u64, Ordering::Relaxed);
-        self.record_received(filled, started.elapsed(), memory.slow_client_grace());
+            .fetch_add(filled_bytes as u64, Ordering::Relaxed);
+        self.record_received(filled_bytes, started.elapsed(), memory.slow_client_grace());
         Ok(builder)
     }
 }

@@ -10,7 +10,7 @@ use crate::memory::Memory;
 use crate::stripe::{StripeBuilder, StripeError};
 use std::pin::pin;
 use std::time::Duration;
-use tenfour_encryption::{plain_bytes, stored_bytes};
+use tenfour_encryption::{plaintext_bytes, stored_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use tenfour_rdma::Buffer;
@@ -26,9 +26,9 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks a PUT's remaining bytes, and sizes its stripes.
 pub(super) struct StripePlanner {
-    remaining: u64,
+    remaining_bytes: u64,
     /// Bytes in earlier stripes.
-    consumed: u64,
+    consumed_bytes: u64,
     is_encrypted: bool,
     /// Bytes that the client is expected to send within the slow-client grace period, estimated
     /// from the last stripe.
@@ -37,10 +37,10 @@ pub(super) struct StripePlanner {
 }
 
 impl StripePlanner {
-    pub(super) fn new(bytes: u64, is_encrypted: bool) -> Self {
+    pub(super) fn new(size: u64, is_encrypted: bool) -> Self {
         Self {
-            remaining: bytes,
-            consumed: 0,
+            remaining_bytes: size,
+            consumed_bytes: 0,
             is_encrypted,
             expected_bytes: STRIPE_DATA_BYTES_MAX,
             short_stripes: 0,
@@ -50,12 +50,12 @@ impl StripePlanner {
     /// Updates the remaining bytes when a source that had only an upper bound for its size reports
     /// its real size.
     pub(super) fn shrink_to(&mut self, size: u64) {
-        self.remaining = size.saturating_sub(self.consumed);
+        self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
     }
 
     /// Whether the source ends after `filled_bytes` bytes of the current stripe.
-    pub(super) fn is_exhausted(&self, source: &dyn Source, filled: usize) -> bool {
-        self.consumed + filled as u64 == source.size()
+    pub(super) fn is_exhausted(&self, source: &dyn Source, filled_bytes: usize) -> bool {
+        self.consumed_bytes + filled_bytes as u64 == source.size()
     }
 
     /// Returns the next stripe's geometry, or `None` at the end.
@@ -65,7 +65,9 @@ impl StripePlanner {
         } else {
             STRIPE_DATA_BYTES_MAX
         };
-        let bytes = self.remaining.min(self.object_bytes(max_bytes) as u64) as usize;
+        let bytes = self
+            .remaining_bytes
+            .min(self.object_bytes(max_bytes) as u64) as usize;
         StripeGeometry::new(if self.is_encrypted {
             stored_bytes(bytes)
         } else {
@@ -76,7 +78,7 @@ impl StripePlanner {
     /// Returns how many bytes of the object fit in `stripe_bytes` bytes of a stripe.
     pub(super) fn object_bytes(&self, stripe_bytes: usize) -> usize {
         if self.is_encrypted {
-            plain_bytes(stripe_bytes)
+            plaintext_bytes(stripe_bytes)
         } else {
             stripe_bytes
         }
@@ -95,15 +97,15 @@ impl StripePlanner {
         started: Instant,
         source: &mut dyn Source,
     ) -> Result<bool, SourceError> {
-        let mut ready = pin!(source.ready());
+        let mut ready_future = pin!(source.ready());
         loop {
             let is_late = started.elapsed() >= memory.slow_client_grace()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
             if is_late && self.may_be_short(memory) {
                 return Ok(true);
             }
-            if let Ok(ready) = timeout(IDLE_POLL_INTERVAL, ready.as_mut()).await {
-                return ready.map(|()| false);
+            if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {
+                return result.map(|()| false);
             }
         }
     }
@@ -118,16 +120,16 @@ impl StripePlanner {
     ) -> Result<StripeBuilder, WriteError> {
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
-        let (started, mut filled) = (Instant::now(), 0);
+        let (started, mut filled_bytes) = (Instant::now(), 0);
         while !builder.is_full() {
-            let bytes = source.read(builder.unfilled()).await?;
-            if bytes == 0 {
+            let read_bytes = source.read(builder.unfilled()).await?;
+            if read_bytes == 0 {
                 return Err(SourceError::Truncated.into());
             }
-            builder.advance(bytes);
-            filled += bytes;
+            builder.advance(read_bytes);
+            filled_bytes += read_bytes;
             if !builder.is_full()
-                && (self.is_exhausted(source, filled)
+                && (self.is_exhausted(source, filled_bytes)
                     || self
                         .should_end_early(memory, geometry, started, source)
                         .await?)
@@ -137,18 +139,18 @@ impl StripePlanner {
                     .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
             }
         }
-        self.record_received(filled, started.elapsed(), memory.slow_client_grace());
+        self.record_received(filled_bytes, started.elapsed(), memory.slow_client_grace());
         Ok(builder)
     }
 
     /// Records that a stripe received `bytes` of the object in `elapsed`, and updates the rate
     /// estimate.
     pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, grace: Duration) {
-        self.remaining -= bytes as u64;
-        self.consumed += bytes as u64;
+        self.remaining_bytes -= bytes as u64;
+        self.consumed_bytes += bytes as u64;
         self.short_stripes += usize::from(bytes < self.object_bytes(STRIPE_DATA_BYTES_MAX));
-        let expected = bytes as u128 * grace.as_micros() / elapsed.as_micros().max(1);
-        let expected = usize::try_from(expected).unwrap_or(usize::MAX);
-        self.expected_bytes = expected.clamp(SHORT_STRIPE_BYTES_MIN, STRIPE_DATA_BYTES_MAX);
+        let expected_bytes = bytes as u128 * grace.as_micros() / elapsed.as_micros().max(1);
+        let expected_bytes = usize::try_from(expected_bytes).unwrap_or(usize::MAX);
+        self.expected_bytes = expected_bytes.clamp(SHORT_STRIPE_BYTES_MIN, STRIPE_DATA_BYTES_MAX);
     }
 }

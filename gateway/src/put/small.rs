@@ -29,20 +29,20 @@ impl Gateway {
             shared
                 .counters
                 .receive
-                .measure(fill(&mut small_object, source)),
+                .measure(receive_into(&mut small_object, source)),
         )
         .await?;
-        failpoints::reached(failpoints::RECEIVED);
+        failpoints::trigger(failpoints::RECEIVED);
 
         // Verify the client's checksums and signature before the data joins other objects. A crash
         // leaves nothing.
-        let digests = shared.etags.digest_bytes(
+        let digests = shared.etag_factory.digest_bytes(
             &small_object.bytes,
             EtagOptions::for_source(source),
             &shared.counters,
         );
         let summary = source.finish(digests).await?;
-        failpoints::reached(failpoints::VERIFIED);
+        failpoints::trigger(failpoints::VERIFIED);
 
         // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the
         // group, and make it durable. A crash leaves 0 to 14 shards as garbage, since no manifest
@@ -51,7 +51,7 @@ impl Gateway {
             .counters
             .fanout
             .measure(self.packer.write(group, small_object).wait());
-        let packed = trace::with_span("write stripe", write_future).await?;
+        let packed_object = trace::with_span("write stripe", write_future).await?;
 
         // Step 7 commits the row and only this manifest, with its precondition, in one command; the
         // stripe's other objects commit separately. The first commit inserts the row, and each adds
@@ -63,7 +63,7 @@ impl Gateway {
             extent,
             transports,
             batch,
-        } = packed;
+        } = packed_object;
         let (tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
         Ok((
             summary,
@@ -79,14 +79,17 @@ impl Gateway {
 }
 
 /// Fills the object's buffer completely from the source.
-async fn fill(small_object: &mut SmallObject, source: &mut dyn Source) -> Result<(), SourceError> {
+async fn receive_into(
+    small_object: &mut SmallObject,
+    source: &mut dyn Source,
+) -> Result<(), SourceError> {
     let mut unfilled = small_object.bytes.as_mut_slice();
     while !unfilled.is_empty() {
-        let bytes = source.read(unfilled).await?;
-        if bytes == 0 {
+        let read_bytes = source.read(unfilled).await?;
+        if read_bytes == 0 {
             return Err(SourceError::Truncated);
         }
-        unfilled = unfilled.get_mut(bytes..).unwrap_or_default();
+        unfilled = unfilled.get_mut(read_bytes..).unwrap_or_default();
     }
     Ok(())
 }

@@ -34,7 +34,7 @@ type SharedResponse<A> = Shared<BoxFuture<'static, Option<A>>>;
 struct KeyState<K: Hash + Eq, A> {
     key: Arc<K>,
     /// Number of queries in flight; at least one.
-    in_flight: usize,
+    in_flight_count: usize,
     next_round: Option<Round<K, A>>,
 }
 
@@ -98,21 +98,21 @@ where
     {
         let mut entries = self.entries.lock();
         let key: Arc<K> = match entries.get_mut(&key) {
-            Some(state) if state.in_flight >= IN_FLIGHT_MAX => {
-                let next: &Round<K, A> = state
+            Some(state) if state.in_flight_count >= IN_FLIGHT_MAX => {
+                let next_round: &Round<K, A> = state
                     .next_round
                     .get_or_insert_with(|| Round::new(send_query()));
-                return Admission::Joined(next.response.clone());
+                return Admission::Joined(next_round.response.clone());
             }
             Some(state) => {
-                state.in_flight += 1;
+                state.in_flight_count += 1;
                 Arc::clone(&state.key)
             }
             None => {
                 let key = Arc::new(key);
                 let state = KeyState {
                     key: Arc::clone(&key),
-                    in_flight: 1,
+                    in_flight_count: 1,
                     next_round: None,
                 };
                 entries.insert(Arc::clone(&key), state);
@@ -148,23 +148,23 @@ where
 
 impl<K: Hash + Eq, A> Drop for Permit<K, A> {
     fn drop(&mut self) {
-        let next: Option<Round<K, A>> = {
+        let next_round: Option<Round<K, A>> = {
             let mut entries = self.coalescer.entries.lock();
             let Some(state) = entries.get_mut(&self.key) else {
                 return;
             };
-            let next = state.next_round.take();
-            state.in_flight -= usize::from(next.is_none());
-            if state.in_flight == 0 {
+            let next_round = state.next_round.take();
+            state.in_flight_count -= usize::from(next_round.is_none());
+            if state.in_flight_count == 0 {
                 entries.remove(&self.key);
             }
-            next
+            next_round
         };
         // Send outside the lock: if all waiters are gone, the permit is dropped immediately.
         if let Some(Round {
             permit_sender,
             response,
-        }) = next
+        }) = next_round
         {
             drop(permit_sender.send(Self {
                 coalescer: Arc::clone(&self.coalescer),
@@ -188,14 +188,14 @@ mod tests {
     /// A service whose queries block until the gate opens, and then return their sequence number.
     #[derive(Clone)]
     struct MockService {
-        sent: Arc<AtomicU64>,
+        sent_count: Arc<AtomicU64>,
         gate: Arc<Semaphore>,
     }
 
     impl MockService {
-        fn closed() -> Self {
+        fn with_closed_gate() -> Self {
             Self {
-                sent: Arc::default(),
+                sent_count: Arc::default(),
                 gate: Arc::new(Semaphore::new(0)),
             }
         }
@@ -203,18 +203,18 @@ mod tests {
         fn respond(&self) -> impl Future<Output = Result<u64, ()>> + Send + use<> {
             let this = self.clone();
             async move {
-                let number = this.sent.fetch_add(1, Ordering::SeqCst);
+                let number = this.sent_count.fetch_add(1, Ordering::SeqCst);
                 this.gate.acquire().await.unwrap().forget();
                 Ok(number)
             }
         }
 
-        fn sent(&self) -> u64 {
-            self.sent.load(Ordering::SeqCst)
+        fn sent_count(&self) -> u64 {
+            self.sent_count.load(Ordering::SeqCst)
         }
     }
 
-    async fn settle() {
+    async fn yield_to_tasks() {
         for _ in 0..100 {
             yield_now().await;
         }
@@ -222,14 +222,14 @@ mod tests {
 
     #[tokio::test]
     async fn thousand_concurrent_callers_send_five_queries() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::closed());
+        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let callers = (0..1000).map(|_| {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
         });
         let callers: Vec<_> = callers.collect();
-        settle().await;
-        assert_eq!(service.sent(), IN_FLIGHT_MAX as u64);
+        yield_to_tasks().await;
+        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64);
         service.gate.add_permits(10);
         let responses = join_all(callers)
             .await
@@ -239,7 +239,7 @@ mod tests {
             responses.filter(|(_, is_shared)| *is_shared).count(),
             1000 - IN_FLIGHT_MAX
         );
-        assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
+        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
         assert!(
             coalescer.entries.lock().is_empty(),
             "no entries should remain"
@@ -248,16 +248,16 @@ mod tests {
 
     #[tokio::test]
     async fn different_keys_do_not_block_each_other() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::closed());
-        let query = |key| {
+        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let spawn_caller = |key| {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run(key, || service.respond()).await })
         };
-        let mut callers: Vec<_> = (0..20).map(|_| query("hot")).collect();
-        settle().await;
-        callers.push(query("cold"));
-        settle().await;
-        assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
+        let mut callers: Vec<_> = (0..20).map(|_| spawn_caller("hot")).collect();
+        yield_to_tasks().await;
+        callers.push(spawn_caller("cold"));
+        yield_to_tasks().await;
+        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
         service.gate.add_permits(10);
         assert!(
             join_all(callers)
@@ -308,23 +308,23 @@ mod tests {
 
     #[tokio::test]
     async fn cancellation_or_failure_affects_one_caller() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::closed());
-        let query = || {
+        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let spawn_caller = || {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
         };
-        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| query()).collect();
-        settle().await;
-        let mut waiters: Vec<_> = (0..10).map(|_| query()).collect();
-        settle().await;
+        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
+        yield_to_tasks().await;
+        let mut waiters: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
+        yield_to_tasks().await;
         // Cancel the round's first caller before its query starts, and the second while it is in
         // flight.
         waiters.remove(0).abort();
         initial_callers.iter().for_each(JoinHandle::abort);
-        settle().await;
-        assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
+        yield_to_tasks().await;
+        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
         waiters.remove(0).abort();
-        settle().await;
+        yield_to_tasks().await;
         service.gate.add_permits(1);
         assert!(
             join_all(waiters)
@@ -335,16 +335,17 @@ mod tests {
         assert!(coalescer.entries.lock().is_empty());
 
         // The shared query fails, and each of its callers sends its own.
-        let failures = Arc::new(AtomicU64::new(0));
+        let query_count = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let callers = (0..IN_FLIGHT_MAX + 5).map(|_| {
-            let (coalescer, failures, gate) = (coalescer.clone(), failures.clone(), gate.clone());
+            let (coalescer, query_count, gate) =
+                (coalescer.clone(), query_count.clone(), gate.clone());
             tokio::spawn(async move {
                 let send_query = || {
-                    let (failures, gate) = (failures.clone(), gate.clone());
+                    let (query_count, gate) = (query_count.clone(), gate.clone());
                     async move {
                         gate.acquire().await.unwrap().forget();
-                        let number = failures.fetch_add(1, Ordering::SeqCst);
+                        let number = query_count.fetch_add(1, Ordering::SeqCst);
                         if number == IN_FLIGHT_MAX as u64 {
                             Err(())
                         } else {
@@ -356,7 +357,7 @@ mod tests {
             })
         });
         let callers: Vec<_> = callers.collect();
-        settle().await;
+        yield_to_tasks().await;
         gate.add_permits(100);
         assert!(
             join_all(callers)
@@ -369,17 +370,17 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_round_does_not_block_others() {
-        let (coalescer, service) = (TestCoalescer::default(), MockService::closed());
-        let query = || {
+        let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
+        let spawn_caller = || {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.run("hot", || service.respond()).await })
         };
-        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| query()).collect();
-        settle().await;
-        let waiters: Vec<_> = (0..10).map(|_| query()).collect();
-        settle().await;
+        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
+        yield_to_tasks().await;
+        let waiters: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
+        yield_to_tasks().await;
         waiters.iter().for_each(JoinHandle::abort);
-        settle().await;
+        yield_to_tasks().await;
         service.gate.add_permits(IN_FLIGHT_MAX);
         assert!(
             join_all(initial_callers)
@@ -388,6 +389,6 @@ mod tests {
                 .all(|response| response.unwrap().is_ok())
         );
         assert!(coalescer.entries.lock().is_empty());
-        assert_eq!(service.sent(), IN_FLIGHT_MAX as u64);
+        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64);
     }
 }

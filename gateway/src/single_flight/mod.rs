@@ -17,15 +17,15 @@ use std::hash::{Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 use tenfour_metadata_client::api::IndexQuery;
-use tenfour_metadata_client::api::index::IndexResponseAt;
+use tenfour_metadata_client::api::index::VersionedIndexResponse;
 use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
-use tenfour_ops::counters::{Counters, count};
+use tenfour_ops::counters::{Counters, increment};
 use tenfour_types::{MetaGroupId, StripeRow};
 
 /// The coalescing state of a gateway, shared between clones.
 #[derive(Clone)]
 pub(crate) struct SingleFlight {
-    lookups: Arc<Coalescer<Lookup, (IndexResponseAt, ReadTicket)>>,
+    lookups: Arc<Coalescer<Lookup, (VersionedIndexResponse, ReadTicket)>>,
     reads: Arc<InFlightReads>,
     counters: Arc<Counters>,
 }
@@ -83,7 +83,7 @@ impl SingleFlight {
         lease: &Lease,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<(IndexResponseAt, ReadTicket), MetadataError> {
+    ) -> Result<(VersionedIndexResponse, ReadTicket), MetadataError> {
         if !is_single_object_query(&query) {
             return lease.query(group, query).await;
         }
@@ -102,7 +102,7 @@ impl SingleFlight {
             )
             .await?;
         if is_shared {
-            count(&self.counters.shared_lookups);
+            increment(&self.counters.shared_lookups);
         }
         Ok(response)
     }
@@ -118,7 +118,7 @@ impl SingleFlight {
     ) -> Result<Option<SharedRead>, GatherError> {
         let read = SharedRead::start(&self.reads, shared, row, range, wait).await?;
         if read.as_ref().is_some_and(SharedRead::is_joined) {
-            count(&self.counters.shared_reads);
+            increment(&self.counters.shared_reads);
         }
         Ok(read)
     }

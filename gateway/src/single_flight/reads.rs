@@ -85,9 +85,9 @@ impl SharedRead {
         };
         // Other readers may join a prefetch, drive it and disconnect before its own reader awaits
         // it, so allow a retry.
-        let retry = started_gather.is_some().then(|| spec.clone());
+        let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
-            retry_spec: retry,
+            retry_spec,
             ..spec.start(started_gather)
         }))
     }
@@ -106,7 +106,7 @@ impl SharedRead {
                 return result;
             };
             // A full read timeout has elapsed; do not make the client wait for another attempt.
-            if first_awaited_at.elapsed() >= spec.shared.read_deadline {
+            if first_awaited_at.elapsed() >= spec.shared.read_timeout {
                 return result;
             }
             // Retry once together with the other failed readers, and then alone, with this reader's
@@ -124,11 +124,11 @@ impl SharedRead {
 
 impl ReadSpec {
     fn range_key(&self) -> StripeRange {
-        let (first, end) = (self.range.start as u32, self.range.end as u32);
+        let (start, end) = (self.range.start as u32, self.range.end as u32);
         StripeRange {
             stripe: self.row.id,
             digest: self.row.digests[TOTAL_SHARDS - 1],
-            start: first,
+            start,
             end,
         }
     }
@@ -167,8 +167,8 @@ impl ReadSpec {
             gather.ok_or(GatherError::Overloaded)?.finish().await
         };
         let read_future: future::Shared<ReadFuture> = read_future.boxed().shared();
-        if let Some(weak) = read_future.downgrade() {
-            self.reads.by_range.lock().insert(range_key, weak);
+        if let Some(weak_future) = read_future.downgrade() {
+            self.reads.by_range.lock().insert(range_key, weak_future);
         }
         SharedRead {
             read_future,

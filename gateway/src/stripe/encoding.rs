@@ -1,7 +1,7 @@
 //! Encodes a stripe in chunks, because encoding it at once would noticeably delay other tasks on
 //! the same thread.
 
-use super::{EncodedStripe, StripeBuilder, StripeError, payload};
+use super::{EncodedStripe, StripeBuilder, StripeError, payload_mut};
 use std::array;
 use tenfour_erasure::{BlockSums, Codec};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -57,14 +57,14 @@ impl IncrementalEncoder {
         let geometry = builder.geometry;
         for (shard, buffer) in builder.shards.iter_mut().enumerate().take(DATA_SHARDS) {
             let padding =
-                payload(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
+                payload_mut(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
             padding.unwrap_or_default().fill(0);
         }
-        let block_checksums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
+        let empty_checksums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
         Self {
             builder,
-            block_checksums: block_checksums(),
-            chunk_checksums: block_checksums(),
+            block_checksums: empty_checksums(),
+            chunk_checksums: empty_checksums(),
             encoded_bytes: 0,
         }
     }
@@ -77,11 +77,12 @@ impl IncrementalEncoder {
         } else {
             CHUNK_BYTES
         };
-        let chunk = self.encoded_bytes..geometry.shard_bytes.min(self.encoded_bytes + max_bytes);
+        let chunk_range =
+            self.encoded_bytes..geometry.shard_bytes.min(self.encoded_bytes + max_bytes);
         let shards = self.builder.shards.iter_mut().enumerate();
         let mut chunks = shards.map(|(shard, buffer)| {
-            payload(geometry, shard, buffer)
-                .get_mut(chunk.clone())
+            payload_mut(geometry, shard, buffer)
+                .get_mut(chunk_range.clone())
                 .unwrap_or_default()
         });
         let mut data: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
@@ -96,11 +97,14 @@ impl IncrementalEncoder {
             .iter_mut()
             .zip(self.chunk_checksums.iter())
         {
-            if !chunk_checksums.iter().all(|sum| shard_checksums.push(*sum)) {
+            if !chunk_checksums
+                .iter()
+                .all(|checksum| shard_checksums.push(*checksum))
+            {
                 return Err(StripeError::BufferTooSmall);
             }
         }
-        self.encoded_bytes = chunk.end;
+        self.encoded_bytes = chunk_range.end;
         Ok(self.encoded_bytes < geometry.shard_bytes)
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_gateway::commit::CommitError;
-use tenfour_gateway::jobs::encrypt::{Progress, Scope};
+use tenfour_gateway::jobs::encrypt::{EncryptionProgress, EncryptionScope};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
@@ -33,7 +33,7 @@ impl Setup {
     async fn start() -> Self {
         let cluster = Cluster::start(14, 1).await;
         let keys = KeysConfig {
-            masters: MasterKeys::single(&DataKey::random()),
+            master_keys: MasterKeys::single(&DataKey::random()),
             ..KeysConfig::default()
         };
         let gateway = cluster
@@ -50,13 +50,13 @@ impl Setup {
         }
     }
 
-    async fn send(&self, call: TestRequest) -> TestResponse {
-        let response = call.send(self.address).await;
+    async fn send(&self, request: TestRequest) -> TestResponse {
+        let response = request.send(self.address).await;
         assert!(
             response.status.is_success(),
             "{} {}: {}",
-            call.method,
-            call.path,
+            request.method,
+            request.path,
             response.text()
         );
         response
@@ -82,19 +82,19 @@ impl Setup {
         self.put("/bucket?versioning", xml).await;
     }
 
-    async fn encrypt(&self, bucket: &str, scope: &Scope) -> Progress {
-        let (access, report) = (root_access(bucket), |_: &_, _: &_, error: Option<_>| {
+    async fn encrypt(&self, bucket: &str, scope: &EncryptionScope) -> EncryptionProgress {
+        let (access, on_progress) = (root_access(bucket), |_: &_, _: &_, error: Option<_>| {
             assert!(error.is_none(), "{error:?}");
         });
         self.gateway
-            .encrypt_bucket(&access, scope, report)
+            .encrypt_bucket(&access, scope, on_progress)
             .await
             .unwrap()
     }
 
     /// Returns everything that a GET returns except the encryption header, and whether that header
     /// was present.
-    async fn observe(&self, path: &str) -> (Vec<String>, bool) {
+    async fn snapshot_response(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
             .send(TestRequest::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
             .await;
@@ -109,12 +109,12 @@ impl Setup {
             .headers
             .iter()
             .filter(|(name, _)| !volatile_headers.contains(&name.as_str()));
-        let mut observed: Vec<_> = headers
+        let mut snapshot: Vec<_> = headers
             .map(|(name, value)| format!("{name}: {value:?}"))
             .collect();
-        observed.sort();
-        observed.push(blake3::hash(&response.body.unwrap()).to_string());
-        (observed, is_encrypted)
+        snapshot.sort();
+        snapshot.push(blake3::hash(&response.body.unwrap()).to_string());
+        (snapshot, is_encrypted)
     }
 
     /// Encrypts the bucket, and checks that the objects are encrypted, and that they and the
@@ -124,17 +124,17 @@ impl Setup {
         bucket: &str,
         objects: &[String],
         subresources: &[&str],
-    ) -> Progress {
-        let mut before = Vec::new();
+    ) -> EncryptionProgress {
+        let mut expected_snapshots = Vec::new();
         for path in objects {
-            before.push((path.as_str(), (self.observe(path).await.0, true)));
+            expected_snapshots.push((path.as_str(), (self.snapshot_response(path).await.0, true)));
         }
         for path in subresources {
-            before.push((*path, self.observe(path).await));
+            expected_snapshots.push((*path, self.snapshot_response(path).await));
         }
-        let progress = self.encrypt(bucket, &Scope::default()).await;
-        for (path, expected) in before {
-            assert_eq!(self.observe(path).await, expected, "{path}");
+        let progress = self.encrypt(bucket, &EncryptionScope::default()).await;
+        for (path, expected) in expected_snapshots {
+            assert_eq!(self.snapshot_response(path).await, expected, "{path}");
         }
         progress
     }
@@ -153,10 +153,10 @@ fn root_access(bucket: &str) -> AccessRequest {
     Requester::new(ROOT.0, ROOT.1).access_request(BucketName::new(bucket).unwrap(), None)
 }
 
-fn version_path(path: &str, stored: &TestResponse) -> String {
+fn version_path(path: &str, put_response: &TestResponse) -> String {
     format!(
         "{path}?versionId={}",
-        stored.headers["x-amz-version-id"].to_str().unwrap()
+        put_response.headers["x-amz-version-id"].to_str().unwrap()
     )
 }
 
@@ -189,20 +189,27 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions"])
         .await;
     assert_eq!(
-        (progress.encrypted, progress.bytes, progress.skipped),
+        (
+            progress.encrypted_versions,
+            progress.encrypted_bytes,
+            progress.skipped_versions
+        ),
         (5, 300_018, 0)
     );
-    let second_run = setup.encrypt("bucket", &Scope::default()).await;
-    assert_eq!((second_run.encrypted, second_run.skipped), (0, 5));
+    let second_run = setup.encrypt("bucket", &EncryptionScope::default()).await;
+    assert_eq!(
+        (second_run.encrypted_versions, second_run.skipped_versions),
+        (0, 5)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
     let setup = Setup::start().await;
-    let create =
+    let create_request =
         TestRequest::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
     setup
-        .send(create.header("x-amz-object-ownership", "ObjectWriter"))
+        .send(create_request.header("x-amz-object-ownership", "ObjectWriter"))
         .await;
     setup
         .send(TestRequest::new(
@@ -211,28 +218,29 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
             ROOT,
         ))
         .await;
-    let public = TestRequest::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
-    let public = public
+    let public_put =
+        TestRequest::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
+    let public_put = public_put
         .header("x-amz-tagging", "a=b")
         .header("x-amz-meta-c", "d");
     setup
         .send(
-            public
+            public_put
                 .header("x-amz-storage-class", "STANDARD_IA")
                 .body("hello"),
         )
         .await;
     let rule =
         "<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>";
-    let lock = format!(
+    let lock_configuration = format!(
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
     );
-    setup.put("/locked?object-lock", lock).await;
-    let retained = TestRequest::new("PUT", "/locked/retained", ROOT)
+    setup.put("/locked?object-lock", lock_configuration).await;
+    let retained_put = TestRequest::new("PUT", "/locked/retained", ROOT)
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
     setup
         .send(
-            retained
+            retained_put
                 .header("x-amz-object-lock-legal-hold", "ON")
                 .body("hello"),
         )
@@ -259,11 +267,11 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     let setup = Setup::start().await;
-    let created = setup
+    let create_response = setup
         .send(TestRequest::new("POST", "/bucket/k?uploads", ROOT))
         .await
         .text();
-    let upload = created
+    let upload_id = create_response
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
@@ -271,25 +279,26 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     let mut parts = String::new();
     // The first part fills one stripe as plaintext, and needs two as ciphertext.
     for (number, bytes) in [(1, 10 << 20), (7, 1000)] {
-        let path = format!("/bucket/k?partNumber={number}&uploadId={upload}");
-        let stored = setup.put(&path, pattern(number, bytes)).await;
-        let etag = stored.headers["etag"].to_str().unwrap();
+        let path = format!("/bucket/k?partNumber={number}&uploadId={upload_id}");
+        let put_response = setup.put(&path, pattern(number, bytes)).await;
+        let etag = put_response.headers["etag"].to_str().unwrap();
         parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
-    let complete = TestRequest::new("POST", &format!("/bucket/k?uploadId={upload}"), ROOT);
+    let complete_request =
+        TestRequest::new("POST", &format!("/bucket/k?uploadId={upload_id}"), ROOT);
     setup
-        .send(complete.body(format!(
+        .send(complete_request.body(format!(
             "<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
         )))
         .await;
-    let plaintext = setup.stripe_ids().await;
+    let plaintext_stripes = setup.stripe_ids().await;
 
     let objects = ["/bucket/k", "/bucket/k?partNumber=2"].map(str::to_owned);
     setup
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"])
         .await;
     let wait_for_release = async {
-        while !setup.stripe_ids().await.is_disjoint(&plaintext) {
+        while !setup.stripe_ids().await.is_disjoint(&plaintext_stripes) {
             sleep(Duration::from_millis(50)).await;
         }
     };
@@ -320,8 +329,12 @@ async fn tags_set_during_encryption_are_preserved() {
     setup.put("/bucket/k", pattern(1, 1 << 20)).await;
     // Slow down shard writes, so that the tagging request, which writes no shards, completes during
     // the encryption.
-    (0..14).for_each(|node| setup.cluster.slow_disk(node, Duration::from_millis(300)));
-    let tagging = async {
+    (0..14).for_each(|node| {
+        setup
+            .cluster
+            .set_flush_delay(node, Duration::from_millis(300));
+    });
+    let tag_during_encryption = async {
         while setup
             .gateway
             .counters()
@@ -335,9 +348,9 @@ async fn tags_set_during_encryption_are_preserved() {
             "<Tagging><TagSet><Tag><Key>set</Key><Value>meanwhile</Value></Tag></TagSet></Tagging>";
         setup.put("/bucket/k?tagging", tags).await;
     };
-    let scope = Scope::default();
-    let ((), progress) = tokio::join!(tagging, setup.encrypt("bucket", &scope));
-    assert_eq!(progress.encrypted, 1);
+    let scope = EncryptionScope::default();
+    let ((), progress) = tokio::join!(tag_during_encryption, setup.encrypt("bucket", &scope));
+    assert_eq!(progress.encrypted_versions, 1);
     assert!(
         setup
             .get("/bucket/k?tagging")
@@ -354,9 +367,9 @@ async fn open_reader_keeps_plaintext_segments() {
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
     let open_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     // The query that a reader sends when it runs out of segments, or resumes after a pause.
-    let segments = async || {
+    let query_segments = async || {
         let (version, range) = (open_object.manifest.version, (0, u64::MAX));
-        let query = |bucket: &AuthorizedBucket| {
+        let make_query = |bucket: &AuthorizedBucket| {
             let query = IndexQuery::Segments {
                 bucket: bucket.id,
                 key: key.clone(),
@@ -365,24 +378,27 @@ async fn open_reader_keeps_plaintext_segments() {
             };
             (gateway.metadata().group_of(bucket.id, &key), query)
         };
-        gateway.index_query(&Root, query).await.unwrap()
+        gateway.index_query(&Root, make_query).await.unwrap()
     };
-    let before = segments().await;
+    let segments_before = query_segments().await;
     assert!(
-        matches!(&before, IndexResponse::Segments(Some(segment_list)) if !segment_list.is_empty())
+        matches!(&segments_before, IndexResponse::Segments(Some(segment_list)) if !segment_list.is_empty())
     );
     assert_eq!(
-        setup.encrypt("bucket", &Scope::default()).await.encrypted,
+        setup
+            .encrypt("bucket", &EncryptionScope::default())
+            .await
+            .encrypted_versions,
         1
     );
-    assert_eq!(segments().await, before);
+    assert_eq!(query_segments().await, segments_before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copy_of_an_overwritten_version_is_rejected() {
     let setup = Setup::start().await;
     let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
-    let source = put(gateway, "k", Vec::new()).await.unwrap().version;
+    let source_version = put(gateway, "k", Vec::new()).await.unwrap().version;
     put(gateway, "k", b"newer".to_vec()).await.unwrap();
     let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
     let encryption = Encryption {
@@ -392,20 +408,23 @@ async fn copy_of_an_overwritten_version_is_rejected() {
         context: None,
         bucket_key: false,
     };
-    let copy = EncryptedCopy {
-        source,
+    let encrypted_copy = EncryptedCopy {
+        source: source_version,
         encryption,
         extents: Vec::new(),
         stripes: Vec::new(),
     };
-    let command = |bucket: &AuthorizedBucket, _| IndexCommand::Encrypt {
+    let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Encrypt {
         bucket: bucket.id,
         key: key.clone(),
         version: VersionRef::Null,
-        copy: copy.clone(),
+        copy: encrypted_copy.clone(),
     };
-    let rejected = CommitError::Rejected(IndexRejection::PreconditionFailed);
-    assert_eq!(gateway.commit(&Root, &key, command).await, Err(rejected));
+    let expected_error = CommitError::Rejected(IndexRejection::PreconditionFailed);
+    assert_eq!(
+        gateway.commit(&Root, &key, make_command).await,
+        Err(expected_error)
+    );
     assert_reads_back(gateway, "k", b"newer").await;
 }
 
@@ -417,18 +436,19 @@ async fn resume_key_advances_only_after_all_its_versions() {
         setup.put(&format!("/bucket/{key}"), "hello").await;
     }
     let (scope, mut checkpoints) = (
-        Scope {
-            after: Some("a".into()),
-            ..Scope::default()
+        EncryptionScope {
+            start_after: Some("a".into()),
+            ..EncryptionScope::default()
         },
         Vec::new(),
     );
-    let report = |progress: &Progress, _: &_, _| checkpoints.push(progress.resume_after.clone());
+    let on_progress =
+        |progress: &EncryptionProgress, _: &_, _| checkpoints.push(progress.resume_after.clone());
     setup
         .gateway
-        .encrypt_bucket(&root_access("bucket"), &scope, report)
+        .encrypt_bucket(&root_access("bucket"), &scope, on_progress)
         .await
         .unwrap();
     assert_eq!(checkpoints, ["a", "a", "b"].map(|key| Some(key.to_owned())));
-    assert!(!setup.observe("/bucket/a").await.1);
+    assert!(!setup.snapshot_response("/bucket/a").await.1);
 }

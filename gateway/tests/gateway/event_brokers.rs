@@ -13,10 +13,13 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
-type Shared<T> = Arc<Mutex<T>>;
+type SharedState<T> = Arc<Mutex<T>>;
 
 /// Starts a listener that serves each connection in its own task.
-async fn listen<T, F>(state: &Shared<T>, serve: fn(TcpStream, Shared<T>) -> F) -> SocketAddr
+async fn listen<T, F>(
+    state: &SharedState<T>,
+    serve: fn(TcpStream, SharedState<T>) -> F,
+) -> SocketAddr
 where
     T: Send + 'static,
     F: Future<Output = io::Result<()>> + Send + 'static,
@@ -58,12 +61,12 @@ struct MockNats {
     allows_subscribe: bool,
     /// The reply to every request.
     reply: &'static str,
-    published: Vec<String>,
+    published_payloads: Vec<String>,
     /// Incrementing this makes the server close all existing connections as stale.
     generation: u32,
 }
 
-async fn serve_nats(stream: TcpStream, state: Shared<MockNats>) -> io::Result<()> {
+async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Result<()> {
     let (mut stream, generation) = (BufReader::new(stream), state.lock().generation);
     stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
     loop {
@@ -79,7 +82,7 @@ async fn serve_nats(stream: TcpStream, state: Shared<MockNats>) -> io::Result<()
         }
         let response = {
             let mut state = state.lock();
-            let denied = |operation: &str, subject: &str| {
+            let permission_error = |operation: &str, subject: &str| {
                 format!("-ERR 'Permissions Violation for {operation} to \"{subject}\"'\r\n")
             };
             match line.split_whitespace().collect::<Vec<_>>()[..] {
@@ -87,16 +90,18 @@ async fn serve_nats(stream: TcpStream, state: Shared<MockNats>) -> io::Result<()
                     "-ERR 'Authorization Violation'\r\n".into()
                 }
                 ["PING"] => "PING\r\nPONG\r\n".to_owned(),
-                ["SUB", subject, _] if !state.allows_subscribe => denied("Subscription", subject),
+                ["SUB", subject, _] if !state.allows_subscribe => {
+                    permission_error("Subscription", subject)
+                }
                 ["PUB", subject, ..] if state.denies_publish || subject != "events" => {
-                    denied("Publish", subject)
+                    permission_error("Publish", subject)
                 }
                 ["PUB", _, _] => {
-                    state.published.push(payload.trim_end().to_owned());
+                    state.published_payloads.push(payload.trim_end().to_owned());
                     String::new()
                 }
                 ["PUB", _, inbox, _] => {
-                    state.published.push(payload.trim_end().to_owned());
+                    state.published_payloads.push(payload.trim_end().to_owned());
                     format!("MSG {inbox} 1 {}\r\n{}\r\n", state.reply.len(), state.reply)
                 }
                 _ => String::new(),
@@ -106,8 +111,8 @@ async fn serve_nats(stream: TcpStream, state: Shared<MockNats>) -> io::Result<()
     }
 }
 
-async fn start_nats(jetstream: bool) -> (Shared<MockNats>, Producer) {
-    let state = Shared::<MockNats>::default();
+async fn start_nats(jetstream: bool) -> (SharedState<MockNats>, Producer) {
+    let state = SharedState::<MockNats>::default();
     let address = format!("nats://user:p%40ss@{}", listen(&state, serve_nats).await);
     (
         state,
@@ -123,7 +128,7 @@ async fn start_nats(jetstream: bool) -> (Shared<MockNats>, Producer) {
 async fn nats_user_needs_only_the_permission_to_publish() {
     let (server, producer) = start_nats(false).await;
     producer.send("a").await.unwrap();
-    assert_eq!(server.lock().published, ["a"]);
+    assert_eq!(server.lock().published_payloads, ["a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +147,7 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
             );
         }
     }
-    assert_eq!(server.lock().published.len(), 80);
+    assert_eq!(server.lock().published_payloads.len(), 80);
 }
 
 #[tokio::test]
@@ -151,7 +156,7 @@ async fn connection_closed_while_idle_is_replaced_without_an_error() {
     producer.send("a").await.unwrap();
     server.lock().generation += 1;
     producer.send("b").await.unwrap();
-    assert_eq!(server.lock().published, ["a", "b"]);
+    assert_eq!(server.lock().published_payloads, ["a", "b"]);
 }
 
 #[tokio::test]
@@ -159,7 +164,7 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
     let (server, producer) = start_nats(true).await;
     assert!(producer.send("a").await.is_err());
     assert!(
-        server.lock().published.is_empty(),
+        server.lock().published_payloads.is_empty(),
         "nothing is published if the acknowledgement cannot be received"
     );
     server.lock().allows_subscribe = true;
@@ -197,7 +202,7 @@ fn skip_string(request: &mut Bytes) {
 
 impl MockKafka {
     /// Writes a Metadata response (version 4).
-    fn metadata(&self, out: &mut Vec<u8>) {
+    fn write_metadata_response(&self, out: &mut Vec<u8>) {
         let brokers: BTreeSet<i32> = self.leaders.iter().map(|port| i32::from(*port)).collect();
         out.put_i32(0);
         out.put_i32(brokers.len() as i32);
@@ -224,7 +229,7 @@ impl MockKafka {
     }
 
     /// Handles a Produce request (version 7).
-    fn produce(&mut self, port: u16, mut request: Bytes, out: &mut Vec<u8>) {
+    fn handle_produce(&mut self, port: u16, mut request: Bytes, out: &mut Vec<u8>) {
         skip_string(&mut request);
         assert_eq!(request.get_i16(), -1, "acks=all");
         request.advance(8);
@@ -245,7 +250,7 @@ impl MockKafka {
     }
 }
 
-async fn serve_kafka(mut stream: TcpStream, state: Shared<MockKafka>) -> io::Result<()> {
+async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io::Result<()> {
     let port = stream.local_addr()?.port();
     loop {
         let mut request = vec![0; stream.read_u32().await? as usize];
@@ -254,12 +259,12 @@ async fn serve_kafka(mut stream: TcpStream, state: Shared<MockKafka>) -> io::Res
             std::future::pending::<()>().await;
         }
         let mut request = Bytes::from(request);
-        let (api, version) = (request.get_i16(), request.get_i16());
+        let (api_key, version) = (request.get_i16(), request.get_i16());
         let mut out = request.get_i32().to_be_bytes().to_vec();
         skip_string(&mut request);
-        match (api, version) {
-            (0, 7) => state.lock().produce(port, request, &mut out),
-            (3, 4) => state.lock().metadata(&mut out),
+        match (api_key, version) {
+            (0, 7) => state.lock().handle_produce(port, request, &mut out),
+            (3, 4) => state.lock().write_metadata_response(&mut out),
             (18, _) => {
                 out.put_i16(if version == 0 { 0 } else { 35 });
                 out.put_i32(3);
@@ -276,8 +281,8 @@ async fn serve_kafka(mut stream: TcpStream, state: Shared<MockKafka>) -> io::Res
 }
 
 /// Starts two brokers, of which the first leads the only partition.
-async fn start_kafka() -> (Shared<MockKafka>, [u16; 2], Producer) {
-    let state = Shared::<MockKafka>::default();
+async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
+    let state = SharedState::<MockKafka>::default();
     let addresses = [
         listen(&state, serve_kafka).await,
         listen(&state, serve_kafka).await,
@@ -310,10 +315,10 @@ async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
 
 #[tokio::test]
 async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
-    let (cluster, [first, second], producer) = start_kafka().await;
+    let (cluster, [first_port, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().hung_port = first;
-    cluster.lock().leaders = vec![second];
+    cluster.lock().hung_port = first_port;
+    cluster.lock().leaders = vec![second_port];
     // The first attempt times out, unless the metadata is due for a refresh anyway.
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
@@ -323,9 +328,9 @@ async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
 
 #[tokio::test]
 async fn produce_rejected_by_a_former_leader_is_not_delivered() {
-    let (cluster, [_, second], producer) = start_kafka().await;
+    let (cluster, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().leaders = vec![second];
+    cluster.lock().leaders = vec![second_port];
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }
@@ -334,10 +339,10 @@ async fn produce_rejected_by_a_former_leader_is_not_delivered() {
 
 #[tokio::test]
 async fn added_kafka_partitions_are_used() {
-    let (cluster, [_, second], producer) = start_kafka().await;
+    let (cluster, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().leaders.push(second);
-    let partition_used = async {
+    cluster.lock().leaders.push(second_port);
+    let wait_for_new_partition = async {
         for number in 0_u32.. {
             producer.send(&number.to_string()).await.unwrap();
             if cluster
@@ -351,7 +356,7 @@ async fn added_kafka_partitions_are_used() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), partition_used)
+    timeout(Duration::from_secs(60), wait_for_new_partition)
         .await
         .expect("an event should reach the new partition");
 }

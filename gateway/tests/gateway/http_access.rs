@@ -1,6 +1,6 @@
 //! Access control, over two gateways of a real cluster and over RDMA.
 
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_metadata_client::api::{ClusterCommand, User};
@@ -23,7 +23,7 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
             enabled: true,
             root: false,
         };
-        cluster.command(ClusterCommand::PutUser { user }).await;
+        cluster.run_command(ClusterCommand::PutUser { user }).await;
     }
     let mut servers = Vec::new();
     for _ in 0..2 {
@@ -32,7 +32,7 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
         };
-        let server = open_http(gateway.clone(), config).await.unwrap();
+        let server = bind_http(gateway.clone(), config).await.unwrap();
         servers.push((
             format!("http://{}", server.local_addr()),
             gateway,

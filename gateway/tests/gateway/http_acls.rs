@@ -23,14 +23,14 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
             enabled: true,
             root: false,
         };
-        cluster.command(ClusterCommand::PutUser { user }).await;
+        cluster.run_command(ClusterCommand::PutUser { user }).await;
     }
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
 
     let create_bucket = async |name: &str| {
-        let call = TestRequest::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
-        let response = call.send(address).await;
+        let request = TestRequest::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
+        let response = request.send(address).await;
         (
             response.status.as_u16(),
             if response.status.is_success() {
@@ -56,7 +56,7 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
             ..IdentityChange::default()
         };
         cluster
-            .command(ClusterCommand::ChangeIdentities { change })
+            .run_command(ClusterCommand::ChangeIdentities { change })
             .await;
     };
     set_defaults(Ownership::ObjectWriter, true, 0).await;

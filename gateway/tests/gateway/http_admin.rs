@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterCommand, User};
-use tenfour_placement::{ClusterMap, TargetState};
+use tenfour_placement::{ClusterMap, DiskState};
 use tenfour_types::NodeId;
 
 const ROOT: (&str, &str) = ("root", "secret");
@@ -23,8 +23,9 @@ async fn admin_request(
     path: &str,
     body: &str,
 ) -> TestResponse {
-    let call = TestRequest::new(method, &format!("/-/admin/v1/{path}"), user).body(body.to_owned());
-    call.service("tenfour").send(address).await
+    let request =
+        TestRequest::new(method, &format!("/-/admin/v1/{path}"), user).body(body.to_owned());
+    request.service("tenfour").send(address).await
 }
 
 async fn get(address: SocketAddr, user: (&str, &str), path: &str) -> Value {
@@ -55,22 +56,22 @@ async fn expect_error(
 }
 
 /// Calls IAM as root.
-async fn iam(address: SocketAddr, form: &str) {
-    let call = TestRequest::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
-    let call = call
+async fn call_iam(address: SocketAddr, form: &str) {
+    let request = TestRequest::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
+    let request = request
         .header("content-type", "application/x-www-form-urlencoded")
         .service("iam");
-    let response = call.send(address).await;
+    let response = request.send(address).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
 
 /// Replaces alice's policy with one that allows only `action`.
-async fn allow(address: SocketAddr, action: &str) {
+async fn allow_only(address: SocketAddr, action: &str) {
     let policy = json!({
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
     });
     let policy = policy.to_string().replace('"', "%22").replace(' ', "%20");
-    iam(
+    call_iam(
         address,
         &format!("Action=PutUserPolicy&UserName=alice&PolicyName=p&PolicyDocument={policy}"),
     )
@@ -78,13 +79,12 @@ async fn allow(address: SocketAddr, action: &str) {
 }
 
 fn is_draining(map: &ClusterMap, node: u32) -> bool {
-    let mut node_targets = map
-        .targets
+    let mut node_disks = map
+        .disks
         .values()
-        .filter(|target| target.node == NodeId(node))
+        .filter(|disk| disk.node == NodeId(node))
         .peekable();
-    node_targets.peek().is_some()
-        && node_targets.all(|target| target.state == TargetState::Draining)
+    node_disks.peek().is_some() && node_disks.all(|disk| disk.state == DiskState::Draining)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,7 +100,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         enabled: true,
         root: false,
     };
-    cluster.command(ClusterCommand::PutUser { user }).await;
+    cluster.run_command(ClusterCommand::PutUser { user }).await;
 
     cluster.send_heartbeats();
     let cluster_info = get(address, ROOT, "cluster").await;
@@ -120,16 +120,23 @@ async fn permissions_control_cluster_view_and_node_drain() {
         cluster_info["nodes"][0]["targets"][0]["id"].is_u64()
             && cluster_info["nodes"][0]["endpoints"][0].is_string()
     );
-    let root = get(address, ROOT, "whoami").await;
+    let root_identity = get(address, ROOT, "whoami").await;
     assert_eq!(
-        (&root["root"], root["may"].as_array().unwrap().len()),
+        (
+            &root_identity["root"],
+            root_identity["may"].as_array().unwrap().len()
+        ),
         (&json!(true), 3)
     );
 
     // Owning buckets grants no access to the cluster.
-    let alice = get(address, ALICE, "whoami").await;
+    let alice_identity = get(address, ALICE, "whoami").await;
     assert_eq!(
-        (&alice["user"], &alice["root"], &alice["may"]),
+        (
+            &alice_identity["user"],
+            &alice_identity["root"],
+            &alice_identity["may"]
+        ),
         (&json!("alice"), &json!(false), &json!([]))
     );
     for path in ["cluster", "usage", "traffic", "audit"] {
@@ -140,7 +147,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
             "{path}"
         );
     }
-    allow(address, "tenfour:GetCluster").await;
+    allow_only(address, "tenfour:GetCluster").await;
     assert_eq!(
         get(address, ALICE, "cluster").await["cluster"],
         cluster_info["cluster"]
@@ -149,9 +156,9 @@ async fn permissions_control_cluster_view_and_node_drain() {
         get(address, ALICE, "whoami").await["may"],
         json!(["tenfour:GetCluster"])
     );
-    let force = r#"{"force": true}"#;
+    let force_body = r#"{"force": true}"#;
     assert_eq!(
-        expect_error(address, ALICE, "POST", "nodes/3/drain", force)
+        expect_error(address, ALICE, "POST", "nodes/3/drain", force_body)
             .await
             .0,
         403
@@ -159,7 +166,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
     // An authorized user is warned of the cost, and can then force the operation.
-    allow(address, "tenfour:UpdateCluster").await;
+    allow_only(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         expect_error(address, ALICE, "GET", "cluster", "").await.0,
         403,
@@ -177,12 +184,12 @@ async fn permissions_control_cluster_view_and_node_drain() {
             .ends_with("add a node first"),
         "{json}"
     );
-    let drained = admin_request(address, ALICE, "POST", "nodes/3/drain", force).await;
+    let drain_response = admin_request(address, ALICE, "POST", "nodes/3/drain", force_body).await;
     assert!(
-        drained.text().contains("draining node 3:"),
+        drain_response.text().contains("draining node 3:"),
         "{} {}",
-        drained.status,
-        drained.text()
+        drain_response.status,
+        drain_response.text()
     );
     assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
     // The node holds no data, so it may already be drained.
@@ -190,8 +197,13 @@ async fn permissions_control_cluster_view_and_node_drain() {
         get(address, ROOT, "cluster").await["nodes"][3]["state"],
         "up"
     );
-    let added = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
-    assert_eq!(added.status, StatusCode::OK, "{}", added.text());
+    let add_response = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
+    assert_eq!(
+        add_response.status,
+        StatusCode::OK,
+        "{}",
+        add_response.text()
+    );
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
     server_task.abort();
     gateway.shutdown().await;
@@ -204,10 +216,10 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     let (address, server_task) = serve(&gateway).await;
     let call = TestRequest::new("PUT", "/photos", ROOT).send(address).await;
     assert_eq!(call.status, StatusCode::OK, "{}", call.text());
-    let put = TestRequest::new("PUT", "/photos/a", ROOT)
+    let put_request = TestRequest::new("PUT", "/photos/a", ROOT)
         .header("content-length", "5")
         .body("hello");
-    assert_eq!(put.send(address).await.status, StatusCode::OK);
+    assert_eq!(put_request.send(address).await.status, StatusCode::OK);
 
     let started = Instant::now();
     let usage = loop {
@@ -236,28 +248,31 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     assert_eq!(traffic["counters"]["puts"], 1, "{traffic}");
     assert!(traffic["uptime_seconds"].as_f64().unwrap() > 0.0 && traffic["gateway"].is_string());
     // A request is counted after its last byte is sent, so the client may see the response first.
-    let puts = loop {
+    let put_stats = loop {
         let traffic = get(address, ROOT, "traffic").await;
         let request_stats = traffic["requests"].as_array().unwrap();
         match request_stats
             .iter()
-            .find(|json| json["operation"] == "PutObject")
+            .find(|stats| stats["operation"] == "PutObject")
         {
-            Some(puts) => break puts.clone(),
+            Some(stats) => break stats.clone(),
             None => assert!(started.elapsed() < TIMEOUT, "{traffic}"),
         }
     };
     assert_eq!(
-        (&puts["status"], &puts["count"]),
+        (&put_stats["status"], &put_stats["count"]),
         (&json!("2xx"), &json!(1))
     );
-    assert!(puts["seconds"]["p99"].as_f64().unwrap() > 0.0, "{puts}");
+    assert!(
+        put_stats["seconds"]["p99"].as_f64().unwrap() > 0.0,
+        "{put_stats}"
+    );
 
     let query =
         json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" })
             .to_string();
-    let json = admin_request(address, ROOT, "POST", "explain", &query).await;
-    let json: Value = serde_json::from_str(&json.text()).unwrap();
+    let response = admin_request(address, ROOT, "POST", "explain", &query).await;
+    let json: Value = serde_json::from_str(&response.text()).unwrap();
     assert_eq!(
         (&json["allowed"], &json["reason"]),
         (&json!(true), &json!("root has full access"))
@@ -293,11 +308,14 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         );
     }
     // Unsigned requests and requests signed for S3 are both rejected.
-    let unsigned = Request::get("/-/admin/v1/cluster")
+    let unsigned_request = Request::get("/-/admin/v1/cluster")
         .header("host", "localhost")
         .body(Full::default())
         .unwrap();
-    assert_eq!(send(address, unsigned).await.status, StatusCode::FORBIDDEN);
+    assert_eq!(
+        send(address, unsigned_request).await.status,
+        StatusCode::FORBIDDEN
+    );
     let s3_signed_response = TestRequest::new("GET", "/-/admin/v1/cluster", ROOT)
         .send(address)
         .await;

@@ -3,7 +3,7 @@
 use crate::native_front;
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::model::Model;
-use crate::support::rdma_front::{RawClient, RdmaFront};
+use crate::support::rdma_front::{RawClient, RdmaTestServer};
 use crate::support::{ALICE, BOB, ModelServer};
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -26,20 +26,20 @@ fn open_audit_log(path: &Path, on_failure: OnFailure) -> AuditLog {
     let target = AuditTarget::File(FileTarget {
         path: path.to_owned(),
         rotate_bytes: 0,
-        keep: 1,
+        max_rotated_files: 1,
     });
     AuditLog::open(AuditConfig { target, on_failure }).unwrap()
 }
 
-fn model() -> Model {
+fn model_with_users() -> Model {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     model
 }
 
-async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
-    let response = call.send(address).await;
+async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
+    let response = request.send(address).await;
     assert!(
         response.status.is_success(),
         "{} {}",
@@ -49,14 +49,14 @@ async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
     response
 }
 
-fn put(path: &str, body: &str) -> TestRequest {
+fn put_request(path: &str, body: &str) -> TestRequest {
     let body = body.to_owned();
     TestRequest::new("PUT", path, ALICE)
         .header("content-length", &body.len().to_string())
         .body(body)
 }
 
-fn unsigned(path: &str) -> Request<Full<Bytes>> {
+fn unsigned_request(path: &str) -> Request<Full<Bytes>> {
     Request::get(path)
         .header("host", "localhost")
         .body(Full::default())
@@ -83,30 +83,30 @@ async fn each_request_logs_one_line_without_secrets() {
         audit: audit.clone(),
         ..HttpConfig::default()
     };
-    let server = ModelServer::with_model(model(), config).await;
-    send_ok(put("/photos", ""), server.address).await;
+    let server = ModelServer::with_model(model_with_users(), config).await;
+    send_ok(put_request("/photos", ""), server.address).await;
     send_ok(
-        put("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
+        put_request("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
         server.address,
     )
     .await;
-    let read = send_ok(
+    let get_response = send_ok(
         TestRequest::new("GET", "/photos/a%20b", ALICE),
         server.address,
     )
     .await;
-    for rejected in [
+    for error_response in [
         TestRequest::new("GET", "/photos/a%20b", BOB).send(server.address).await,
         // A common mistake: the secret key is passed as the access key.
         TestRequest::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(server.address).await,
-        send(server.address, unsigned("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
+        send(server.address, unsigned_request("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {
-        assert!(rejected.status.is_client_error(), "{}", rejected.status);
+        assert!(error_response.status.is_client_error(), "{}", error_response.status);
     }
     server.stop().await;
     audit.close().await;
-    let text = std::fs::read_to_string(&path).unwrap();
-    let lines: Vec<&str> = text.lines().collect();
+    let log = std::fs::read_to_string(&path).unwrap();
+    let lines: Vec<&str> = log.lines().collect();
     let column = |name: &str| {
         lines
             .iter()
@@ -116,32 +116,28 @@ async fn each_request_logs_one_line_without_secrets() {
     assert_eq!(
         column("method"),
         ["PUT", "PUT", "GET", "GET", "GET", "GET"],
-        "{text}"
+        "{log}"
     );
     assert_eq!(
         column("access_key"),
         ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"],
-        "{text}"
+        "{log}"
     );
-    assert_eq!(
-        column("status")[..4],
-        ["200", "200", "200", "403"],
-        "{text}"
-    );
+    assert_eq!(column("status")[..4], ["200", "200", "200", "403"], "{log}");
     assert_eq!(
         column("error")[2..5],
         ["", "AccessDenied", "InvalidAccessKeyId"],
-        "{text}"
+        "{log}"
     );
     assert_eq!(
         (column("bytes_in")[1], column("bytes_out")[2]),
         ("5", "5"),
-        "{text}"
+        "{log}"
     );
     assert_eq!(column("path")[1], "/photos/a%20b");
     assert_eq!(
         column("request_id")[2],
-        read.headers["x-amz-request-id"].to_str().unwrap()
+        get_response.headers["x-amz-request-id"].to_str().unwrap()
     );
     assert!(
         lines
@@ -149,9 +145,9 @@ async fn each_request_logs_one_line_without_secrets() {
             .all(|line| json_field(line, "source") == "127.0.0.1"
                 && json_field(line, "transport") == "http")
     );
-    assert!(lines[1].contains(r#""user_agent":"test \"1\"""#), "{text}");
+    assert!(lines[1].contains(r#""user_agent":"test \"1\"""#), "{log}");
     for secret in [ALICE.1, BOB.1, "c0ffee", "t0ken", "Signature"] {
-        assert!(!text.contains(secret), "{text}");
+        assert!(!log.contains(secret), "{log}");
     }
     let counters = audit.counters();
     let expected = [
@@ -168,20 +164,20 @@ async fn each_request_logs_one_line_without_secrets() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_is_rejected_while_required_audit_log_fails() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = dir.path().join("logs");
-    std::fs::create_dir(&logs).unwrap();
-    let path = logs.join("audit.log");
-    let audit = open_audit_log(&path, OnFailure::Refuse);
+    let log_dir = dir.path().join("logs");
+    std::fs::create_dir(&log_dir).unwrap();
+    let path = log_dir.join("audit.log");
+    let audit = open_audit_log(&path, OnFailure::Reject);
     let server = ModelServer::with_model(
-        model(),
+        model_with_users(),
         HttpConfig {
             audit: audit.clone(),
             ..HttpConfig::default()
         },
     )
     .await;
-    send_ok(put("/photos", ""), server.address).await;
-    std::fs::remove_dir_all(&logs).unwrap();
+    send_ok(put_request("/photos", ""), server.address).await;
+    std::fs::remove_dir_all(&log_dir).unwrap();
     let wait_for_status = async |expected: StatusCode| {
         let started = Instant::now();
         loop {
@@ -195,19 +191,27 @@ async fn http_is_rejected_while_required_audit_log_fails() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    let rejected = wait_for_status(StatusCode::SERVICE_UNAVAILABLE).await;
-    assert!(rejected.text().contains("audit log"), "{}", rejected.text());
-    let ready = async || send(server.address, unsigned("/-/ready")).await.status;
-    assert_eq!(ready().await, StatusCode::SERVICE_UNAVAILABLE);
-    std::fs::create_dir(&logs).unwrap();
+    let error_response = wait_for_status(StatusCode::SERVICE_UNAVAILABLE).await;
+    assert!(
+        error_response.text().contains("audit log"),
+        "{}",
+        error_response.text()
+    );
+    let readiness_status = async || {
+        send(server.address, unsigned_request("/-/ready"))
+            .await
+            .status
+    };
+    assert_eq!(readiness_status().await, StatusCode::SERVICE_UNAVAILABLE);
+    std::fs::create_dir(&log_dir).unwrap();
     wait_for_status(StatusCode::OK).await;
-    assert_eq!(ready().await, StatusCode::OK);
+    assert_eq!(readiness_status().await, StatusCode::OK);
     server.stop().await;
     audit.close().await;
-    let text = std::fs::read_to_string(&path).unwrap();
+    let log = std::fs::read_to_string(&path).unwrap();
     assert!(
-        text.contains("\"status\":503") && text.contains("\"status\":200"),
-        "the log should contain both statuses: {text}"
+        log.contains("\"status\":503") && log.contains("\"status\":200"),
+        "the log should contain both statuses: {log}"
     );
 }
 
@@ -216,15 +220,18 @@ async fn requests_over_rdma_are_logged_too() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
     let audit = open_audit_log(&path, OnFailure::Drop);
-    let model = native_front::model().await;
+    let model = native_front::model_with_bucket().await;
     let foreign_bucket = BucketName::new("theirs").unwrap();
-    let foreign_bucket = ClusterCommand::CreateBucket {
+    let create_foreign_bucket = ClusterCommand::CreateBucket {
         name: foreign_bucket,
         owner: BOB.0.into(),
         created_ms: 1,
     };
-    model.commit_cluster_command(foreign_bucket).await.unwrap();
-    let listener = RdmaFront::open(model, |config| config.audit = audit.clone()).await;
+    model
+        .commit_cluster_command(create_foreign_bucket)
+        .await
+        .unwrap();
+    let listener = RdmaTestServer::start(model, |config| config.audit = audit.clone()).await;
     let client = listener.client(Provider::Shm, native_front::ALICE).await;
     native_front::store(&client, "a b", b"hello").await.unwrap();
     client
@@ -234,52 +241,52 @@ async fn requests_over_rdma_are_logged_too() {
     drop(client);
     listener.stop().await;
     audit.close().await;
-    let text = std::fs::read_to_string(&path).unwrap();
-    let column = |line| {
+    let log = std::fs::read_to_string(&path).unwrap();
+    let request_fields = |line| {
         ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = text.lines().map(column).collect();
+    let lines: Vec<_> = log.lines().map(request_fields).collect();
     let expected = [
         ["rdma", "ALICE", "PUT", "/photos/a%20b", "200"],
         ["rdma", "ALICE", "DELETE", "/theirs/k", "null"],
     ];
-    assert_eq!(lines, expected, "{text}");
+    assert_eq!(lines, expected, "{log}");
     let decision_fields = |line| {
         ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = text.lines().map(decision_fields).collect();
-    let alice = "arn:aws:iam::000000000000:user/ALICE";
-    let owner = "the bucket owner has full access";
+    let lines: Vec<_> = log.lines().map(decision_fields).collect();
+    let alice_arn = "arn:aws:iam::000000000000:user/ALICE";
+    let owner_reason = "the bucket owner has full access";
     let expected = [
         [
-            alice,
+            alice_arn,
             "s3:PutObject",
             "arn:aws:s3:::photos/a b",
             "allow",
-            owner,
+            owner_reason,
         ],
         [
-            alice,
+            alice_arn,
             "s3:DeleteObject",
             "arn:aws:s3:::theirs/k",
             "deny",
             "no policy allows it",
         ],
     ];
-    assert_eq!(lines, expected, "{text}");
+    assert_eq!(lines, expected, "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rdma_is_rejected_while_required_audit_log_fails() {
     let dir = tempfile::tempdir().unwrap();
-    let logs = dir.path().join("logs");
-    std::fs::create_dir(&logs).unwrap();
-    let audit = open_audit_log(&logs.join("audit.log"), OnFailure::Refuse);
-    let listener = RdmaFront::open(native_front::model().await, |config| {
+    let log_dir = dir.path().join("logs");
+    std::fs::create_dir(&log_dir).unwrap();
+    let audit = open_audit_log(&log_dir.join("audit.log"), OnFailure::Reject);
+    let listener = RdmaTestServer::start(native_front::model_with_bucket().await, |config| {
         config.audit = audit.clone();
     })
     .await;
-    let mut raw = RawClient::log_in(&listener.shm, native_front::ALICE)
+    let mut raw_client = RawClient::log_in(&listener.shm, native_front::ALICE)
         .await
         .unwrap();
     let mut id = 0;
@@ -294,14 +301,14 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
             expected_owner: None,
             operation,
         };
-        raw.send_request(id, request).await;
-        match raw.receive().await {
+        raw_client.send_request(id, request).await;
+        match raw_client.receive().await {
             Some(ToClient::Reply { result, .. }) => result,
             other => panic!("{other:?}"),
         }
     };
     send_delete().await.unwrap();
-    std::fs::remove_dir_all(&logs).unwrap();
+    std::fs::remove_dir_all(&log_dir).unwrap();
     let started = Instant::now();
     let error = loop {
         match send_delete().await {
@@ -316,7 +323,7 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
         "{error}"
     );
     assert!(error.message.contains("audit log"), "{error}");
-    std::fs::create_dir(&logs).unwrap();
+    std::fs::create_dir(&log_dir).unwrap();
     while send_delete().await.is_err() {
         assert!(started.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(20)).await;
@@ -324,20 +331,20 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     listener.stop().await;
 }
 
-fn put_logging_call(target: &str, extra_xml: &str) -> TestRequest {
-    let text = format!(
+fn put_logging_request(target: &str, extra_xml: &str) -> TestRequest {
+    let xml = format!(
         "<BucketLoggingStatus><LoggingEnabled><TargetBucket>{target}</TargetBucket><TargetPrefix>p/</TargetPrefix>{extra_xml}</LoggingEnabled>\
          </BucketLoggingStatus>"
     );
-    put("/photos?logging", &text)
+    put_request("/photos?logging", &xml)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_log_is_delivered_to_configured_target() {
-    let model = model();
+    let model = model_with_users();
     let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     for bucket in ["/photos", "/logs"] {
-        send_ok(put(bucket, ""), server.address).await;
+        send_ok(put_request(bucket, ""), server.address).await;
     }
     send_ok(
         TestRequest::new("PUT", "/theirs", BOB).header("content-length", "0"),
@@ -348,23 +355,28 @@ async fn bucket_log_is_delivered_to_configured_target() {
         ("theirs", "must be the same"),
         ("nowhere", "does not exist"),
     ] {
-        let rejected = put_logging_call(target, "").send(server.address).await;
-        assert_eq!(rejected.code(), "InvalidTargetBucketForLogging");
-        assert!(rejected.text().contains(reason), "{}", rejected.text());
+        let error_response = put_logging_request(target, "").send(server.address).await;
+        assert_eq!(error_response.code(), "InvalidTargetBucketForLogging");
+        assert!(
+            error_response.text().contains(reason),
+            "{}",
+            error_response.text()
+        );
     }
     let key_format = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
-    send_ok(put_logging_call("logs", key_format), server.address).await;
-    let stored = send_ok(
+    send_ok(put_logging_request("logs", key_format), server.address).await;
+    let logging_config = send_ok(
         TestRequest::new("GET", "/photos?logging", ALICE),
         server.address,
     )
     .await
     .text();
     assert!(
-        stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(key_format),
-        "{stored}"
+        logging_config.contains("<TargetBucket>logs</TargetBucket>")
+            && logging_config.contains(key_format),
+        "{logging_config}"
     );
-    send_ok(put("/photos/a%20b", "hello"), server.address).await;
+    send_ok(put_request("/photos/a%20b", "hello"), server.address).await;
     send_ok(
         TestRequest::new("GET", "/photos/a%20b", ALICE)
             .header("range", "bytes=1-2")
@@ -374,17 +386,17 @@ async fn bucket_log_is_delivered_to_configured_target() {
     .await;
     send(
         server.address,
-        unsigned("/photos/none?X-Amz-Signature=c0ffee"),
+        unsigned_request("/photos/none?X-Amz-Signature=c0ffee"),
     )
     .await;
     send_ok(TestRequest::new("GET", "/logs", ALICE), server.address).await;
     server.stop().await;
 
     let server = ModelServer::with_model(model, HttpConfig::default()).await;
-    let listed = send_ok(TestRequest::new("GET", "/logs", ALICE), server.address)
+    let listing = send_ok(TestRequest::new("GET", "/logs", ALICE), server.address)
         .await
         .text();
-    let key = listed
+    let key = listing
         .split_once("<Key>")
         .and_then(|(_, rest)| rest.split_once("</Key>"))
         .unwrap()
@@ -394,39 +406,39 @@ async fn bucket_log_is_delivered_to_configured_target() {
         key.starts_with("p/000000000000/us-east-1/photos/") && key.contains("-00-00-00-"),
         "{key}"
     );
-    let text = send_ok(
+    let log = send_ok(
         TestRequest::new("GET", &format!("/logs/{key}"), ALICE),
         server.address,
     )
     .await
     .text();
     server.stop().await;
-    let lines: Vec<&str> = text.lines().collect();
-    assert_eq!(lines.len(), 4, "{text}");
+    let lines: Vec<&str> = log.lines().collect();
+    assert_eq!(lines.len(), 4, "{log}");
     assert!(
         lines.iter().all(|line| line.starts_with("ALICE photos [")),
-        "{text}"
+        "{log}"
     );
     assert!(
         lines[0].contains(" REST.GET.LOGGING_STATUS - \"GET /photos?logging HTTP/1.1\" 200 - "),
-        "{text}"
+        "{log}"
     );
     assert!(
         lines[1].contains(" REST.PUT.OBJECT a%20b \"PUT /photos/a%20b HTTP/1.1\" 200 - - 5 "),
-        "{text}"
+        "{log}"
     );
     assert!(
         lines[2].contains(" REST.GET.OBJECT a%20b \"GET /photos/a%20b HTTP/1.1\" 206 - 2 5 "),
-        "{text}"
+        "{log}"
     );
     assert!(
         lines[2].contains(" \"http://page/?Signature=HIDDEN\" ")
             && lines[2].contains(" SigV4 - AuthHeader "),
-        "{text}"
+        "{log}"
     );
     assert!(
         lines[3].contains("\"GET /photos/none?X-Amz-Signature=HIDDEN HTTP/1.1\" 4"),
-        "{text}"
+        "{log}"
     );
-    assert!(!text.contains("c0ffee"), "{text}");
+    assert!(!log.contains("c0ffee"), "{log}");
 }

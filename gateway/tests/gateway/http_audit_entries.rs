@@ -30,16 +30,16 @@ impl AuditedServer {
             },
         )
         .await;
-        let audited = Self { server, audit };
-        audited
-            .send_and_read_lines(with_body("PUT", "/photos", ""), 1)
+        let audited_server = Self { server, audit };
+        audited_server
+            .send_and_read_lines(request_with_body("PUT", "/photos", ""), 1)
             .await;
-        audited
+        audited_server
     }
 
     /// Sends a request and waits for its `count` lines.
-    async fn send_and_read_lines(&self, call: TestRequest, count: usize) -> Vec<Value> {
-        let response = call.send(self.server.address).await;
+    async fn send_and_read_lines(&self, request: TestRequest, count: usize) -> Vec<Value> {
+        let response = request.send(self.server.address).await;
         let id = response.headers["x-amz-request-id"].to_str().unwrap();
         let started = Instant::now();
         loop {
@@ -58,15 +58,15 @@ impl AuditedServer {
     }
 }
 
-fn with_body(method: &'static str, path: &str, body: &str) -> TestRequest {
+fn request_with_body(method: &'static str, path: &str, body: &str) -> TestRequest {
     TestRequest::new(method, path, ALICE)
         .header("content-length", &body.len().to_string())
         .header("content-md5", &STANDARD.encode(Md5::digest(body)))
         .body(body.to_owned())
 }
 
-fn summary(lines: &[Value]) -> Vec<String> {
-    let summary = |line: &Value| {
+fn summarize(lines: &[Value]) -> Vec<String> {
+    let summarize_line = |line: &Value| {
         let fields = ["action", "resource", "decision", "version_id", "error"];
         let values: Vec<&str> = fields
             .iter()
@@ -74,66 +74,77 @@ fn summary(lines: &[Value]) -> Vec<String> {
             .collect();
         values.join(" ").replace("arn:aws:s3:::", "")
     };
-    lines.iter().map(summary).collect()
+    lines.iter().map(summarize_line).collect()
 }
 
 #[tokio::test]
 async fn additional_permissions_do_not_replace_the_action() {
-    let audited = AuditedServer::start().await;
-    let tagged = with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
+    let audited_server = AuditedServer::start().await;
+    let tagged_put = request_with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
     assert_eq!(
-        summary(&audited.send_and_read_lines(tagged, 1).await),
+        summarize(&audited_server.send_and_read_lines(tagged_put, 1).await),
         ["s3:PutObject photos/a allow"]
     );
-    let missing = TestRequest::new("GET", "/photos/missing", ALICE);
+    let missing_key_get = TestRequest::new("GET", "/photos/missing", ALICE);
     assert_eq!(
-        summary(&audited.send_and_read_lines(missing, 1).await),
+        summarize(&audited_server.send_and_read_lines(missing_key_get, 1).await),
         ["s3:GetObject photos/missing allow NoSuchKey"]
     );
-    let bypass_call = TestRequest::new("DELETE", "/photos/a", ALICE)
+    let bypass_request = TestRequest::new("DELETE", "/photos/a", ALICE)
         .header("x-amz-bypass-governance-retention", "true");
     assert_eq!(
-        summary(&audited.send_and_read_lines(bypass_call, 1).await),
+        summarize(&audited_server.send_and_read_lines(bypass_request, 1).await),
         ["s3:DeleteObject photos/a allow"]
     );
-    audited.server.stop().await;
+    audited_server.server.stop().await;
 }
 
 #[tokio::test]
-async fn bucket_with_settings_is_logged_as_created() {
-    let audited = AuditedServer::start().await;
-    let owned = with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
+async fn creating_bucket_with_settings_is_logged_as_create_bucket() {
+    let audited_server = AuditedServer::start().await;
+    let create_with_ownership =
+        request_with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
     assert_eq!(
-        summary(&audited.send_and_read_lines(owned, 1).await),
+        summarize(
+            &audited_server
+                .send_and_read_lines(create_with_ownership, 1)
+                .await
+        ),
         ["s3:CreateBucket owned allow"]
     );
     let body = "<CreateBucketConfiguration><Tags><Tag><Key>a</Key><Value>b</Value></Tag></Tags>\
                 </CreateBucketConfiguration>";
-    let tagged = with_body("PUT", "/tagged", body);
+    let create_with_tags = request_with_body("PUT", "/tagged", body);
     assert_eq!(
-        summary(&audited.send_and_read_lines(tagged, 1).await),
+        summarize(
+            &audited_server
+                .send_and_read_lines(create_with_tags, 1)
+                .await
+        ),
         ["s3:CreateBucket tagged allow"]
     );
-    audited.server.stop().await;
+    audited_server.server.stop().await;
 }
 
 #[tokio::test]
 async fn copy_logs_its_source() {
-    let audited = AuditedServer::start().await;
-    audited
-        .send_and_read_lines(with_body("PUT", "/photos/a", "x"), 1)
+    let audited_server = AuditedServer::start().await;
+    audited_server
+        .send_and_read_lines(request_with_body("PUT", "/photos/a", "x"), 1)
         .await;
-    audited
+    audited_server
         .send_and_read_lines(
             TestRequest::new("PUT", "/bobs", BOB).header("content-length", "0"),
             1,
         )
         .await;
-    let copy =
+    let copy_request =
         |source| TestRequest::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
-    let lines = audited.send_and_read_lines(copy("photos/a"), 2).await;
+    let lines = audited_server
+        .send_and_read_lines(copy_request("photos/a"), 2)
+        .await;
     assert_eq!(
-        summary(&lines),
+        summarize(&lines),
         ["s3:PutObject photos/b allow", "s3:GetObject photos/a allow"]
     );
     assert_eq!(
@@ -144,35 +155,37 @@ async fn copy_logs_its_source() {
         lines[0]["bytes_out"] != 0 && lines[1]["bytes_out"] == 0,
         "bytes are counted once"
     );
-    let lines = audited.send_and_read_lines(copy("bobs/secret"), 2).await;
+    let lines = audited_server
+        .send_and_read_lines(copy_request("bobs/secret"), 2)
+        .await;
     assert_eq!(
-        summary(&lines)[1],
+        summarize(&lines)[1],
         "s3:GetObject bobs/secret deny AccessDenied"
     );
-    audited.server.stop().await;
+    audited_server.server.stop().await;
 }
 
 #[tokio::test]
 async fn multi_object_delete_logs_each_key_with_its_outcome() {
-    let audited = AuditedServer::start().await;
-    let deny = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": "arn:aws:s3:::photos/kept" });
-    let policy = json!({ "Version": "2012-10-17", "Statement": [deny] }).to_string();
+    let audited_server = AuditedServer::start().await;
+    let deny_statement = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": "arn:aws:s3:::photos/kept" });
+    let policy = json!({ "Version": "2012-10-17", "Statement": [deny_statement] }).to_string();
     assert_eq!(
-        audited
-            .send_and_read_lines(with_body("PUT", "/photos?policy", &policy), 1)
+        audited_server
+            .send_and_read_lines(request_with_body("PUT", "/photos?policy", &policy), 1)
             .await[0]["error"],
         Value::Null
     );
     let body = "<Delete><Object><Key>a</Key></Object><Object><Key>kept</Key></Object>\
                 <Object><Key>b</Key><VersionId>null</VersionId></Object></Delete>";
-    let lines = audited
-        .send_and_read_lines(with_body("POST", "/photos?delete", body), 3)
+    let lines = audited_server
+        .send_and_read_lines(request_with_body("POST", "/photos?delete", body), 3)
         .await;
     let expected = [
         "s3:DeleteObject photos/a allow",
         "s3:DeleteObject photos/kept deny AccessDenied",
         "s3:DeleteObjectVersion photos/b allow null",
     ];
-    assert_eq!(summary(&lines), expected);
-    audited.server.stop().await;
+    assert_eq!(summarize(&lines), expected);
+    audited_server.server.stop().await;
 }

@@ -1,7 +1,7 @@
 //! The HTTP front end over a real gateway, nodes and metadata replicas, all in this process.
 
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put, round_trip};
 use hyper::StatusCode;
@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 const ROOT: (&str, &str) = ("root", "secret");
 
-async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
-    let response = call.send(address).await;
+async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
+    let response = request.send(address).await;
     assert!(
         response.status.is_success(),
         "{} {}",
@@ -48,11 +48,11 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
     };
-    let server = open_http(gateway.clone(), config).await.unwrap();
+    let server = bind_http(gateway.clone(), config).await.unwrap();
     let address = server.local_addr();
-    let (stop, stopped) = oneshot::channel::<()>();
+    let (stop_tx, stop_rx) = oneshot::channel::<()>();
     let server_task = tokio::spawn(server.run(async move {
-        let _ = stopped.await;
+        let _ = stop_rx.await;
     }));
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
     let body = pattern(1, 11_000_000);
@@ -62,38 +62,38 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         } else {
             body[..usize::from(key.ends_with("small"))].to_vec()
         };
-        let call = TestRequest::new("PUT", key, ROOT)
+        let request = TestRequest::new("PUT", key, ROOT)
             .header("content-length", &bytes.len().to_string())
             .body(bytes);
-        send_ok(call, address).await;
+        send_ok(request, address).await;
     }
     run_python_clients(address).await;
-    let listed = send_ok(
+    let listing = send_ok(
         TestRequest::new("GET", "/photos?list-type=2", ROOT),
         address,
     )
     .await
     .text();
     assert!(
-        listed.contains("<KeyCount>3</KeyCount>") && listed.contains("<Key>large</Key>"),
-        "{listed}"
+        listing.contains("<KeyCount>3</KeyCount>") && listing.contains("<Key>large</Key>"),
+        "{listing}"
     );
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
-    let fetched = send_ok(TestRequest::new("GET", "/photos/large", ROOT), address).await;
+    let get_response = send_ok(TestRequest::new("GET", "/photos/large", ROOT), address).await;
     assert!(
-        fetched.body.unwrap() == body,
+        get_response.body.unwrap() == body,
         "the body should be unchanged"
     );
-    let part =
+    let range_request =
         TestRequest::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
-    let part = send_ok(part, address).await;
-    assert_eq!(part.status, StatusCode::PARTIAL_CONTENT);
-    assert_eq!(part.body.unwrap(), body[10_485_750..10_485_771]);
-    let copy =
+    let range_response = send_ok(range_request, address).await;
+    assert_eq!(range_response.status, StatusCode::PARTIAL_CONTENT);
+    assert_eq!(range_response.body.unwrap(), body[10_485_750..10_485_771]);
+    let copy_request =
         TestRequest::new("PUT", "/photos/copy", ROOT).header("x-amz-copy-source", "/photos/large");
-    send_ok(copy, address).await;
+    send_ok(copy_request, address).await;
     assert!(
         send_ok(TestRequest::new("GET", "/photos/copy", ROOT), address)
             .await
@@ -110,14 +110,14 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     ] {
         send_ok(TestRequest::new("DELETE", key, ROOT), address).await;
     }
-    let missing = TestRequest::new("GET", "/photos/large", ROOT)
+    let error_response = TestRequest::new("GET", "/photos/large", ROOT)
         .send(address)
         .await;
     assert_eq!(
-        (missing.status, missing.code().as_str()),
+        (error_response.status, error_response.code().as_str()),
         (StatusCode::NOT_FOUND, "NoSuchBucket")
     );
-    let _ = stop.send(());
+    let _ = stop_tx.send(());
     server_task.await.unwrap();
     gateway.shutdown().await;
 }
@@ -134,21 +134,22 @@ async fn paused_downloads_release_memory_and_complete() {
     // Larger than the kernel's socket buffers.
     let body = pattern(1, 40 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let mut paused = Vec::new();
+    let mut paused_downloads = Vec::new();
     for _ in 0..5 {
-        let call = TestRequest::new("GET", "/bucket/object", ROOT).unsigned("connection", "close");
+        let request =
+            TestRequest::new("GET", "/bucket/object", ROOT).unsigned_header("connection", "close");
         let mut client = TcpStream::connect(address).await.unwrap();
         client
-            .write_all(call.head(address).as_bytes())
+            .write_all(request.head_text(address).as_bytes())
             .await
             .unwrap();
         let mut response = vec![0; 12];
         client.read_exact(&mut response).await.unwrap();
         assert_eq!(response, b"HTTP/1.1 200");
-        paused.push((client, response));
+        paused_downloads.push((client, response));
     }
     round_trip(&gateway, "other", 2, 12 << 20).await;
-    for (mut client, mut response) in paused {
+    for (mut client, mut response) in paused_downloads {
         client.read_to_end(&mut response).await.unwrap();
         assert!(response.ends_with(&body));
     }
@@ -167,24 +168,24 @@ async fn stalled_uploads_release_memory_and_complete() {
     let (address, server_task) = serve(&gateway).await;
     let body = pattern(1, 11 << 20);
     for bytes_sent in [0, 1 << 20] {
-        let mut stalled = Vec::new();
+        let mut stalled_uploads = Vec::new();
         for key in ["first", "second"] {
-            let call = TestRequest::new("PUT", &format!("/bucket/{key}"), ROOT);
-            let call = call
+            let request = TestRequest::new("PUT", &format!("/bucket/{key}"), ROOT);
+            let request = request
                 .header("content-length", &body.len().to_string())
-                .unsigned("connection", "close");
+                .unsigned_header("connection", "close");
             let mut client = TcpStream::connect(address).await.unwrap();
             client
-                .write_all(call.head(address).as_bytes())
+                .write_all(request.head_text(address).as_bytes())
                 .await
                 .unwrap();
             client.write_all(&body[..bytes_sent]).await.unwrap();
-            stalled.push((key, client));
+            stalled_uploads.push((key, client));
         }
         // Let the stalled uploads take all the memory that they can.
         tokio::time::sleep(Duration::from_secs(1)).await;
         round_trip(&gateway, "other", 2, 12 << 20).await;
-        for (key, mut client) in stalled {
+        for (key, mut client) in stalled_uploads {
             client.write_all(&body[bytes_sent..]).await.unwrap();
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();

@@ -1,6 +1,6 @@
 //! Requests as real clients send them, and botocore's whole model of S3, over a real cluster.
 
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_encryption::DataKey;
@@ -22,11 +22,11 @@ async fn run_script(script: &str, filters: &[&str]) {
     }
     let cluster = Cluster::start(14, 1).await;
     cluster
-        .command(ClusterCommand::SetTime { now_ms: now_ms() })
+        .run_command(ClusterCommand::SetTime { now_ms: now_ms() })
         .await;
     let config = GatewayConfig {
         keys: KeysConfig {
-            masters: MasterKeys::single(&DataKey::random()),
+            master_keys: MasterKeys::single(&DataKey::random()),
             ..KeysConfig::default()
         },
         encryption: EncryptionSettings {
@@ -43,7 +43,7 @@ async fn run_script(script: &str, filters: &[&str]) {
         sigv2: SigV2::On,
         ..HttpConfig::default()
     };
-    let server = open_http(gateway.clone(), config).await.unwrap();
+    let server = bind_http(gateway.clone(), config).await.unwrap();
     let endpoint = format!("http://{}", server.local_addr());
     let server_task = tokio::spawn(server.run(std::future::pending()));
     for filter in filters {

@@ -34,17 +34,17 @@ async fn server_with_upload(
     TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
         .await;
-    let call = TestRequest::new("PUT", "/photos/slow", ALICE)
+    let request = TestRequest::new("PUT", "/photos/slow", ALICE)
         .header("content-length", &(10 + extra_bytes).to_string());
     let mut upload = TcpStream::connect(server.address).await.unwrap();
     upload
-        .write_all(format!("{}hello", call.head(server.address)).as_bytes())
+        .write_all(format!("{}hello", request.head_text(server.address)).as_bytes())
         .await
         .unwrap();
     (server, upload)
 }
 
-async fn finish(upload: &mut TcpStream) {
+async fn finish_upload(upload: &mut TcpStream) {
     upload.write_all(b"world").await.unwrap();
     assert_served(upload).await;
 }
@@ -84,21 +84,21 @@ async fn port_in_use_gives_clear_error() {
 async fn shutdown_drains_requests_before_closing_the_port() {
     let (server, mut upload) = server_with_upload(CONNECTIONS_DEFAULT, 0).await;
     let (model, address) = (server.model.clone(), server.address);
-    let mut idle = TcpStream::connect(address).await.unwrap();
+    let mut idle_connection = TcpStream::connect(address).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     let stop_task = tokio::spawn(server.stop());
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(idle.read(&mut [0; 15]).await.unwrap_or(0), 0);
-    let health = Request::get(HEALTH_PATH)
+    assert_eq!(idle_connection.read(&mut [0; 15]).await.unwrap_or(0), 0);
+    let health_request = Request::get(HEALTH_PATH)
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    let response = send(address, health).await;
+    let response = send(address, health_request).await;
     assert_eq!(
         (response.text().as_str(), &response.headers["connection"]),
         ("ok\n", &"close".parse().unwrap())
     );
-    finish(&mut upload).await;
+    finish_upload(&mut upload).await;
     let started = Instant::now();
     stop_task.await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(10));
@@ -112,32 +112,39 @@ async fn shutdown_drains_requests_before_closing_the_port() {
 #[tokio::test]
 async fn idle_connections_are_evicted_for_new_clients() {
     let (server, mut upload) = server_with_upload(3, 8).await;
-    let mut idle = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..8 {
         upload.write_all(b",").await.unwrap();
         let mut connection = TcpStream::connect(server.address).await.unwrap();
-        let health = format!("GET {HEALTH_PATH} HTTP/1.1\r\nhost: x\r\n\r\n");
-        connection.write_all(health.as_bytes()).await.unwrap();
+        let health_request = format!("GET {HEALTH_PATH} HTTP/1.1\r\nhost: x\r\n\r\n");
+        connection
+            .write_all(health_request.as_bytes())
+            .await
+            .unwrap();
         assert_served(&mut connection).await;
-        idle.push(connection);
+        idle_connections.push(connection);
     }
     // The oldest idle connection was closed, but the busy one was not.
-    idle[0].read_to_end(&mut Vec::new()).await.unwrap();
-    finish(&mut upload).await;
-    drop((idle, upload));
+    idle_connections[0]
+        .read_to_end(&mut Vec::new())
+        .await
+        .unwrap();
+    finish_upload(&mut upload).await;
+    drop((idle_connections, upload));
     server.stop().await;
 }
 
 #[tokio::test]
 async fn burst_of_clients_is_served_while_others_are_busy() {
     let (server, upload) = server_with_upload(2, 0).await;
-    let health = || {
+    let health_request = || {
         Request::get(HEALTH_PATH)
             .header("host", "x")
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let requests = futures::future::join_all((0..50).map(|_| send(server.address, health())));
+    let requests =
+        futures::future::join_all((0..50).map(|_| send(server.address, health_request())));
     for response in timeout(Duration::from_secs(60), requests)
         .await
         .expect("the requests should be served")
@@ -151,16 +158,16 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
 #[tokio::test]
 async fn waiting_connection_signals_shortage() {
     let (server, upload) = server_with_upload(1, 0).await;
-    let waiting = TcpStream::connect(server.address).await.unwrap();
-    let shortage_signalled = async {
+    let waiting_connection = TcpStream::connect(server.address).await.unwrap();
+    let wait_for_shortage = async {
         while !server.shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(12), shortage_signalled)
+    timeout(Duration::from_secs(12), wait_for_shortage)
         .await
         .expect("a shortage should be signalled");
-    drop((upload, waiting));
+    drop((upload, waiting_connection));
     server.stop().await;
 }
 
@@ -173,22 +180,22 @@ async fn stalled_forms_do_not_block_other_clients() {
     let server = ModelServer::with_model(Model::default(), config).await;
     let head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
                 content-length: 900\r\n\r\n";
-    let mut stalled: Vec<TcpStream> = Vec::new();
+    let mut stalled_connections: Vec<TcpStream> = Vec::new();
     for _ in 0..16 {
         let mut connection = TcpStream::connect(server.address).await.unwrap();
         connection.write_all(head.as_bytes()).await.unwrap();
-        if let Some(previous_connection) = stalled.last_mut() {
+        if let Some(previous_connection) = stalled_connections.last_mut() {
             let mut response = [0; 12];
             previous_connection.read_exact(&mut response).await.unwrap();
             assert_eq!(&response, b"HTTP/1.1 503", "the stalled form is evicted");
         }
-        stalled.push(connection);
+        stalled_connections.push(connection);
     }
-    let health = Request::get(HEALTH_PATH)
+    let health_request = Request::get(HEALTH_PATH)
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert_eq!(send(server.address, health).await.text(), "ok\n");
-    drop(stalled);
+    assert_eq!(send(server.address, health_request).await.text(), "ok\n");
+    drop(stalled_connections);
     server.stop().await;
 }

@@ -30,7 +30,7 @@ const PAGES_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'se
      media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
      form-action 'none'";
 
-async fn console(sign_in: Vec<SignInConfig>) -> ModelServer {
+async fn start_console(sign_in: Vec<SignInConfig>) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(ROOT.0, ROOT.1, true);
@@ -74,9 +74,9 @@ fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
 
 #[tokio::test]
 async fn pages_have_strict_content_security_policy() {
-    let server = console(Vec::new()).await;
-    for start in ["/", "/-/console"] {
-        let response = browse(server.address, start, &[]).await;
+    let server = start_console(Vec::new()).await;
+    for path in ["/", "/-/console"] {
+        let response = browse(server.address, path, &[]).await;
         assert_eq!(
             (response.status, header(&response, "location")),
             (StatusCode::SEE_OTHER, "/-/console/")
@@ -96,13 +96,13 @@ async fn pages_have_strict_content_security_policy() {
         (script.status, header(&script, "cache-control")),
         (StatusCode::OK, "no-cache")
     );
-    let revalidated = browse(
+    let revalidation_response = browse(
         server.address,
         "/-/console/console.js",
         &[("if-none-match", header(&script, "etag"))],
     )
     .await;
-    assert_eq!(revalidated.status, StatusCode::NOT_MODIFIED);
+    assert_eq!(revalidation_response.status, StatusCode::NOT_MODIFIED);
     assert_eq!(
         browse(server.address, "/-/console/gone", &[]).await.status,
         StatusCode::NOT_FOUND
@@ -120,49 +120,52 @@ async fn pages_have_strict_content_security_policy() {
     server.stop().await;
 
     // An S3-only listener serves no console pages.
-    let plain = ModelServer::start().await;
+    let s3_server = ModelServer::start().await;
     assert!(
-        !browse(plain.address, "/-/console/", &[])
+        !browse(s3_server.address, "/-/console/", &[])
             .await
             .status
             .is_success()
     );
     assert!(
-        !browse(plain.address, "/", &[])
+        !browse(s3_server.address, "/", &[])
             .await
             .status
             .is_redirection()
     );
-    plain.stop().await;
+    s3_server.stop().await;
 }
 
 #[tokio::test]
 async fn stored_html_is_sandboxed() {
-    let server = console(Vec::new()).await;
-    let ok = async |call: TestRequest| {
-        let response = call.send(server.address).await;
+    let server = start_console(Vec::new()).await;
+    let send_ok = async |request: TestRequest| {
+        let response = request.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
-    ok(TestRequest::new("PUT", "/photos", ALICE)).await;
+    send_ok(TestRequest::new("PUT", "/photos", ALICE)).await;
     let html = "<script>fetch('/-/admin/v1/cluster')</script>";
-    let put = TestRequest::new("PUT", "/photos/a.html", ALICE)
+    let put_request = TestRequest::new("PUT", "/photos/a.html", ALICE)
         .header("content-length", &html.len().to_string());
-    ok(put.header("content-type", "text/html").body(html)).await;
-    let read = ok(TestRequest::new("GET", "/photos/a.html", ALICE)).await;
+    send_ok(put_request.header("content-type", "text/html").body(html)).await;
+    let get_response = send_ok(TestRequest::new("GET", "/photos/a.html", ALICE)).await;
     assert_eq!(
-        (header(&read, "content-type"), read.text().as_str()),
+        (
+            header(&get_response, "content-type"),
+            get_response.text().as_str()
+        ),
         ("text/html", html)
     );
     // Errors and API responses are sandboxed too, since they may echo stored content.
-    let rejected = browse(server.address, "/photos/a.html", &[]).await;
-    assert_eq!(rejected.status, StatusCode::FORBIDDEN);
-    let whoami = TestRequest::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
+    let error_response = browse(server.address, "/photos/a.html", &[]).await;
+    assert_eq!(error_response.status, StatusCode::FORBIDDEN);
+    let whoami_request = TestRequest::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
     for response in [
-        &read,
-        &rejected,
-        &ok(whoami).await,
-        &ok(TestRequest::new("GET", "/", ALICE)).await,
+        &get_response,
+        &error_response,
+        &send_ok(whoami_request).await,
+        &send_ok(TestRequest::new("GET", "/", ALICE)).await,
     ] {
         assert_eq!(
             header(response, "content-security-policy"),
@@ -171,21 +174,23 @@ async fn stored_html_is_sandboxed() {
         assert_eq!(header(response, "x-content-type-options"), "nosniff");
     }
     // An object cannot be loaded as a script, even with a valid signature.
-    let script =
+    let script_request =
         TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
     assert_eq!(
-        script.send(server.address).await.status,
+        script_request.send(server.address).await.status,
         StatusCode::FORBIDDEN
     );
-    ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image")).await;
+    send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image"))
+        .await;
     // The console works even if its host name starts with a bucket's name.
-    ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001")).await;
+    send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001"))
+        .await;
     server.stop().await;
 }
 
 #[tokio::test]
 async fn recent_requests_require_permission() {
-    let server = console(Vec::new()).await;
+    let server = start_console(Vec::new()).await;
     assert_eq!(
         TestRequest::new("PUT", "/photos", ALICE)
             .send(server.address)
@@ -193,7 +198,7 @@ async fn recent_requests_require_permission() {
             .status,
         StatusCode::OK
     );
-    let recent = async |user, path| {
+    let get_recent_requests = async |user, path| {
         let response = TestRequest::new("GET", path, user)
             .service("tenfour")
             .send(server.address)
@@ -204,20 +209,24 @@ async fn recent_requests_require_permission() {
         )
     };
     assert_eq!(
-        recent(ALICE, "/-/admin/v1/audit").await.0,
+        get_recent_requests(ALICE, "/-/admin/v1/audit").await.0,
         StatusCode::FORBIDDEN
     );
-    let (status, body) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
+    let (status, body) = get_recent_requests(ROOT, "/-/admin/v1/audit?limit=2").await;
     assert_eq!(status, StatusCode::OK, "{body}");
-    let [rejected, created] = &body["requests"].as_array().unwrap()[..] else {
+    let [denied_entry, create_entry] = &body["requests"].as_array().unwrap()[..] else {
         panic!("expected two requests: {body}")
     };
     assert_eq!(
-        (&created["method"], &created["path"], &created["status"]),
+        (
+            &create_entry["method"],
+            &create_entry["path"],
+            &create_entry["status"]
+        ),
         (&json!("PUT"), &json!("/photos"), &json!(200))
     );
     assert_eq!(
-        (&rejected["action"], &rejected["decision"]),
+        (&denied_entry["action"], &denied_entry["decision"]),
         (&json!("tenfour:GetAuditLog"), &json!("deny"))
     );
     server.stop().await;
@@ -274,9 +283,9 @@ async fn respond(
             parse_form(std::str::from_utf8(&form).unwrap()),
         ));
         let claims = json!({ "iss": url, "nonce": *provider.nonce.lock().unwrap() });
-        let token = [json!({ "alg": "RS256" }), claims]
+        let token_parts = [json!({ "alg": "RS256" }), claims]
             .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
-        json!({ "id_token": format!("{}.c2lnbmF0dXJl", token.join(".")), "token_type": "Bearer" })
+        json!({ "id_token": format!("{}.c2lnbmF0dXJl", token_parts.join(".")), "token_type": "Bearer" })
     } else {
         json!({
             "issuer": url, "jwks_uri": format!("{url}/keys"), "authorization_endpoint": format!("{url}/authorize?tenant=a"),
@@ -289,7 +298,7 @@ async fn respond(
 #[tokio::test]
 async fn sign_in_works_with_identity_provider() {
     let provider = MockProvider::start().await;
-    let server = console(vec![SignInConfig {
+    let server = start_console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
         client: OAuthClient {
@@ -353,8 +362,8 @@ async fn sign_in_works_with_identity_provider() {
         ),
         (wrong_issuer_callback.as_str(), &cookie_header[..]),
     ] {
-        let rejected = browse(address, path, headers).await;
-        let redirect = header(&rejected, "location");
+        let error_response = browse(address, path, headers).await;
+        let redirect = header(&error_response, "location");
         assert!(
             redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'),
             "{path}: {redirect}"
@@ -394,11 +403,11 @@ async fn sign_in_works_with_identity_provider() {
 
     let other_nonce = "other".to_owned();
     provider.nonce.lock().unwrap().clone_from(&other_nonce);
-    let replayed = browse(address, &callback, &[("cookie", cookie)]).await;
+    let replay_response = browse(address, &callback, &[("cookie", cookie)]).await;
     assert!(
-        header(&replayed, "location").contains("different%20sign-in"),
+        header(&replay_response, "location").contains("different%20sign-in"),
         "{}",
-        header(&replayed, "location")
+        header(&replay_response, "location")
     );
     server.stop().await;
 }

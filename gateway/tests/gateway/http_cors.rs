@@ -38,9 +38,9 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     let rules = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
                  </CORSRule></CORSConfiguration>";
     for (path, body) in [("/photos", ""), ("/photos?cors", rules)] {
-        let put =
+        let put_request =
             TestRequest::new("PUT", path, ALICE).header("content-length", &body.len().to_string());
-        let response = put.body(body.to_owned()).send(server.address).await;
+        let response = put_request.body(body.to_owned()).send(server.address).await;
         assert!(response.status.is_success(), "{}", response.text());
     }
     let preflight = async |origin: &str| {

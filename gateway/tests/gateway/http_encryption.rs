@@ -1,12 +1,12 @@
 //! Encryption at rest as clients see it, over the reference model (which stores the objects'
 //! encryption attributes) and over a real cluster.
 
-use crate::native_cluster::body;
+use crate::native_cluster::buffer_with;
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
-use crate::support::rdma_front::RdmaFront;
+use crate::support::rdma_front::RdmaTestServer;
 use crate::support::{ALICE, ModelServer, scripts};
 use hyper::StatusCode;
 use serde_json::json;
@@ -17,7 +17,7 @@ use tenfour_encryption::DataKey;
 use tenfour_gateway::GatewayConfig;
 use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
-use tenfour_kms::store::change;
+use tenfour_kms::store::update_keyring;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::Backend as _;
 use tenfour_ops::encryption::EncryptionSettings;
@@ -36,7 +36,7 @@ const DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
 const RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
-async fn server(encryption: EncryptionSettings, proxies: Proxies) -> ModelServer {
+async fn start_server(encryption: EncryptionSettings, proxies: Proxies) -> ModelServer {
     let model = Model::with_keys(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
     let model_server = ModelServer::with_model(
@@ -47,10 +47,15 @@ async fn server(encryption: EncryptionSettings, proxies: Proxies) -> ModelServer
         },
     )
     .await;
-    let created = TestRequest::new("PUT", "/photos", ALICE)
+    let create_response = TestRequest::new("PUT", "/photos", ALICE)
         .send(model_server.address)
         .await;
-    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
     model_server
 }
 
@@ -67,11 +72,11 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
         enabled: true,
         root: false,
     };
-    cluster.command(ClusterCommand::PutUser { user }).await;
+    cluster.run_command(ClusterCommand::PutUser { user }).await;
     let masters = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
-            masters,
+            master_keys: masters,
             ..KeysConfig::default()
         },
         encryption: EncryptionSettings {
@@ -92,7 +97,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
 }
 
 /// Allows alice these actions on the key `orders`.
-async fn allow(address: SocketAddr, actions: &[&str]) {
+async fn allow_key_actions(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
@@ -100,10 +105,10 @@ async fn allow(address: SocketAddr, actions: &[&str]) {
     let form = format!(
         "Version=2010-05-08&Action=PutUserPolicy&UserName=alice&PolicyName=keys&PolicyDocument={policy}"
     );
-    let call = TestRequest::new("POST", "/", ("root", "secret"))
+    let request = TestRequest::new("POST", "/", ("root", "secret"))
         .body(form)
         .service("iam");
-    let response = call
+    let response = request
         .header("content-type", "application/x-www-form-urlencoded")
         .send(address)
         .await;
@@ -120,10 +125,10 @@ async fn restricted_key_requires_policy_permission() {
         enabled: true,
         root: false,
     };
-    cluster.command(ClusterCommand::PutUser { user }).await;
+    cluster.run_command(ClusterCommand::PutUser { user }).await;
     let masters = MasterKeys::single(&DataKey::random());
     let keys = KeysConfig {
-        masters: masters.clone(),
+        master_keys: masters.clone(),
         ..KeysConfig::default()
     };
     let gateway = cluster
@@ -134,19 +139,22 @@ async fn restricted_key_requires_policy_permission() {
         .await;
     let (address, server_task) = serve(&gateway).await;
     for id in ["orders", "open"] {
-        change(gateway.metadata(), |ring| ring.create(&masters, id, "", 1))
-            .await
-            .unwrap();
+        update_keyring(gateway.metadata(), |keyring| {
+            keyring.create(&masters, id, "", 1)
+        })
+        .await
+        .unwrap();
     }
-    let send_with_key = async |method, path: &str, key: &str| {
-        let call = TestRequest::new(method, path, ALICE);
-        let call = if key.is_empty() {
-            call
+    let send_with_key = async |method, path: &str, key_id: &str| {
+        let request = TestRequest::new(method, path, ALICE);
+        let request = if key_id.is_empty() {
+            request
         } else {
-            call.header(SSE, "aws:kms").header(SSE_KEY, key)
+            request.header(SSE, "aws:kms").header(SSE_KEY, key_id)
         };
         let is_object = method == "PUT" && path != "/shop";
-        call.body(if is_object { "hello" } else { "" })
+        request
+            .body(if is_object { "hello" } else { "" })
             .send(address)
             .await
             .status
@@ -160,8 +168,8 @@ async fn restricted_key_requires_policy_permission() {
         ),
         (200, 200)
     );
-    change(gateway.metadata(), |ring| {
-        Ok(ring.put(&ring.find("orders")?.restricted(true)))
+    update_keyring(gateway.metadata(), |keyring| {
+        Ok(keyring.put_changes(&keyring.find("orders")?.with_restricted(true)))
     })
     .await
     .unwrap();
@@ -188,52 +196,54 @@ async fn restricted_key_requires_policy_permission() {
         ),
         (200, 200)
     );
-    allow(address, &["kms:GenerateDataKey"]).await;
+    allow_key_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(put_and_get().await, (200, 403));
-    allow(address, &["kms:Decrypt"]).await;
+    allow_key_actions(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get().await, (403, 200));
     // Multipart uploads need both permissions.
-    let create_upload_call = || {
+    let create_upload_request = || {
         TestRequest::new("POST", "/shop/d?uploads", ALICE)
             .header(SSE, "aws:kms")
             .header(SSE_KEY, "orders")
     };
-    let head = TestRequest::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
-    assert_eq!(head.send(address).await.status, StatusCode::OK);
+    let head_request =
+        TestRequest::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
+    assert_eq!(head_request.send(address).await.status, StatusCode::OK);
     assert_eq!(
-        create_upload_call().send(address).await.status,
+        create_upload_request().send(address).await.status,
         StatusCode::FORBIDDEN
     );
-    allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
-    let create_response = create_upload_call().send(address).await.text();
-    let id = create_response
+    allow_key_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
+    let create_response = create_upload_request().send(address).await.text();
+    let upload_id = create_response
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
         .0;
-    let part = format!("/shop/d?partNumber=1&uploadId={id}");
-    let stored = TestRequest::new("PUT", &part, ALICE)
+    let part_path = format!("/shop/d?partNumber=1&uploadId={upload_id}");
+    let part_response = TestRequest::new("PUT", &part_path, ALICE)
         .body("hello")
         .send(address)
         .await;
-    let complete = complete_call(&format!("/shop/d?uploadId={id}"), &stored);
-    assert_eq!(send_with_key("GET", &complete.path, "").await, 200);
-    allow(address, &["kms:GenerateDataKey"]).await;
+    let complete_request =
+        build_complete_request(&format!("/shop/d?uploadId={upload_id}"), &part_response);
+    assert_eq!(send_with_key("GET", &complete_request.path, "").await, 200);
+    allow_key_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(
         (
-            send_with_key("PUT", &part, "").await,
-            send_with_key("GET", &complete.path, "").await
+            send_with_key("PUT", &part_path, "").await,
+            send_with_key("GET", &complete_request.path, "").await
         ),
         (403, 403)
     );
     assert_eq!(
-        head.send(address).await.status,
+        head_request.send(address).await.status,
         StatusCode::FORBIDDEN,
         "checksums reveal information about the data"
     );
-    assert_eq!(complete.send(address).await.code(), "AccessDenied");
-    allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
-    let complete_response = complete.send(address).await;
+    assert_eq!(complete_request.send(address).await.code(), "AccessDenied");
+    allow_key_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
+    let complete_response = complete_request.send(address).await;
     assert_eq!(
         (complete_response.status, complete_response.code().as_str()),
         (StatusCode::OK, ""),
@@ -246,31 +256,31 @@ async fn restricted_key_requires_policy_permission() {
 }
 
 /// Builds the request that completes a one-part upload.
-fn complete_call(path: &str, part: &TestResponse) -> TestRequest {
-    let etag = part.headers["etag"].to_str().unwrap();
+fn build_complete_request(path: &str, part_response: &TestResponse) -> TestRequest {
+    let etag = part_response.headers["etag"].to_str().unwrap();
     let part_xml = format!("<Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part>");
-    let list = format!("<CompleteMultipartUpload>{part_xml}</CompleteMultipartUpload>");
-    TestRequest::new("POST", path, ALICE).body(list)
+    let part_list = format!("<CompleteMultipartUpload>{part_xml}</CompleteMultipartUpload>");
+    TestRequest::new("POST", path, ALICE).body(part_list)
 }
 
 /// Starts an SSE-KMS upload with one part, and returns the request that completes it.
-async fn upload(address: SocketAddr) -> TestRequest {
+async fn start_upload(address: SocketAddr) -> TestRequest {
     let create_response = TestRequest::new("POST", "/photos/parts?uploads", ALICE)
         .header(SSE, "aws:kms")
         .send(address)
         .await;
     let create_response = create_response.text();
-    let id = create_response
+    let upload_id = create_response
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
         .0;
-    let path = format!("/photos/parts?uploadId={id}");
-    let part = TestRequest::new("PUT", &format!("{path}&partNumber=1"), ALICE)
+    let path = format!("/photos/parts?uploadId={upload_id}");
+    let part_response = TestRequest::new("PUT", &format!("{path}&partNumber=1"), ALICE)
         .body("hello")
         .send(address)
         .await;
-    complete_call(&path, &part)
+    build_complete_request(&path, &part_response)
 }
 
 /// Changes the default key. Gateways see the change on their next refresh.
@@ -284,17 +294,17 @@ fn set_key(model: &Model, document: &str) {
 #[tokio::test]
 async fn reading_checksums_requires_the_key() {
     const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
-    let model_server = server(EncryptionSettings::default(), Proxies::default()).await;
+    let model_server = start_server(EncryptionSettings::default(), Proxies::default()).await;
     let put = TestRequest::new("PUT", "/photos/k", ALICE)
         .header(SSE, "aws:kms")
         .body("hello");
     assert_eq!(put.send(model_server.address).await.status, StatusCode::OK);
-    let parts = upload(model_server.address).await.path;
+    let list_parts_path = start_upload(model_server.address).await.path;
     let status_with_header = async |method, path: &str, header: (&str, &str)| {
-        let call = TestRequest::new(method, path, ALICE).header(header.0, header.1);
-        call.send(model_server.address).await.status.as_u16()
+        let request = TestRequest::new(method, path, ALICE).header(header.0, header.1);
+        request.send(model_server.address).await.status.as_u16()
     };
-    let responses = async || {
+    let statuses = async || {
         let key_required_statuses = [
             status_with_header("GET", "/photos/k", CHECKSUM_MODE).await,
             status_with_header("HEAD", "/photos/k", CHECKSUM_MODE).await,
@@ -310,7 +320,7 @@ async fn reading_checksums_requires_the_key() {
                 (ATTRIBUTES_HEADER, "ObjectParts"),
             )
             .await,
-            status_with_header("GET", &parts, ("accept", "*/*")).await,
+            status_with_header("GET", &list_parts_path, ("accept", "*/*")).await,
         ];
         let no_key_statuses = [
             status_with_header("HEAD", "/photos/k", ("accept", "*/*")).await,
@@ -323,41 +333,41 @@ async fn reading_checksums_requires_the_key() {
         ];
         (key_required_statuses, no_key_statuses)
     };
-    assert_eq!(responses().await, ([200; 5], [200; 2]));
-    for (key, status) in [
+    assert_eq!(statuses().await, ([200; 5], [200; 2]));
+    for (key_document, status) in [
         (RESTRICTED, 403),
         (DISABLED, 400),
         (PENDING_DELETION, 400),
         (ENABLED, 200),
     ] {
-        set_key(&model_server.model, key);
+        set_key(&model_server.model, key_document);
         model_server.model.refresh_config().await.unwrap();
-        assert_eq!(responses().await, ([status; 5], [200; 2]), "{key}");
+        assert_eq!(statuses().await, ([status; 5], [200; 2]), "{key_document}");
     }
     model_server.stop().await;
 }
 
 #[tokio::test]
 async fn upload_cannot_complete_while_its_key_is_unusable() {
-    let model_server = server(EncryptionSettings::default(), Proxies::default()).await;
-    let complete = upload(model_server.address).await;
-    let response = async || {
-        let response = complete.send(model_server.address).await;
+    let model_server = start_server(EncryptionSettings::default(), Proxies::default()).await;
+    let complete_request = start_upload(model_server.address).await;
+    let try_complete = async || {
+        let response = complete_request.send(model_server.address).await;
         (response.status.as_u16(), response.code())
     };
     let assert_rejected = async |status: u16, code: &str| {
-        assert_eq!(response().await, (status, code.to_owned()));
+        assert_eq!(try_complete().await, (status, code.to_owned()));
         assert_eq!(model_server.model.counts(), (0, 1), "{code}");
     };
     // The gateway's cached configuration is stale, but the commit sees the change.
     set_key(&model_server.model, DISABLED);
     assert_rejected(503, "ServiceUnavailable").await;
-    for (key, status, code) in [
+    for (key_document, status, code) in [
         (DISABLED, 400, "KMS.DisabledException"),
         (PENDING_DELETION, 400, "KMS.DisabledException"),
         (RESTRICTED, 403, "AccessDenied"),
     ] {
-        set_key(&model_server.model, key);
+        set_key(&model_server.model, key_document);
         model_server.model.refresh_config().await.unwrap();
         assert_rejected(status, code).await;
     }
@@ -368,13 +378,13 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
     set_key(&model_server.model, ENABLED);
     model_server.model.refresh_config().await.unwrap();
     assert_eq!(
-        (response().await, model_server.model.counts()),
+        (try_complete().await, model_server.model.counts()),
         ((200, String::new()), (1, 0))
     );
     set_key(&model_server.model, DISABLED);
     model_server.model.refresh_config().await.unwrap();
     assert_eq!(
-        response().await,
+        try_complete().await,
         (200, String::new()),
         "the upload was already completed"
     );
@@ -386,11 +396,11 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
     let model = Model::with_keys(EncryptionSettings::default());
     model.add_user(ALICE.0, ALICE.1, false);
     model.refresh_config().await.unwrap();
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     let client = listener.client(Provider::Tcp, ALICE).await;
     client.create_bucket("photos").await.unwrap();
     let headers = Headers(vec![(SSE.to_owned(), "aws:kms".to_owned())]);
-    let content = body(&client, b"hello").await;
+    let content = buffer_with(&client, b"hello").await;
     let options = PutOptions {
         headers: headers.clone(),
         ..PutOptions::default()
@@ -418,12 +428,12 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         etag: part.unwrap().etag,
         checksum: None,
     }];
-    for (key, checksums, code) in [
+    for (key_document, checksum_count, code) in [
         (RESTRICTED, 0, Some("AccessDenied")),
         (DISABLED, 0, Some("KMS.DisabledException")),
         (ENABLED, 1, None),
     ] {
-        set_key(&model, key);
+        set_key(&model, key_document);
         model.refresh_config().await.unwrap();
         let head = client
             .head_object("photos", "k", &GetOptions::default())
@@ -431,8 +441,8 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
             .unwrap();
         assert_eq!(
             (head.object.size, head.object.checksums.len()),
-            (5, checksums),
-            "{key}"
+            (5, checksum_count),
+            "{key_document}"
         );
         let complete_response = client
             .complete_upload(
@@ -446,31 +456,31 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         assert_eq!(
             complete_response.as_ref().err().and_then(Error::code),
             code,
-            "{key}: {complete_response:?}"
+            "{key_document}: {complete_response:?}"
         );
     }
     drop((client, content));
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
 #[tokio::test]
 async fn customer_key_is_rejected_without_tls() {
-    let model_server = server(EncryptionSettings::default(), Proxies::default()).await;
+    let model_server = start_server(EncryptionSettings::default(), Proxies::default()).await;
     let put = TestRequest::new("PUT", "/photos/k", ALICE)
         .header(&format!("{SSE}-customer-key"), "k")
         .body("hello");
-    let rejected = put.send(model_server.address).await;
+    let error_response = put.send(model_server.address).await;
     assert_eq!(
-        (rejected.status, rejected.code().as_str()),
+        (error_response.status, error_response.code().as_str()),
         (StatusCode::BAD_REQUEST, "InvalidRequest")
     );
     assert!(
-        rejected
+        error_response
             .text()
             .contains("must be made over a secure connection"),
         "{}",
-        rejected.text()
+        error_response.text()
     );
     assert_eq!(model_server.model.counts(), (0, 0));
     model_server.stop().await;
@@ -479,7 +489,7 @@ async fn customer_key_is_rejected_without_tls() {
 #[tokio::test]
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
     let proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
-    let model_server = server(EncryptionSettings::default(), proxies).await;
+    let model_server = start_server(EncryptionSettings::default(), proxies).await;
     for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
         let put = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
@@ -501,11 +511,11 @@ async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
 
 #[tokio::test]
 async fn gateway_default_encryption_applies_to_new_objects() {
-    let rules = EncryptionSettings {
-        by_default: true,
+    let settings = EncryptionSettings {
+        encrypt_by_default: true,
         ..EncryptionSettings::default()
     };
-    let model_server = server(rules, Proxies::default()).await;
+    let model_server = start_server(settings, Proxies::default()).await;
     let configuration = TestRequest::new("GET", "/photos?encryption", ALICE)
         .send(model_server.address)
         .await;
@@ -516,18 +526,18 @@ async fn gateway_default_encryption_applies_to_new_objects() {
         "{}",
         configuration.text()
     );
-    let stored = TestRequest::new("PUT", "/photos/k", ALICE)
+    let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello")
         .send(model_server.address)
         .await;
-    assert_eq!(stored.headers[SSE], "AES256");
-    let fetched = TestRequest::new("GET", "/photos/k", ALICE)
+    assert_eq!(put_response.headers[SSE], "AES256");
+    let get_response = TestRequest::new("GET", "/photos/k", ALICE)
         .send(model_server.address)
         .await;
     assert_eq!(
         (
-            fetched.headers[SSE].to_str().unwrap(),
-            fetched.text().as_str()
+            get_response.headers[SSE].to_str().unwrap(),
+            get_response.text().as_str()
         ),
         ("AES256", "hello")
     );

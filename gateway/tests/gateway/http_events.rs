@@ -28,28 +28,28 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A webhook that forwards accepted events to a channel.
 struct MockWebhook {
     address: SocketAddr,
-    received: mpsc::UnboundedReceiver<String>,
-    rejects: Arc<AtomicBool>,
+    events: mpsc::UnboundedReceiver<String>,
+    is_rejecting: Arc<AtomicBool>,
 }
 
 impl MockWebhook {
     async fn open() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (sender, received) = mpsc::unbounded_channel();
-        let rejects = Arc::new(AtomicBool::new(false));
-        let shared_rejects = rejects.clone();
+        let (sender, events) = mpsc::unbounded_channel();
+        let is_rejecting = Arc::new(AtomicBool::new(false));
+        let shared_flag = is_rejecting.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (sender, rejects) = (sender.clone(), shared_rejects.clone());
+                let (sender, is_rejecting) = (sender.clone(), shared_flag.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let (sender, rejects) = (sender.clone(), rejects.clone());
+                    let (sender, is_rejecting) = (sender.clone(), is_rejecting.clone());
                     async move {
                         let is_authorized =
                             request.headers()["authorization"] == "Bearer open sesame";
                         let body = request.into_body().collect().await.unwrap().to_bytes();
                         let mut response = Response::new(Full::<Bytes>::default());
-                        if rejects.load(Ordering::Relaxed) || !is_authorized {
+                        if is_rejecting.load(Ordering::Relaxed) || !is_authorized {
                             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                         } else {
                             let _ = sender.send(String::from_utf8(body.to_vec()).unwrap());
@@ -62,19 +62,19 @@ impl MockWebhook {
         });
         Self {
             address,
-            received,
-            rejects,
+            events,
+            is_rejecting,
         }
     }
 
     async fn next(&mut self) -> String {
-        timeout(TIMEOUT, self.received.recv())
+        timeout(TIMEOUT, self.events.recv())
             .await
             .expect("timed out waiting for an event")
             .unwrap()
     }
 
-    fn target(&self) -> EventTarget {
+    fn to_event_target(&self) -> EventTarget {
         let token = Some(Token("open sesame".into()));
         EventTarget::Webhook {
             url: format!("http://{}/hook", self.address),
@@ -94,25 +94,25 @@ fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
         .trim_matches('"')
 }
 
-fn rules(rules: &[(&str, &str, &str)]) -> Vec<u8> {
-    let rule = |(target, event, prefix): &(&str, &str, &str)| {
+fn rules_xml(rules: &[(&str, &str, &str)]) -> Vec<u8> {
+    let rule_xml = |(target, event, prefix): &(&str, &str, &str)| {
         format!(
             "<QueueConfiguration><Id>{target}{event}</Id><Queue>arn:tenfour:sqs::{target}:webhook</Queue><Event>{event}</Event><Filter><S3Key>\
              <FilterRule><Name>prefix</Name><Value>{prefix}</Value></FilterRule></S3Key></Filter></QueueConfiguration>"
         )
     };
-    let rules: String = rules.iter().map(rule).collect();
+    let rules: String = rules.iter().map(rule_xml).collect();
     format!("<NotificationConfiguration>{rules}</NotificationConfiguration>").into_bytes()
 }
 
-fn with_body(method: &'static str, path: &str, body: Vec<u8>) -> TestRequest {
+fn request_with_body(method: &'static str, path: &str, body: Vec<u8>) -> TestRequest {
     TestRequest::new(method, path, ROOT)
         .header("content-length", &body.len().to_string())
         .body(body)
 }
 
-async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
-    let response = call.send(address).await;
+async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
+    let response = request.send(address).await;
     assert!(
         response.status.is_success(),
         "{} {}",
@@ -128,8 +128,8 @@ async fn events_reach_their_target_in_order_despite_outage() {
     let (mut first_hook, mut second_hook) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![
-        ("one".to_owned(), first_hook.target()),
-        ("other".to_owned(), second_hook.target()),
+        ("one".to_owned(), first_hook.to_event_target()),
+        ("other".to_owned(), second_hook.to_event_target()),
     ];
     config.events = EventsConfig {
         region: "us-east-1".into(),
@@ -140,41 +140,47 @@ async fn events_reach_their_target_in_order_despite_outage() {
     let (address, server_task) = serve(&gateway).await;
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
 
-    let notification_rules = rules(&[
+    let notification_rules = rules_xml(&[
         ("one", "s3:ObjectCreated:*", "in/"),
         ("other", "s3:ObjectRemoved:*", ""),
     ]);
     send_ok(
-        with_body("PUT", "/photos?notification", notification_rules),
+        request_with_body("PUT", "/photos?notification", notification_rules),
         address,
     )
     .await;
     for hook in [&mut first_hook, &mut second_hook] {
-        let test = hook.next().await;
+        let test_event = hook.next().await;
         assert_eq!(
-            (json_field(&test, "Event"), json_field(&test, "Bucket")),
+            (
+                json_field(&test_event, "Event"),
+                json_field(&test_event, "Bucket")
+            ),
             ("s3:TestEvent", "photos")
         );
     }
-    let stored = send_ok(
+    let stored_config = send_ok(
         TestRequest::new("GET", "/photos?notification", ROOT),
         address,
     )
     .await
     .text();
     assert!(
-        stored.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"),
-        "{stored}"
+        stored_config.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"),
+        "{stored_config}"
     );
-    assert!(stored.contains("<Name>Prefix</Name>"), "{stored}");
+    assert!(
+        stored_config.contains("<Name>Prefix</Name>"),
+        "{stored_config}"
+    );
 
     send_ok(
-        with_body("PUT", "/photos/out", b"no event".to_vec()),
+        request_with_body("PUT", "/photos/out", b"no event".to_vec()),
         address,
     )
     .await;
     send_ok(
-        with_body("PUT", "/photos/in/a%20b", b"hello".to_vec()),
+        request_with_body("PUT", "/photos/in/a%20b", b"hello".to_vec()),
         address,
     )
     .await;
@@ -193,31 +199,31 @@ async fn events_reach_their_target_in_order_despite_outage() {
         "{event}"
     );
 
-    first_hook.rejects.store(true, Ordering::Relaxed);
-    let copy = TestRequest::new("PUT", "/photos/in/a%20b", ROOT)
+    first_hook.is_rejecting.store(true, Ordering::Relaxed);
+    let copy_request = TestRequest::new("PUT", "/photos/in/a%20b", ROOT)
         .header("x-amz-copy-source", "/photos/out")
         .header("x-amz-metadata-directive", "REPLACE");
-    send_ok(copy, address).await;
+    send_ok(copy_request, address).await;
     for index in 0..40 {
         send_ok(
-            with_body("PUT", &format!("/photos/in/{}", index % 4), vec![1; index]),
+            request_with_body("PUT", &format!("/photos/in/{}", index % 4), vec![1; index]),
             address,
         )
         .await;
     }
     send_ok(TestRequest::new("DELETE", "/photos/out", ROOT), address).await;
     send_ok(TestRequest::new("DELETE", "/photos/never", ROOT), address).await;
-    let removal = second_hook.next().await;
+    let removal_event = second_hook.next().await;
     assert_eq!(
         [
-            json_field(&removal, "eventName"),
-            json_field(&removal, "key")
+            json_field(&removal_event, "eventName"),
+            json_field(&removal_event, "key")
         ],
         ["ObjectRemoved:Delete", "out"]
     );
 
-    let backlog = async || {
-        let mut sum = Backlog::default();
+    let total_backlog = async || {
+        let mut total = Backlog::default();
         for group in gateway.metadata().index_groups() {
             let query = IndexQuery::Events {
                 target: String::new(),
@@ -232,25 +238,25 @@ async fn events_reach_their_target_in_order_despite_outage() {
             {
                 IndexResponse::Events(page) => {
                     let group_backlog = page.backlogs.get("one").cloned().unwrap_or_default();
-                    sum.waiting += group_backlog.waiting;
-                    sum.error += &group_backlog.error;
+                    total.pending += group_backlog.pending;
+                    total.error += &group_backlog.error;
                 }
-                second_hook => panic!("{second_hook:?}"),
+                other => panic!("{other:?}"),
             }
         }
-        sum
+        total
     };
-    while !backlog().await.error.contains("503") {
+    while !total_backlog().await.error.contains("503") {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(backlog().await.waiting, 41);
-    first_hook.rejects.store(false, Ordering::Relaxed);
+    assert_eq!(total_backlog().await.pending, 41);
+    first_hook.is_rejecting.store(false, Ordering::Relaxed);
     let mut sizes: Vec<Vec<usize>> = vec![Vec::new(); 4];
-    let mut seen = BTreeSet::new();
-    while seen.len() < 41 {
+    let mut seen_events = BTreeSet::new();
+    while seen_events.len() < 41 {
         let event = first_hook.next().await;
-        let name = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
-        assert!(seen.insert(name), "duplicate event: {event}");
+        let event_id = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
+        assert!(seen_events.insert(event_id), "duplicate event: {event}");
         match json_field(&event, "key") {
             "in/a+b" => assert_eq!(json_field(&event, "eventName"), "ObjectCreated:Copy"),
             key => sizes[key[3..].parse::<usize>().unwrap()]
@@ -259,26 +265,26 @@ async fn events_reach_their_target_in_order_despite_outage() {
     }
     let expected: Vec<Vec<usize>> = (0..4).map(|key| (key..40).step_by(4).collect()).collect();
     assert_eq!(sizes, expected);
-    while backlog().await.waiting > 0 {
+    while total_backlog().await.pending > 0 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(backlog().await.error, "");
+    assert_eq!(total_backlog().await.error, "");
 
     send_ok(
-        with_body("PUT", "/photos?notification", rules(&[])),
+        request_with_body("PUT", "/photos?notification", rules_xml(&[])),
         address,
     )
     .await;
     send_ok(TestRequest::new("DELETE", "/photos/in/0", ROOT), address).await;
-    let stored = send_ok(
+    let stored_config = send_ok(
         TestRequest::new("GET", "/photos?notification", ROOT),
         address,
     )
     .await
     .text();
-    assert!(!stored.contains("Queue"), "{stored}");
+    assert!(!stored_config.contains("Queue"), "{stored_config}");
     assert!(
-        timeout(Duration::from_secs(1), second_hook.received.recv())
+        timeout(Duration::from_secs(1), second_hook.events.recv())
             .await
             .is_err(),
         "no event is sent once the rules are removed"
@@ -295,12 +301,12 @@ async fn invalid_notification_configuration_is_rejected() {
     let mut config = cluster.gateway_config();
     config.events = EventsConfig {
         region: "r".into(),
-        targets: vec![("one".into(), hook.target())],
+        targets: vec![("one".into(), hook.to_event_target())],
     };
     let gateway = cluster.gateway_with(config).await;
     let (address, server_task) = serve(&gateway).await;
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
-    hook.rejects.store(true, Ordering::Relaxed);
+    hook.is_rejecting.store(true, Ordering::Relaxed);
     for (notification_rules, reason) in [
         (
             &[("one", "s3:ObjectMade:*", "")][..],
@@ -322,22 +328,23 @@ async fn invalid_notification_configuration_is_rejected() {
             "test event: the webhook responded with 503",
         ),
     ] {
-        let response = with_body("PUT", "/photos?notification", rules(notification_rules))
-            .send(address)
-            .await;
+        let response =
+            request_with_body("PUT", "/photos?notification", rules_xml(notification_rules))
+                .send(address)
+                .await;
         assert_eq!(
             (response.status, response.code().as_str()),
             (StatusCode::BAD_REQUEST, "InvalidArgument")
         );
         assert!(response.text().contains(reason), "{}", response.text());
     }
-    let unvalidated_call = with_body(
+    let unvalidated_request = request_with_body(
         "PUT",
         "/photos?notification",
-        rules(&[("one", "s3:ObjectCreated:*", "")]),
+        rules_xml(&[("one", "s3:ObjectCreated:*", "")]),
     );
     send_ok(
-        unvalidated_call.header("x-amz-skip-destination-validation", "true"),
+        unvalidated_request.header("x-amz-skip-destination-validation", "true"),
         address,
     )
     .await;
@@ -351,8 +358,8 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let (mut first_hook, mut second_hook) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![
-        ("one".to_owned(), first_hook.target()),
-        ("other".to_owned(), second_hook.target()),
+        ("one".to_owned(), first_hook.to_event_target()),
+        ("other".to_owned(), second_hook.to_event_target()),
     ];
     config.events = EventsConfig {
         region: "r".into(),
@@ -361,12 +368,12 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let gateway = cluster.gateway_with(config).await;
     let delivery = gateway.deliver_events();
     let (address, server_task) = serve(&gateway).await;
-    let configure = |first, second| {
-        let two_rules = rules(&[
-            ("one", "s3:ObjectCreated:*", first),
-            ("other", "s3:ObjectCreated:*", second),
+    let configure = |first_prefix, second_prefix| {
+        let two_rules = rules_xml(&[
+            ("one", "s3:ObjectCreated:*", first_prefix),
+            ("other", "s3:ObjectCreated:*", second_prefix),
         ]);
-        with_body("PUT", "/bucket?notification", two_rules)
+        request_with_body("PUT", "/bucket?notification", two_rules)
             .header("x-amz-skip-destination-validation", "true")
     };
     assert_eq!(
@@ -385,7 +392,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         [("fl%C3%B6wer", "fl%C3%B6wer"), ("x%20y", "x+y")],
     ] {
         send_ok(configure(pair[0].0, pair[1].0), address).await;
-        let stored = send_ok(
+        let stored_config = send_ok(
             TestRequest::new("GET", "/bucket?notification", ROOT),
             address,
         )
@@ -393,11 +400,11 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         .text();
         for ((filter, key), hook) in pair.into_iter().zip([&mut first_hook, &mut second_hook]) {
             assert!(
-                stored.contains(&format!("<Value>{filter}</Value>")),
-                "{stored}"
+                stored_config.contains(&format!("<Value>{filter}</Value>")),
+                "{stored_config}"
             );
             send_ok(
-                with_body(
+                request_with_body(
                     "PUT",
                     &format!("/bucket/{}", key.replace('+', "%20")),
                     vec![1],

@@ -1,7 +1,7 @@
 //! The HTTP front end over the reference model, with manually signed requests: what it must reject,
 //! and how it handles broken clients and objects.
 
-use crate::support::client::{TestRequest, form, send};
+use crate::support::client::{TestRequest, post_form_request, send};
 use crate::support::model::{COMPLETES_SUFFIX, Model, READ_FAILS_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -18,35 +18,40 @@ use tokio::time::timeout;
 
 async fn server_with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
-    let created = TestRequest::new("PUT", "/photos", ALICE)
+    let create_response = TestRequest::new("PUT", "/photos", ALICE)
         .send(server.address)
         .await;
-    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
     server
 }
 
 #[tokio::test]
 async fn only_health_is_served_anonymously() {
     let server = server_with_bucket().await;
-    let plain = |uri: &str| {
+    let unsigned_request = |uri: &str| {
         Request::get(uri)
             .header("host", "x")
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let health = send(server.address, plain(HEALTH_PATH)).await;
+    let health = send(server.address, unsigned_request(HEALTH_PATH)).await;
     assert_eq!(
         (health.status, health.text().as_str()),
         (StatusCode::OK, "ok\n")
     );
     for path in ["/", "/photos", "/photos/k", "/-/other"] {
-        let rejected = send(server.address, plain(path)).await;
+        let error_response = send(server.address, unsigned_request(path)).await;
         assert_eq!(
-            (rejected.status, rejected.code().as_str()),
+            (error_response.status, error_response.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
             "{path}"
         );
-        assert_eq!(rejected.headers["x-amz-request-id"].len(), 16);
+        assert_eq!(error_response.headers["x-amz-request-id"].len(), 16);
     }
     server.stop().await;
 }
@@ -57,38 +62,53 @@ async fn objects_round_trip_with_their_headers() {
     let put = TestRequest::new("PUT", "/photos/a/b", ALICE)
         .header("x-amz-meta-of", "me")
         .body("hello world");
-    let stored = put.send(server.address).await;
-    assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
+    let put_response = put.send(server.address).await;
     assert_eq!(
-        stored.headers["etag"],
+        put_response.status,
+        StatusCode::OK,
+        "{}",
+        put_response.text()
+    );
+    assert_eq!(
+        put_response.headers["etag"],
         "\"5eb63bbbe01eeed093cb22bb8f5acdc3\""
     );
-    assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
-    let fetched = TestRequest::new("GET", "/photos/a/b", ALICE)
+    assert!(
+        put_response
+            .headers
+            .contains_key("x-amz-checksum-crc64nvme")
+    );
+    let get_response = TestRequest::new("GET", "/photos/a/b", ALICE)
         .send(server.address)
         .await;
     assert_eq!(
-        (fetched.text().as_str(), &fetched.headers["x-amz-meta-of"]),
+        (
+            get_response.text().as_str(),
+            &get_response.headers["x-amz-meta-of"]
+        ),
         ("hello world", &"me".parse().unwrap())
     );
-    let part = TestRequest::new("GET", "/photos/a/b", ALICE)
+    let range_response = TestRequest::new("GET", "/photos/a/b", ALICE)
         .header("range", "bytes=6-")
         .send(server.address)
         .await;
     assert_eq!(
-        (part.status, part.text().as_str()),
+        (range_response.status, range_response.text().as_str()),
         (StatusCode::PARTIAL_CONTENT, "world")
     );
-    assert_eq!(part.headers["content-range"], "bytes 6-10/11");
-    let conditional = TestRequest::new("GET", "/photos/a/b", ALICE)
+    assert_eq!(range_response.headers["content-range"], "bytes 6-10/11");
+    let conditional_request = TestRequest::new("GET", "/photos/a/b", ALICE)
         .header("if-none-match", "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
-    let conditional = conditional.send(server.address).await;
+    let conditional_response = conditional_request.send(server.address).await;
     assert_eq!(
-        (conditional.status, conditional.text().as_str()),
+        (
+            conditional_response.status,
+            conditional_response.text().as_str()
+        ),
         (StatusCode::NOT_MODIFIED, "")
     );
     assert_eq!(
-        conditional.headers["etag"],
+        conditional_response.headers["etag"],
         "\"5eb63bbbe01eeed093cb22bb8f5acdc3\""
     );
     server.stop().await;
@@ -109,44 +129,52 @@ async fn invalid_range_is_ignored() {
         "bytes",
     ] {
         for method in ["GET", "HEAD"] {
-            let call = TestRequest::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
-            let signed = call
+            let request = TestRequest::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
+            let signed_response = request
                 .clone()
                 .header("range", range)
                 .send(server.address)
                 .await;
-            let unsigned = call.unsigned("range", range).send(server.address).await;
-            for fetched in [signed, unsigned] {
+            let unsigned_response = request
+                .unsigned_header("range", range)
+                .send(server.address)
+                .await;
+            for get_response in [signed_response, unsigned_response] {
                 assert_eq!(
-                    fetched.status,
+                    get_response.status,
                     StatusCode::OK,
                     "{method} {range} {}",
-                    fetched.text()
+                    get_response.text()
                 );
-                assert_eq!(fetched.headers["content-length"], "11");
-                assert_eq!(fetched.headers["content-type"], "a/b", "{method}");
+                assert_eq!(get_response.headers["content-length"], "11");
+                assert_eq!(get_response.headers["content-type"], "a/b", "{method}");
                 assert_eq!(
-                    fetched.text(),
+                    get_response.text(),
                     if method == "GET" { "hello world" } else { "" }
                 );
             }
         }
         // An invalid range bypasses neither the signature check nor authorization.
-        let wrong_secret_call =
+        let wrong_secret_request =
             TestRequest::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
-        let rejected = wrong_secret_call.send(server.address).await;
-        assert_eq!(rejected.code(), "SignatureDoesNotMatch");
+        let error_response = wrong_secret_request.send(server.address).await;
+        assert_eq!(error_response.code(), "SignatureDoesNotMatch");
         assert!(
-            rejected.text().contains("<Message>The request signature"),
+            error_response
+                .text()
+                .contains("<Message>The request signature"),
             "{}",
-            rejected.text()
+            error_response.text()
         );
-        let other = TestRequest::new("GET", "/photos/k", BOB)
+        let other_user_response = TestRequest::new("GET", "/photos/k", BOB)
             .header("range", range)
             .send(server.address)
             .await;
         assert_eq!(
-            (other.status, other.code().as_str()),
+            (
+                other_user_response.status,
+                other_user_response.code().as_str()
+            ),
             (StatusCode::FORBIDDEN, "AccessDenied")
         );
         let missing_key_response = TestRequest::new("GET", "/photos/none", ALICE)
@@ -168,77 +196,77 @@ async fn invalid_range_is_ignored() {
 async fn conditions_are_evaluated_before_range() {
     let server = server_with_bucket().await;
     let etag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
-    let put = TestRequest::new("PUT", "/photos/k", ALICE)
+    let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello world")
         .send(server.address)
         .await;
-    assert_eq!(put.headers["etag"], etag);
-    let list = format!("\"{}\", {etag}", "0".repeat(32));
+    assert_eq!(put_response.headers["etag"], etag);
+    let etag_list = format!("\"{}\", {etag}", "0".repeat(32));
     for method in ["GET", "HEAD"] {
-        let status = |headers: &[(&str, &str)]| {
-            let base = TestRequest::new(method, "/photos/k", ALICE);
-            let call = headers
-                .iter()
-                .fold(base, |call, (name, value)| call.header(name, value));
+        let status_with_headers = |headers: &[(&str, &str)]| {
+            let base_request = TestRequest::new(method, "/photos/k", ALICE);
+            let request = headers.iter().fold(base_request, |request, (name, value)| {
+                request.header(name, value)
+            });
             let address = server.address;
-            async move { call.send(address).await.status.as_u16() }
+            async move { request.send(address).await.status.as_u16() }
         };
-        assert_eq!(status(&[("range", "bytes=99-")]).await, 416);
+        assert_eq!(status_with_headers(&[("range", "bytes=99-")]).await, 416);
         assert_eq!(
-            status(&[("range", "bytes=99-"), ("if-none-match", etag)]).await,
+            status_with_headers(&[("range", "bytes=99-"), ("if-none-match", etag)]).await,
             304
         );
         assert_eq!(
-            status(&[("range", "bytes=99-"), ("if-match", "\"a\"")]).await,
+            status_with_headers(&[("range", "bytes=99-"), ("if-match", "\"a\"")]).await,
             412
         );
         assert_eq!(
-            status(&[("range", "bytes=0-1"), ("if-none-match", &list)]).await,
+            status_with_headers(&[("range", "bytes=0-1"), ("if-none-match", &etag_list)]).await,
             304
         );
         assert_eq!(
-            status(&[("range", "bytes=0-1"), ("if-match", &list)]).await,
+            status_with_headers(&[("range", "bytes=0-1"), ("if-match", &etag_list)]).await,
             206
         );
         assert_eq!(
-            status(&[("range", "bytes=0-1"), ("if-range", etag)]).await,
+            status_with_headers(&[("range", "bytes=0-1"), ("if-range", etag)]).await,
             206
         );
         assert_eq!(
-            status(&[("range", "bytes=99-"), ("if-range", etag)]).await,
+            status_with_headers(&[("range", "bytes=99-"), ("if-range", etag)]).await,
             416
         );
-        for other in [
+        for if_range in [
             "\"a\"",
             &format!("W/{etag}"),
             "Sun, 06 Nov 1994 08:49:37 GMT",
             "rubbish",
         ] {
             assert_eq!(
-                status(&[("range", "bytes=0-1"), ("if-range", other)]).await,
+                status_with_headers(&[("range", "bytes=0-1"), ("if-range", if_range)]).await,
                 200,
-                "{other}"
+                "{if_range}"
             );
             assert_eq!(
-                status(&[("range", "bytes=99-"), ("if-range", other)]).await,
+                status_with_headers(&[("range", "bytes=99-"), ("if-range", if_range)]).await,
                 200,
-                "{other}"
+                "{if_range}"
             );
         }
     }
-    let modified = last_modified(&server).await;
-    let call = TestRequest::new("GET", "/photos/k", ALICE)
+    let modified_time = last_modified(&server).await;
+    let request = TestRequest::new("GET", "/photos/k", ALICE)
         .header("range", "bytes=6-")
-        .header("if-range", &modified);
-    assert_eq!(call.send(server.address).await.text(), "world");
-    let part = TestRequest::new("GET", "/photos/k?partNumber=1", ALICE)
+        .header("if-range", &modified_time);
+    assert_eq!(request.send(server.address).await.text(), "world");
+    let part_response = TestRequest::new("GET", "/photos/k?partNumber=1", ALICE)
         .send(server.address)
         .await;
     assert_eq!(
-        (part.status, part.text().as_str()),
+        (part_response.status, part_response.text().as_str()),
         (StatusCode::PARTIAL_CONTENT, "hello world")
     );
-    assert_eq!(part.headers["content-range"], "bytes 0-10/11");
+    assert_eq!(part_response.headers["content-range"], "bytes 0-10/11");
     server.stop().await;
 }
 
@@ -256,22 +284,22 @@ async fn copy_honours_destination_conditions() {
         .body("a")
         .send(server.address)
         .await;
-    let existing = TestRequest::new("PUT", "/photos/b", ALICE)
+    let put_response = TestRequest::new("PUT", "/photos/b", ALICE)
         .body("b")
         .send(server.address)
         .await;
-    let etag = existing.headers["etag"].to_str().unwrap().to_owned();
-    let copy = |destination: &str, name: &str, value: &str| {
-        let call = TestRequest::new("PUT", destination, ALICE)
+    let etag = put_response.headers["etag"].to_str().unwrap().to_owned();
+    let copy_status = |destination: &str, name: &str, value: &str| {
+        let request = TestRequest::new("PUT", destination, ALICE)
             .header("x-amz-copy-source", "/photos/a")
             .header(name, value);
         let address = server.address;
-        async move { call.send(address).await.status.as_u16() }
+        async move { request.send(address).await.status.as_u16() }
     };
-    assert_eq!(copy("/photos/b", "if-none-match", "*").await, 412);
-    assert_eq!(copy("/photos/b", "if-match", "\"a\"").await, 412);
-    assert_eq!(copy("/photos/b", "if-none-match", &etag).await, 501);
-    assert_eq!(copy("/photos/b", "if-none-match", "\"").await, 400);
+    assert_eq!(copy_status("/photos/b", "if-none-match", "*").await, 412);
+    assert_eq!(copy_status("/photos/b", "if-match", "\"a\"").await, 412);
+    assert_eq!(copy_status("/photos/b", "if-none-match", &etag).await, 501);
+    assert_eq!(copy_status("/photos/b", "if-none-match", "\"").await, 400);
     assert_eq!(
         TestRequest::new("GET", "/photos/b", ALICE)
             .send(server.address)
@@ -279,8 +307,8 @@ async fn copy_honours_destination_conditions() {
             .text(),
         "b"
     );
-    assert_eq!(copy("/photos/b", "if-match", &etag).await, 200);
-    assert_eq!(copy("/photos/c", "if-none-match", "*").await, 200);
+    assert_eq!(copy_status("/photos/b", "if-match", &etag).await, 200);
+    assert_eq!(copy_status("/photos/c", "if-none-match", "*").await, 200);
     assert_eq!(
         TestRequest::new("GET", "/photos/b", ALICE)
             .send(server.address)
@@ -295,17 +323,17 @@ async fn copy_honours_destination_conditions() {
 async fn failed_bucket_delete_keeps_remaining_uploads() {
     const UPLOADS: usize = 200;
     let server = server_with_bucket().await;
-    let others = (1..UPLOADS).map(|number| format!("k{number}"));
-    for key in others.chain([format!("a{COMPLETES_SUFFIX}")]) {
+    let other_keys = (1..UPLOADS).map(|number| format!("k{number}"));
+    for key in other_keys.chain([format!("a{COMPLETES_SUFFIX}")]) {
         TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
             .await;
     }
     assert_eq!(server.model.counts(), (0, UPLOADS));
-    let rejected = TestRequest::new("DELETE", "/photos", ALICE)
+    let error_response = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
-    assert_eq!(rejected.code(), "BucketNotEmpty");
+    assert_eq!(error_response.code(), "BucketNotEmpty");
     let (objects, uploads) = server.model.counts();
     assert!(
         objects == 1 && uploads > UPLOADS / 2,
@@ -314,10 +342,15 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
     TestRequest::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
         .send(server.address)
         .await;
-    let removed = TestRequest::new("DELETE", "/photos", ALICE)
+    let delete_response = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
-    assert_eq!(removed.status, StatusCode::NO_CONTENT, "{}", removed.text());
+    assert_eq!(
+        delete_response.status,
+        StatusCode::NO_CONTENT,
+        "{}",
+        delete_response.text()
+    );
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;
 }
@@ -327,39 +360,56 @@ async fn upload_listing_terminates_for_any_key() {
     let server = server_with_bucket().await;
     // The third key sorts after the marker that is used to skip a common prefix.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
-        let created = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
+        let create_response = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
             .await;
-        assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+        assert_eq!(
+            create_response.status,
+            StatusCode::OK,
+            "{}",
+            create_response.text()
+        );
     }
     let list = async |extra_query: &str| {
-        let call = TestRequest::new(
+        let request = TestRequest::new(
             "GET",
             &format!("/photos?uploads&delimiter=%2F{extra_query}"),
             ALICE,
         );
-        timeout(Duration::from_secs(5), call.send(server.address))
+        timeout(Duration::from_secs(5), request.send(server.address))
             .await
             .expect("the operation should finish in time")
             .text()
     };
     let full_listing = list("").await;
-    let counts = |printed: &str| {
+    let count_prefixes_and_uploads = |listing: &str| {
         (
-            printed.matches("<Prefix>").count(),
-            printed.matches("<Upload>").count(),
+            listing.matches("<Prefix>").count(),
+            listing.matches("<Upload>").count(),
         )
     };
-    assert_eq!(counts(&full_listing), (2, 1), "{full_listing}");
+    assert_eq!(
+        count_prefixes_and_uploads(&full_listing),
+        (2, 1),
+        "{full_listing}"
+    );
     let first_page = list("&max-uploads=1").await;
-    assert_eq!(counts(&first_page), (1, 0), "{first_page}");
+    assert_eq!(
+        count_prefixes_and_uploads(&first_page),
+        (1, 0),
+        "{first_page}"
+    );
     assert!(
         first_page.contains("<NextKeyMarker>a/</NextKeyMarker>"),
         "{first_page}"
     );
     for marker in ["a%2F", "a%2F1"] {
         let remaining_page = list(&format!("&key-marker={marker}")).await;
-        assert_eq!(counts(&remaining_page), (1, 1), "{remaining_page}");
+        assert_eq!(
+            count_prefixes_and_uploads(&remaining_page),
+            (1, 1),
+            "{remaining_page}"
+        );
     }
     server.stop().await;
 }
@@ -422,20 +472,20 @@ async fn unknown_subresource_is_rejected() {
         ("GET", "/photos?metadataConfiguration"),
     ] {
         let body = if method == "PUT" { "y" } else { "" };
-        let rejected = TestRequest::new(method, path, ALICE)
+        let error_response = TestRequest::new(method, path, ALICE)
             .body(body)
             .send(server.address)
             .await;
         assert_eq!(
-            (rejected.status, rejected.code().as_str()),
+            (error_response.status, error_response.code().as_str()),
             (StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
             "{method} {path}"
         );
     }
     let status = |method, path: &str| {
-        let call = TestRequest::new(method, path, ALICE);
+        let request = TestRequest::new(method, path, ALICE);
         let address = server.address;
-        async move { call.send(address).await.status.as_u16() }
+        async move { request.send(address).await.status.as_u16() }
     };
     assert_eq!(
         TestRequest::new("GET", "/photos/k", ALICE)
@@ -459,18 +509,18 @@ async fn unknown_subresource_is_rejected() {
 #[tokio::test]
 async fn oversized_part_list_is_rejected() {
     let server = server_with_bucket().await;
-    let list = format!(
+    let part_list = format!(
         "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
         "<Part/>".repeat(500_000)
     );
-    let rejected = TestRequest::new("POST", "/photos/k?uploadId=u", ALICE)
-        .body(list)
+    let error_response = TestRequest::new("POST", "/photos/k?uploadId=u", ALICE)
+        .body(part_list)
         .send(server.address)
         .await;
     assert!(
-        rejected.text().contains("too many elements"),
+        error_response.text().contains("too many elements"),
         "{}",
-        rejected.text()
+        error_response.text()
     );
     server.stop().await;
 }
@@ -478,40 +528,40 @@ async fn oversized_part_list_is_rejected() {
 #[tokio::test]
 async fn completion_checksum_may_have_part_count_suffix() {
     let server = server_with_bucket().await;
-    let create_upload_call = TestRequest::new("POST", "/photos/k?uploads", ALICE)
+    let create_upload_request = TestRequest::new("POST", "/photos/k?uploads", ALICE)
         .header("x-amz-checksum-algorithm", "SHA256");
-    let create_response = create_upload_call.send(server.address).await.text();
-    let id = create_response
+    let create_response = create_upload_request.send(server.address).await.text();
+    let upload_id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
         .split_once("</UploadId>")
         .unwrap()
         .0;
-    let part = TestRequest::new(
+    let part_request = TestRequest::new(
         "PUT",
-        &format!("/photos/k?partNumber=1&uploadId={id}"),
+        &format!("/photos/k?partNumber=1&uploadId={upload_id}"),
         ALICE,
     )
     .body("hello");
-    let etag = part.send(server.address).await.headers["etag"]
+    let etag = part_request.send(server.address).await.headers["etag"]
         .to_str()
         .unwrap()
         .to_owned();
-    let list = format!(
+    let part_list = format!(
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
-    let complete = |data: &[u8]| {
-        let sum = base64::engine::general_purpose::STANDARD
+    let complete_upload = |data: &[u8]| {
+        let checksum = base64::engine::general_purpose::STANDARD
             .encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
-        let call =
-            TestRequest::new("POST", &format!("/photos/k?uploadId={id}"), ALICE).body(list.clone());
-        let call = call.header("x-amz-checksum-sha256", &format!("{sum}-1"));
+        let request = TestRequest::new("POST", &format!("/photos/k?uploadId={upload_id}"), ALICE)
+            .body(part_list.clone());
+        let request = request.header("x-amz-checksum-sha256", &format!("{checksum}-1"));
         let address = server.address;
-        async move { call.send(address).await }
+        async move { request.send(address).await }
     };
-    assert_eq!(complete(b"other").await.code(), "BadDigest");
-    let complete_response = complete(b"hello").await;
+    assert_eq!(complete_upload(b"other").await.code(), "BadDigest");
+    let complete_response = complete_upload(b"hello").await;
     assert_eq!(
         (complete_response.status, complete_response.code().as_str()),
         (StatusCode::OK, ""),
@@ -540,21 +590,29 @@ async fn only_subdomains_of_the_domain_are_buckets() {
         },
     )
     .await;
-    let call = |method, host: &str, path: &str| {
+    let send_to_host = |method, host: &str, path: &str| {
         let body = if method == "PUT" { "x" } else { "" };
-        let call = TestRequest::new(method, path, ALICE)
+        let request = TestRequest::new(method, path, ALICE)
             .header("host", host)
             .body(body);
         let address = server.address;
-        async move { call.send(address).await }
+        async move { request.send(address).await }
     };
-    let created = TestRequest::new("PUT", "/photos", ALICE)
+    let create_response = TestRequest::new("PUT", "/photos", ALICE)
         .header("host", "localhost:9000")
         .send(server.address)
         .await;
-    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
     let bucket_host = "photos.s3.example.com:9000";
-    assert_eq!(call("PUT", bucket_host, "/k").await.status, StatusCode::OK);
+    assert_eq!(
+        send_to_host("PUT", bucket_host, "/k").await.status,
+        StatusCode::OK
+    );
     for host in [
         "localhost:9000",
         "gw1:9000",
@@ -562,23 +620,27 @@ async fn only_subdomains_of_the_domain_are_buckets() {
         "s3.example.com:9000",
         "127.0.0.1:9000",
     ] {
-        assert_eq!(call("GET", host, "/photos/k").await.text(), "x", "{host}");
         assert_eq!(
-            call("GET", host, HEALTH_PATH).await.text(),
+            send_to_host("GET", host, "/photos/k").await.text(),
+            "x",
+            "{host}"
+        );
+        assert_eq!(
+            send_to_host("GET", host, HEALTH_PATH).await.text(),
             "ok\n",
             "{host}"
         );
     }
     // On a bucket's host, a signed request for this path addresses an object.
     assert_eq!(
-        call("GET", bucket_host, HEALTH_PATH).await.code(),
+        send_to_host("GET", bucket_host, HEALTH_PATH).await.code(),
         "NoSuchKey"
     );
-    let unsigned = Request::get(HEALTH_PATH)
+    let unsigned_request = Request::get(HEALTH_PATH)
         .header("host", bucket_host)
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert_eq!(send(server.address, unsigned).await.text(), "ok\n");
+    assert_eq!(send(server.address, unsigned_request).await.text(), "ok\n");
     server.stop().await;
 }
 
@@ -587,8 +649,12 @@ async fn form_is_valid_until_policy_expires() {
     let server = server_with_bucket().await;
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
-    let post_form = async |signed, expires_at| {
-        let response = send(server.address, form("/photos", ALICE, signed, expires_at)).await;
+    let post_form = async |signed_at, expires_at| {
+        let response = send(
+            server.address,
+            post_form_request("/photos", ALICE, signed_at, expires_at),
+        )
+        .await;
         (response.status.as_u16(), response.code())
     };
     assert_eq!(
@@ -621,7 +687,7 @@ async fn unversioned_objects_are_listed_as_null_versions() {
         response.text()
     };
     let full_listing = list("").await;
-    for (part, count) in [
+    for (xml_fragment, count) in [
         ("<Version>", 4),
         ("<VersionId>null</VersionId>", 4),
         ("<IsLatest>true</IsLatest>", 4),
@@ -629,9 +695,9 @@ async fn unversioned_objects_are_listed_as_null_versions() {
         ("<DeleteMarker>", 0),
     ] {
         assert_eq!(
-            full_listing.matches(part).count(),
+            full_listing.matches(xml_fragment).count(),
             count,
-            "{part} {full_listing}"
+            "{xml_fragment} {full_listing}"
         );
     }
     let first_page = list("&delimiter=%2F&max-keys=2").await;
@@ -669,12 +735,12 @@ async fn header_added_after_signing_is_rejected() {
         ("x-amz-copy-source", "/photos/secret"),
         ("x-amz-meta-a", "b"),
     ] {
-        let call = TestRequest::new("PUT", "/photos/new", ALICE)
-            .unsigned(name, value)
+        let request = TestRequest::new("PUT", "/photos/new", ALICE)
+            .unsigned_header(name, value)
             .body("x");
-        let rejected = call.send(server.address).await;
+        let error_response = request.send(server.address).await;
         assert_eq!(
-            (rejected.status, rejected.code().as_str()),
+            (error_response.status, error_response.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
             "{name}"
         );
@@ -687,7 +753,7 @@ async fn header_added_after_signing_is_rejected() {
 async fn non_numeric_date_is_rejected_cleanly() {
     let server = server_with_bucket().await;
     for header in ["authorization", "x-amz-date"] {
-        let mut request = TestRequest::new("GET", "/photos", ALICE).request(server.address);
+        let mut request = TestRequest::new("GET", "/photos", ALICE).build(server.address);
         let value = request.headers_mut().get_mut(header).unwrap();
         *value = value
             .to_str()
@@ -695,16 +761,16 @@ async fn non_numeric_date_is_rejected_cleanly() {
             .replacen("20", "-*", 1)
             .parse()
             .unwrap();
-        let rejected = send(server.address, request).await;
+        let error_response = send(server.address, request).await;
         assert!(
-            rejected.status.is_client_error(),
+            error_response.status.is_client_error(),
             "{header}: {}",
-            rejected.text()
+            error_response.text()
         );
     }
-    let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=a%2F-*261222%2Fus-east-1%2Fs3%2Faws4_request\
+    let presigned_url = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=a%2F-*261222%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=-*261222T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
-    let request = Request::get(presigned)
+    let request = Request::get(presigned_url)
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
@@ -719,28 +785,31 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         .body("x")
         .send(server.address)
         .await;
-    let code = |method, path: &str, user: (&str, &str)| {
+    let error_code = |method, path: &str, user: (&str, &str)| {
         // An empty body would be sent without a length.
-        let call =
+        let request =
             TestRequest::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
         let address = server.address;
-        async move { call.send(address).await.code() }
+        async move { request.send(address).await.code() }
     };
-    assert_eq!(code("GET", "/photos/k", BOB).await, "AccessDenied");
-    assert_eq!(code("PUT", "/photos/k", BOB).await, "AccessDenied");
-    assert_eq!(code("DELETE", "/photos", BOB).await, "AccessDenied");
-    assert_eq!(code("PUT", "/photos", BOB).await, "BucketAlreadyExists");
+    assert_eq!(error_code("GET", "/photos/k", BOB).await, "AccessDenied");
+    assert_eq!(error_code("PUT", "/photos/k", BOB).await, "AccessDenied");
+    assert_eq!(error_code("DELETE", "/photos", BOB).await, "AccessDenied");
     assert_eq!(
-        code("GET", "/photos/k", (ALICE.0, "wrong")).await,
+        error_code("PUT", "/photos", BOB).await,
+        "BucketAlreadyExists"
+    );
+    assert_eq!(
+        error_code("GET", "/photos/k", (ALICE.0, "wrong")).await,
         "SignatureDoesNotMatch"
     );
     assert_eq!(
-        code("GET", "/photos/k", ("CAROL", "carol")).await,
+        error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "InvalidAccessKeyId"
     );
     server.model.add_user("CAROL", "carol", true);
     assert_eq!(
-        code("GET", "/photos/k", ("CAROL", "carol")).await,
+        error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "",
         "a newly created administrator"
     );
@@ -748,7 +817,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     // The front end still has the old secret cached and accepts the signature, but the request is
     // then rejected against the newer configuration.
     assert_eq!(
-        code("GET", "/photos/k", ("CAROL", "carol")).await,
+        error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "AccessDenied"
     );
     server.stop().await;
@@ -758,16 +827,19 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
 async fn read_failure_mid_body_aborts_the_response() {
     let server = server_with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
-    let put = TestRequest::new("PUT", &path, ALICE)
+    let put_response = TestRequest::new("PUT", &path, ALICE)
         .body(vec![7; 1_000_000])
         .send(server.address)
         .await;
-    assert_eq!(put.status, StatusCode::OK);
-    let fetched = TestRequest::new("GET", &path, ALICE)
+    assert_eq!(put_response.status, StatusCode::OK);
+    let get_response = TestRequest::new("GET", &path, ALICE)
         .send(server.address)
         .await;
-    assert_eq!(fetched.status, StatusCode::OK);
-    assert!(fetched.body.is_err(), "the connection should be aborted");
+    assert_eq!(get_response.status, StatusCode::OK);
+    assert!(
+        get_response.body.is_err(),
+        "the connection should be aborted"
+    );
     server.stop().await;
 }
 
@@ -779,12 +851,12 @@ async fn unreadable_object_gets_error_status() {
         .body(vec![7; 1000])
         .send(server.address)
         .await;
-    let fetched = TestRequest::new("GET", &path, ALICE)
+    let get_response = TestRequest::new("GET", &path, ALICE)
         .send(server.address)
         .await;
-    assert_eq!(fetched.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(fetched.headers.contains_key("retry-after"));
-    assert_eq!(fetched.code(), "ServiceUnavailable");
+    assert_eq!(get_response.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(get_response.headers.contains_key("retry-after"));
+    assert_eq!(get_response.code(), "ServiceUnavailable");
     server.stop().await;
 }
 
@@ -792,16 +864,20 @@ async fn unreadable_object_gets_error_status() {
 async fn invalid_bucket_name_error_explains_the_rules() {
     let server = server_with_bucket().await;
     for path in ["/b", "/Bad_Name", "/b/key"] {
-        let put = TestRequest::new("PUT", path, ALICE)
+        let put_response = TestRequest::new("PUT", path, ALICE)
             .header("content-length", "0")
             .send(server.address)
             .await;
         assert_eq!(
-            (put.status, put.code()),
+            (put_response.status, put_response.code()),
             (StatusCode::BAD_REQUEST, "InvalidBucketName".to_owned()),
             "{path}"
         );
-        assert!(put.text().contains("3 to 63"), "{}", put.text());
+        assert!(
+            put_response.text().contains("3 to 63"),
+            "{}",
+            put_response.text()
+        );
     }
     server.stop().await;
 }
@@ -809,10 +885,10 @@ async fn invalid_bucket_name_error_explains_the_rules() {
 #[tokio::test]
 async fn truncated_body_stores_nothing() {
     let server = server_with_bucket().await;
-    let call = TestRequest::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
+    let request = TestRequest::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream
-        .write_all(call.head(server.address).as_bytes())
+        .write_all(request.head_text(server.address).as_bytes())
         .await
         .unwrap();
     stream.write_all(&[7; 50_000]).await.unwrap();
@@ -825,28 +901,41 @@ async fn truncated_body_stores_nothing() {
 }
 
 #[tokio::test]
-async fn one_chunk_of_any_size_is_streamed() {
+async fn single_large_chunk_is_streamed() {
     let server = server_with_bucket().await;
     let data = vec![3; 40 << 20];
     let mut body = format!("{:x}\r\n", data.len()).into_bytes();
     body.extend_from_slice(&data);
     body.extend_from_slice(b"\r\n0\r\n\r\n");
-    let call = TestRequest::new("PUT", "/photos/chunk", ALICE)
+    let request = TestRequest::new("PUT", "/photos/chunk", ALICE)
         .header("x-amz-decoded-content-length", &data.len().to_string())
-        .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
+        .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
     // s3s requires `x-amz-trailer`, and a trailer that is announced must be sent.
-    let rejected = call.clone().body(body.clone()).send(server.address).await;
-    assert_eq!(rejected.status, StatusCode::BAD_REQUEST);
-    let call = call.header("x-amz-trailer", "x-amz-checksum-crc32");
-    let rejected = call.clone().body(body.clone()).send(server.address).await;
+    let error_response = request
+        .clone()
+        .body(body.clone())
+        .send(server.address)
+        .await;
+    assert_eq!(error_response.status, StatusCode::BAD_REQUEST);
+    let request = request.header("x-amz-trailer", "x-amz-checksum-crc32");
+    let error_response = request
+        .clone()
+        .body(body.clone())
+        .send(server.address)
+        .await;
     assert_eq!(
-        (rejected.status, rejected.code().as_str()),
+        (error_response.status, error_response.code().as_str()),
         (StatusCode::BAD_REQUEST, "InvalidRequest")
     );
     body.truncate(body.len() - 2);
     body.extend_from_slice(format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32(&data)).as_bytes());
-    let stored = call.body(body).send(server.address).await;
-    assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
+    let put_response = request.body(body).send(server.address).await;
+    assert_eq!(
+        put_response.status,
+        StatusCode::OK,
+        "{}",
+        put_response.text()
+    );
     server.stop().await;
 }
 

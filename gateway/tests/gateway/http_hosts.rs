@@ -1,7 +1,7 @@
 //! Virtual-hosted-style requests: the bucket is taken from host names below the configured domain,
 //! and such requests to other hosts are never misread as path-style.
 
-use crate::support::client::{TestRequest, TestResponse, form, send};
+use crate::support::client::{TestRequest, TestResponse, post_form_request, send};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
@@ -24,38 +24,43 @@ async fn send_to_host(
     path: &str,
     body: &[u8],
 ) -> TestResponse {
-    let mut call = TestRequest::new(method, path, ALICE)
+    let mut request = TestRequest::new(method, path, ALICE)
         .header("host", host)
         .body(body.to_vec());
     if method == "PUT" && body.is_empty() {
-        call = call.header("content-length", "0");
+        request = request.header("content-length", "0");
     }
-    call.send(server.address).await
+    request.send(server.address).await
 }
 
-async fn buckets(server: &ModelServer) -> Vec<String> {
-    let listed = TestRequest::new("GET", "/", ALICE)
+async fn list_buckets(server: &ModelServer) -> Vec<String> {
+    let listing = TestRequest::new("GET", "/", ALICE)
         .send(server.address)
         .await
         .text();
-    let names = listed
+    let names = listing
         .split("<Name>")
         .skip(1)
         .filter_map(|rest| rest.split_once('<'));
     names.map(|(name, _)| name.to_owned()).collect()
 }
 
-fn is_rejected(response: &TestResponse) -> bool {
+fn is_virtual_host_error(response: &TestResponse) -> bool {
     response.status == StatusCode::BAD_REQUEST && response.text().contains("Set `domain = ")
 }
 
 async fn server_with_buckets() -> ModelServer {
     let server = ModelServer::start().await;
     for name in ["photos", "report"] {
-        let created = TestRequest::new("PUT", &format!("/{name}"), ALICE)
+        let create_response = TestRequest::new("PUT", &format!("/{name}"), ALICE)
             .send(server.address)
             .await;
-        assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+        assert_eq!(
+            create_response.status,
+            StatusCode::OK,
+            "{}",
+            create_response.text()
+        );
     }
     TestRequest::new("PUT", "/photos/k", ALICE)
         .body("x")
@@ -67,7 +72,7 @@ async fn server_with_buckets() -> ModelServer {
 #[tokio::test]
 async fn bucket_in_host_is_never_misread() {
     let server = server_with_buckets().await;
-    let large = vec![7; 5 << 20];
+    let large_body = vec![7; 5 << 20];
     for host in [
         "photos.store.lan",
         "Photos.store.lan:9000",
@@ -81,7 +86,7 @@ async fn bucket_in_host_is_never_misread() {
             ("GET", "/photos/k", b""),
             ("PUT", "/new", b""),
             ("PUT", "/k", b"hello"),
-            ("PUT", "/new", &large),
+            ("PUT", "/new", &large_body),
             ("PUT", "/report/k", b"hello"),
             (
                 "POST",
@@ -93,7 +98,7 @@ async fn bucket_in_host_is_never_misread() {
         ] {
             let response = send_to_host(&server, host, method, path, body).await;
             assert!(
-                is_rejected(&response),
+                is_virtual_host_error(&response),
                 "{host} {method} {path}: {}",
                 response.text()
             );
@@ -103,21 +108,21 @@ async fn bucket_in_host_is_never_misread() {
             StatusCode::BAD_REQUEST
         );
         // Unauthenticated requests get only the authentication error.
-        let unsigned = Request::get("/?list-type=2")
+        let unsigned_request = Request::get("/?list-type=2")
             .header("host", host)
             .body(Full::new(Bytes::new()));
         assert_eq!(
-            send(server.address, unsigned.unwrap()).await.code(),
+            send(server.address, unsigned_request.unwrap()).await.code(),
             "AccessDenied"
         );
-        let wrong_secret_call =
+        let wrong_secret_request =
             TestRequest::new("GET", "/", (ALICE.0, "wrong")).header("host", host);
         assert_eq!(
-            wrong_secret_call.send(server.address).await.code(),
+            wrong_secret_request.send(server.address).await.code(),
             "SignatureDoesNotMatch"
         );
     }
-    assert_eq!(buckets(&server).await, ["photos", "report"]);
+    assert_eq!(list_buckets(&server).await, ["photos", "report"]);
     assert_eq!(server.model.counts(), (1, 0));
     server.stop().await;
 }
@@ -127,12 +132,12 @@ async fn uncached_bucket_is_recognized_in_host() {
     let server = server_with_buckets().await;
     // Simulate a bucket created by another gateway.
     server.model.update_config(|config| {
-        let mut other = config.buckets.values().next().unwrap().clone();
-        other.name = tenfour_types::BucketName::new("fresh").unwrap();
-        config.buckets.insert(other.name.clone(), other);
+        let mut new_bucket = config.buckets.values().next().unwrap().clone();
+        new_bucket.name = tenfour_types::BucketName::new("fresh").unwrap();
+        config.buckets.insert(new_bucket.name.clone(), new_bucket);
     });
-    let listed = send_to_host(&server, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
-    assert!(is_rejected(&listed), "{}", listed.text());
+    let listing = send_to_host(&server, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
+    assert!(is_virtual_host_error(&listing), "{}", listing.text());
     server.stop().await;
 }
 
@@ -154,10 +159,10 @@ async fn other_hosts_use_path_style() {
             "x",
             "{host}"
         );
-        let listed = send_to_host(&server, host, "GET", "/photos?list-type=2", b"")
+        let listing = send_to_host(&server, host, "GET", "/photos?list-type=2", b"")
             .await
             .text();
-        assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
+        assert!(listing.contains("<Key>k</Key>"), "{host}: {listing}");
         assert!(
             send_to_host(&server, host, "GET", "/", b"")
                 .await
@@ -180,9 +185,9 @@ async fn other_hosts_use_path_style() {
         );
     }
     // A missing bucket must not be listed as empty.
-    let listed = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
-    assert_eq!(listed.code(), "InvalidRequest", "{}", listed.text());
-    assert!(listed.text().contains("`domain`"), "{}", listed.text());
+    let listing = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
+    assert_eq!(listing.code(), "InvalidRequest", "{}", listing.text());
+    assert!(listing.text().contains("`domain`"), "{}", listing.text());
     server.stop().await;
 }
 
@@ -200,7 +205,7 @@ async fn sigv2_covers_bucket_in_host() {
         .replace('+', "%2B")
         .replace('/', "%2F")
         .replace('=', "%3D");
-    let presigned = |signature: &str| {
+    let presigned_request = |signature: &str| {
         let uri = format!(
             "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={signature}",
             ALICE.0
@@ -210,19 +215,27 @@ async fn sigv2_covers_bucket_in_host() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let rejected = send(server.address, presigned(&signature)).await;
-    assert!(is_rejected(&rejected), "{}", rejected.text());
+    let error_response = send(server.address, presigned_request(&signature)).await;
+    assert!(
+        is_virtual_host_error(&error_response),
+        "{}",
+        error_response.text()
+    );
     assert_eq!(
-        send(server.address, presigned("AAAA")).await.code(),
+        send(server.address, presigned_request("AAAA")).await.code(),
         "SignatureDoesNotMatch"
     );
     let now = OffsetDateTime::now_utc();
-    let mut form_request = form("/", ALICE, now, now + Duration::HOUR);
+    let mut form_request = post_form_request("/", ALICE, now, now + Duration::HOUR);
     form_request
         .headers_mut()
         .insert("host", "photos.store.lan".parse().unwrap());
-    let rejected = send(server.address, form_request).await;
-    assert!(is_rejected(&rejected), "{}", rejected.text());
+    let error_response = send(server.address, form_request).await;
+    assert!(
+        is_virtual_host_error(&error_response),
+        "{}",
+        error_response.text()
+    );
     server.stop().await;
 }
 
@@ -258,10 +271,10 @@ async fn subdomain_names_the_bucket() {
             StatusCode::OK,
             "{host}"
         );
-        let listed = send_to_host(&server, host, "GET", "/?list-type=2", b"")
+        let listing = send_to_host(&server, host, "GET", "/?list-type=2", b"")
             .await
             .text();
-        assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
+        assert!(listing.contains("<Key>k</Key>"), "{host}: {listing}");
         assert_eq!(
             send_to_host(&server, host, "DELETE", "/k", b"")
                 .await
@@ -272,22 +285,28 @@ async fn subdomain_names_the_bucket() {
     }
     // curl's default content type must not be mistaken for an IAM call.
     send_to_host(&server, bucket_host, "PUT", "/k", b"x").await;
-    let delete = TestRequest::new("POST", "/?delete", ALICE).header("host", bucket_host);
-    let delete = delete.header("content-type", "application/x-www-form-urlencoded");
-    let deleted = delete
+    let delete_request = TestRequest::new("POST", "/?delete", ALICE).header("host", bucket_host);
+    let delete_request = delete_request.header("content-type", "application/x-www-form-urlencoded");
+    let delete_response = delete_request
         .body("<Delete><Object><Key>k</Key></Object></Delete>")
         .send(server.address)
         .await;
     assert!(
-        deleted.text().contains("<Deleted><Key>k</Key>"),
+        delete_response.text().contains("<Deleted><Key>k</Key>"),
         "{}",
-        deleted.text()
+        delete_response.text()
     );
     // Hosts outside the domain behave as if none were configured.
-    let other_domain = send_to_host(&server, "photos.store.lan", "GET", "/?list-type=2", b"").await;
-    assert!(is_rejected(&other_domain), "{}", other_domain.text());
-    let missing = send_to_host(&server, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
-    assert_eq!(missing.code(), "NoSuchBucket");
+    let other_domain_response =
+        send_to_host(&server, "photos.store.lan", "GET", "/?list-type=2", b"").await;
+    assert!(
+        is_virtual_host_error(&other_domain_response),
+        "{}",
+        other_domain_response.text()
+    );
+    let missing_bucket_response =
+        send_to_host(&server, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
+    assert_eq!(missing_bucket_response.code(), "NoSuchBucket");
     // Object requests do not wait for a configuration refresh.
     server.model.metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(
@@ -328,11 +347,12 @@ async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
         ("GW1.Store.lan:9000", "/gw1"),
         ("s3.store.lan", "/s3.store"),
     ] {
-        let created = send_to_host(&server, host, "PUT", path, b"").await;
+        let create_response = send_to_host(&server, host, "PUT", path, b"").await;
         assert!(
-            created.text().contains("`domain = ") && created.code() == "InvalidRequest",
+            create_response.text().contains("`domain = ")
+                && create_response.code() == "InvalidRequest",
             "{}",
-            created.text()
+            create_response.text()
         );
     }
     assert_eq!(
@@ -350,7 +370,7 @@ async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
     );
     for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
         assert!(
-            is_rejected(&send_to_host(&server, gateway_host, method, path, b"").await),
+            is_virtual_host_error(&send_to_host(&server, gateway_host, method, path, b"").await),
             "{method} {path}"
         );
     }
@@ -380,9 +400,9 @@ async fn waiters_share_a_failed_refresh() {
     let model = Model::default();
     model.metadata_down.store(true, Ordering::Relaxed);
     let refresher = ConfigRefresher::new(Arc::new(model.clone()));
-    let responses = futures::future::join_all((0..20).map(|_| refresher.refresh())).await;
-    assert!(responses.iter().all(Result::is_err));
-    assert_eq!(model.refreshes.load(Ordering::Relaxed), 1);
+    let results = futures::future::join_all((0..20).map(|_| refresher.refresh())).await;
+    assert!(results.iter().all(Result::is_err));
+    assert_eq!(model.refresh_count.load(Ordering::Relaxed), 1);
     model.metadata_down.store(false, Ordering::Relaxed);
     assert!(refresher.refresh().await.is_ok());
 }

@@ -15,11 +15,11 @@ async fn boto3_and_the_aws_cli_manage_users_groups_roles_and_policies() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
-    run(address).await;
+    run_iam_script(address).await;
     server_task.abort();
     gateway.shutdown().await;
 }
 
-async fn run(address: SocketAddr) {
+async fn run_iam_script(address: SocketAddr) {
     scripts::run("s3_iam.py", &[&format!("http://{address}"), ROOT.0, ROOT.1]).await;
 }

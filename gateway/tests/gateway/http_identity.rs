@@ -8,21 +8,22 @@ use tenfour_metadata_client::api::cluster::{IdentityChange, Quota};
 use tenfour_metadata_client::api::{ClusterCommand, User};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_limits_hold_and_locks_need_bypass() {
+async fn user_quotas_are_enforced_and_locks_require_bypass() {
     if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
-    let user = |(key, name): (&str, &str)| User {
+    let to_user = |(key, name): (&str, &str)| User {
         access_key: key.to_owned(),
         secret_key: "owner-secret".to_owned(),
         display_name: name.to_owned(),
         enabled: true,
         root: false,
     };
-    let quota = |(key, text): (&str, &str)| (Quota::user_document(key), Some(text.to_owned()));
+    let to_quota_document =
+        |(key, text): (&str, &str)| (Quota::user_document(key), Some(text.to_owned()));
     let change = IdentityChange {
         revision: gateway
             .metadata()
@@ -32,15 +33,15 @@ async fn user_limits_hold_and_locks_need_bypass() {
             .identities
             .revision,
         put_users: [("TEAM", "team"), ("FEW", "few"), ("ODD", "ann\x1b[31m")]
-            .map(user)
+            .map(to_user)
             .into(),
         documents: [("TEAM", "bytes=1000"), ("FEW", "objects=1")]
-            .map(quota)
+            .map(to_quota_document)
             .into(),
         ..IdentityChange::default()
     };
     cluster
-        .command(ClusterCommand::ChangeIdentities { change })
+        .run_command(ClusterCommand::ChangeIdentities { change })
         .await;
     // User quotas apply only once the usage has been counted.
     let bucket = gateway

@@ -21,9 +21,9 @@ async fn server_with_bucket() -> ModelServer {
 }
 
 /// Sends a request that must succeed.
-async fn send_ok(server: &ModelServer, call: TestRequest) -> TestResponse {
-    let description = format!("{} {} {:?}", call.method, call.path, call.headers);
-    let response = call.send(server.address).await;
+async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
+    let description = format!("{} {} {:?}", request.method, request.path, request.headers);
+    let response = request.send(server.address).await;
     assert!(
         response.status.is_success(),
         "{description}: {}",
@@ -82,34 +82,49 @@ async fn conditions_accept_all_date_formats() {
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
     )
     .await;
-    let status = async |call: TestRequest, name: &str, value: &str| {
-        call.header(name, value)
+    let status_with_header = async |request: TestRequest, name: &str, value: &str| {
+        request
+            .header(name, value)
             .send(server.address)
             .await
             .status
             .as_u16()
     };
-    let copy =
+    let copy_request =
         || TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
     for date in DATES {
         for method in ["GET", "HEAD"] {
-            let read = || TestRequest::new(method, "/photos/k", ALICE);
-            assert_eq!(status(read(), "if-modified-since", date).await, 200);
+            let read_request = || TestRequest::new(method, "/photos/k", ALICE);
             assert_eq!(
-                status(read(), "if-modified-since", &date.replace("2022", "2922")).await,
+                status_with_header(read_request(), "if-modified-since", date).await,
+                200
+            );
+            assert_eq!(
+                status_with_header(
+                    read_request(),
+                    "if-modified-since",
+                    &date.replace("2022", "2922")
+                )
+                .await,
                 304
             );
-            assert_eq!(status(read(), "if-unmodified-since", date).await, 412);
-            assert_eq!(status(read(), "if-unmodified-since", "no date").await, 200);
+            assert_eq!(
+                status_with_header(read_request(), "if-unmodified-since", date).await,
+                412
+            );
+            assert_eq!(
+                status_with_header(read_request(), "if-unmodified-since", "no date").await,
+                200
+            );
             let rfc850_date = "Tuesday, 09-Aug-22 01:01:01 GMT";
             assert_eq!(
-                status(read(), "if-unmodified-since", rfc850_date).await,
+                status_with_header(read_request(), "if-unmodified-since", rfc850_date).await,
                 412
             );
             // The other headers still apply.
             assert_eq!(
-                status(
-                    read().header("range", "bytes=0-1"),
+                status_with_header(
+                    read_request().header("range", "bytes=0-1"),
                     "if-modified-since",
                     date
                 )
@@ -118,16 +133,26 @@ async fn conditions_accept_all_date_formats() {
             );
         }
         assert_eq!(
-            status(copy(), "x-amz-copy-source-if-unmodified-since", date).await,
+            status_with_header(
+                copy_request(),
+                "x-amz-copy-source-if-unmodified-since",
+                date
+            )
+            .await,
             412
         );
         assert_eq!(
-            status(copy(), "x-amz-copy-source-if-modified-since", date).await,
+            status_with_header(copy_request(), "x-amz-copy-source-if-modified-since", date).await,
             200
         );
     }
     assert_eq!(
-        status(copy(), "x-amz-copy-source-if-unmodified-since", "no date").await,
+        status_with_header(
+            copy_request(),
+            "x-amz-copy-source-if-unmodified-since",
+            "no date"
+        )
+        .await,
         400
     );
     server.stop().await;
@@ -147,10 +172,10 @@ async fn response_expires_accepts_all_date_formats() {
             .replace(',', "%2C")
             .replace(':', "%3A");
         for method in ["GET", "HEAD"] {
-            let call =
+            let request =
                 TestRequest::new(method, &format!("/photos/k?response-expires={date}"), ALICE);
             assert_eq!(
-                send_ok(&server, call).await.headers["expires"],
+                send_ok(&server, request).await.headers["expires"],
                 "Tue, 09 Aug 2022 01:01:01 GMT"
             );
         }
@@ -167,19 +192,19 @@ async fn normalized_copy_respects_concurrency_limit() {
     )
     .await;
     let (model, address) = (server.model.clone(), server.address);
-    let copy = |destination: &str| {
+    let copy_request = |destination: &str| {
         TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", "/photos/k")
     };
     let mut copies = JoinSet::new();
     // These copies take all the permits.
     for destination in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
         model.hang_next_write.store(true, Relaxed);
-        let copy = copy(destination);
+        let copy = copy_request(destination);
         copies.spawn(async move { copy.send(address).await });
         eventually("a copy hangs", || !model.hang_next_write.load(Relaxed)).await;
     }
     let normalized_copy =
-        copy("/photos/odd").header("x-amz-copy-source-if-modified-since", DATES[0]);
+        copy_request("/photos/odd").header("x-amz-copy-source-if-modified-since", DATES[0]);
     copies.spawn(async move { normalized_copy.send(address).await });
     // A copy that bypassed the limit would finish before these requests do.
     for _ in 0..30 {
@@ -193,32 +218,38 @@ async fn normalized_copy_respects_concurrency_limit() {
 #[tokio::test]
 async fn date_normalization_does_not_bypass_signature() {
     let server = server_with_bucket().await;
-    let put = |user| {
+    let put_request = |user| {
         TestRequest::new("PUT", "/photos/k", user)
             .header("expires", DATES[0])
             .body("hello")
     };
-    let code = async |call: TestRequest| call.send(server.address).await.code();
-    assert_eq!(code(put((ALICE.0, "wrong"))).await, "SignatureDoesNotMatch");
-    assert_eq!(code(put(BOB)).await, "AccessDenied");
+    let error_code = async |request: TestRequest| request.send(server.address).await.code();
     assert_eq!(
-        code(put(ALICE).unsigned("x-amz-meta-a", "b")).await,
+        error_code(put_request((ALICE.0, "wrong"))).await,
+        "SignatureDoesNotMatch"
+    );
+    assert_eq!(error_code(put_request(BOB)).await, "AccessDenied");
+    assert_eq!(
+        error_code(put_request(ALICE).unsigned_header("x-amz-meta-a", "b")).await,
         "AccessDenied"
     );
-    let mut tampered = put(ALICE).request(server.address);
-    tampered
+    let mut tampered_request = put_request(ALICE).build(server.address);
+    tampered_request
         .headers_mut()
         .insert("expires", DATES[1].parse().unwrap());
     assert_eq!(
-        send(server.address, tampered).await.code(),
+        send(server.address, tampered_request).await.code(),
         "SignatureDoesNotMatch"
     );
-    let mut unsigned = put(ALICE).request(server.address);
-    unsigned.headers_mut().remove("authorization");
-    assert_eq!(send(server.address, unsigned).await.code(), "AccessDenied");
+    let mut unsigned_request = put_request(ALICE).build(server.address);
+    unsigned_request.headers_mut().remove("authorization");
+    assert_eq!(
+        send(server.address, unsigned_request).await.code(),
+        "AccessDenied"
+    );
     let digest = hex::encode(digest::digest(&SHA256, b"other"));
     assert_eq!(
-        code(put(ALICE).payload(&digest)).await,
+        error_code(put_request(ALICE).payload_hash(&digest)).await,
         "XAmzContentSHA256Mismatch"
     );
     assert_eq!(server.model.counts(), (0, 0));
@@ -229,9 +260,12 @@ async fn date_normalization_does_not_bypass_signature() {
 async fn keys_to_delete_may_use_character_references() {
     let server = server_with_bucket().await;
     let delete_xml = "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
-    let delete = |signed: &str| {
-        let call = TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml.to_owned());
-        call.payload(&hex::encode(digest::digest(&SHA256, signed.as_bytes())))
+    let delete_request = |signed_body: &str| {
+        let request = TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml.to_owned());
+        request.payload_hash(&hex::encode(digest::digest(
+            &SHA256,
+            signed_body.as_bytes(),
+        )))
     };
     for key in ["a%F0%9F%98%80%26.png", "b"] {
         send_ok(
@@ -240,13 +274,13 @@ async fn keys_to_delete_may_use_character_references() {
         )
         .await;
     }
-    let rejected = delete("other").send(server.address).await;
+    let error_response = delete_request("other").send(server.address).await;
     assert_eq!(
-        (rejected.status, rejected.code()),
+        (error_response.status, error_response.code()),
         (StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch".into())
     );
     assert_eq!(server.model.counts(), (2, 0));
-    let response_text = send_ok(&server, delete(delete_xml)).await.text();
+    let response_text = send_ok(&server, delete_request(delete_xml)).await.text();
     assert!(
         response_text.contains("<Key>a😀&amp;.png</Key>") && !response_text.contains("<Error>"),
         "{response_text}"
@@ -289,15 +323,19 @@ async fn multipart_upload_accepts_multipart_content_type() {
         TestRequest::new("POST", "/photos/k?uploads", ALICE).header("content-type", content_type)
     };
     send_ok(&server, create_upload("multipart/related; boundary=x")).await;
-    for form in [
+    for content_type in [
         "multipart/form-data; boundary=x",
         "multipart/form-data+xml; boundary=x",
     ] {
-        let rejected = create_upload(form)
+        let error_response = create_upload(content_type)
             .header("content-length", "0")
             .send(server.address)
             .await;
-        assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{form}");
+        assert_eq!(
+            error_response.status,
+            StatusCode::BAD_REQUEST,
+            "{content_type}"
+        );
     }
     assert_eq!(server.model.counts(), (0, 1));
     server.stop().await;

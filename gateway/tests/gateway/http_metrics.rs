@@ -16,18 +16,18 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn server(config: HttpConfig) -> ModelServer {
+async fn start_server(config: HttpConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     ModelServer::with_model(model, config).await
 }
 
-async fn status(call: TestRequest, address: SocketAddr) -> u16 {
-    call.send(address).await.status.as_u16()
+async fn send_for_status(request: TestRequest, address: SocketAddr) -> u16 {
+    request.send(address).await.status.as_u16()
 }
 
-fn put(path: &str, body: &str) -> TestRequest {
+fn put_request(path: &str, body: &str) -> TestRequest {
     let body = body.to_owned();
     TestRequest::new("PUT", path, ALICE)
         .header("content-length", &body.len().to_string())
@@ -36,43 +36,51 @@ fn put(path: &str, body: &str) -> TestRequest {
 
 /// Returns the number of requests with this operation and status class.
 fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64 {
-    let matching = metrics
+    let matching_latencies = metrics
         .requests
         .iter()
         .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status));
-    matching.map(|latency| latency.times.count()).sum()
+    matching_latencies
+        .map(|latency| latency.times.count())
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_is_counted_once_by_operation_and_status() {
     let requests = Arc::<RequestCounters>::default();
     requests.set_bucket_limit(10);
-    let model_server = server(HttpConfig {
-        requests: requests.clone(),
+    let model_server = start_server(HttpConfig {
+        request_counters: requests.clone(),
         ..HttpConfig::default()
     })
     .await;
     let address = model_server.address;
-    assert_eq!(status(put("/photos", ""), address).await, 200);
-    assert_eq!(status(put("/photos/a%20b", "hello"), address).await, 200);
     assert_eq!(
-        status(TestRequest::new("GET", "/photos/a%20b", ALICE), address).await,
+        send_for_status(put_request("/photos", ""), address).await,
         200
     );
     assert_eq!(
-        status(TestRequest::new("GET", "/photos/a%20b", BOB), address).await,
+        send_for_status(put_request("/photos/a%20b", "hello"), address).await,
+        200
+    );
+    assert_eq!(
+        send_for_status(TestRequest::new("GET", "/photos/a%20b", ALICE), address).await,
+        200
+    );
+    assert_eq!(
+        send_for_status(TestRequest::new("GET", "/photos/a%20b", BOB), address).await,
         403
     );
     assert_eq!(
-        status(TestRequest::new("GET", "/photos/none", ALICE), address).await,
+        send_for_status(TestRequest::new("GET", "/photos/none", ALICE), address).await,
         404
     );
     assert_eq!(
-        status(TestRequest::new("HEAD", "/photos/none", ALICE), address).await,
+        send_for_status(TestRequest::new("HEAD", "/photos/none", ALICE), address).await,
         404
     );
     assert_eq!(
-        status(
+        send_for_status(
             TestRequest::new("GET", "/photos?list-type=2", ALICE),
             address
         )
@@ -80,15 +88,15 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         200
     );
     assert_eq!(
-        status(TestRequest::new("GET", "/nobodys/key", ALICE), address).await,
+        send_for_status(TestRequest::new("GET", "/nobodys/key", ALICE), address).await,
         404
     );
     assert_eq!(
-        status(TestRequest::new("GET", "/", ALICE), address).await,
+        send_for_status(TestRequest::new("GET", "/", ALICE), address).await,
         200
     );
     assert_eq!(
-        status(TestRequest::new("GET", "/-/health", ALICE), address).await,
+        send_for_status(TestRequest::new("GET", "/-/health", ALICE), address).await,
         200
     );
     model_server.stop().await;
@@ -144,14 +152,14 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         metrics
             .slowest
             .iter()
-            .any(|slow| slow.path == "/photos/a%20b" && slow.id.len() == 16)
+            .any(|slow_request| slow_request.path == "/photos/a%20b" && slow_request.id.len() == 16)
     );
 }
 
 /// Starts a mock collector that forwards each request to a channel.
 async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, (sender, bodies)) = (
+    let (url, (sender, export_requests)) = (
         format!("http://{}", listener.local_addr().unwrap()),
         mpsc::unbounded_channel(),
     );
@@ -184,46 +192,55 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
             let _ = sender.send(text);
         }
     });
-    (url, bodies)
+    (url, export_requests)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_requests_with_sampled_traceparent_are_traced() {
-    let (endpoint, mut bodies) = start_mock_collector().await;
+    let (endpoint, mut export_requests) = start_mock_collector().await;
     let tracer = Tracer::open(TracingConfig {
         endpoint,
-        sample: 0.0,
-        gateway: "gateway-1".into(),
+        sample_rate: 0.0,
+        gateway_name: "gateway-1".into(),
     })
     .unwrap();
-    let model_server = server(HttpConfig {
+    let model_server = start_server(HttpConfig {
         tracer: tracer.clone(),
         ..HttpConfig::default()
     })
     .await;
-    let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+    let trace_id = "4bf92f3577b34da6a3ce929d0e0e4736";
     assert_eq!(
-        status(put("/untraced", ""), model_server.address).await,
+        send_for_status(put_request("/untraced", ""), model_server.address).await,
         200
     );
-    let traced =
-        put("/photos", "").unsigned("traceparent", &format!("00-{trace}-00f067aa0ba902b7-01"));
-    assert_eq!(status(traced, model_server.address).await, 200);
-    let exported = timeout(TIMEOUT, bodies.recv()).await.unwrap().unwrap();
+    let traced_request = put_request("/photos", "")
+        .unsigned_header("traceparent", &format!("00-{trace_id}-00f067aa0ba902b7-01"));
+    assert_eq!(
+        send_for_status(traced_request, model_server.address).await,
+        200
+    );
+    let export_request = timeout(TIMEOUT, export_requests.recv())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(
-        exported.starts_with("POST /v1/traces HTTP/1.1"),
-        "{exported}"
+        export_request.starts_with("POST /v1/traces HTTP/1.1"),
+        "{export_request}"
     );
     for expected in [
-        trace,
+        trace_id,
         "\"parentSpanId\":\"00f067aa0ba902b7\"",
         "\"name\":\"CreateBucket\"",
         "/photos",
         "gateway-1",
     ] {
-        assert!(exported.contains(expected), "{expected}: {exported}");
+        assert!(
+            export_request.contains(expected),
+            "{expected}: {export_request}"
+        );
     }
-    assert!(!exported.contains("untraced"));
+    assert!(!export_request.contains("untraced"));
     model_server.stop().await;
     assert_eq!(tracer.metrics()[1], ("trace_spans_dropped".to_owned(), 0));
 }

@@ -6,7 +6,7 @@ use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
-use crate::support::rdma_front::RdmaFront;
+use crate::support::rdma_front::RdmaTestServer;
 use crate::support::{ModelServer, scripts};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tenfour_access::policy::PrincipalIds;
 use tenfour_client::native::{Error, GetOptions, PutOptions};
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{ClusterCommand, User};
-use tenfour_ops::requester::{POLICY, StoredPolicy};
+use tenfour_ops::requester::{POLICY_DOCUMENT, StoredPolicy};
 use tenfour_ops::{Backend as _, policy_check};
 use tenfour_rdma::Provider;
 use tenfour_s3::HttpConfig;
@@ -33,7 +33,7 @@ async fn set_deny_policy(
     let resource = format!("arn:aws:s3:::{bucket}/*");
     let statement = json!({"Effect": "Deny", "Principal": principal, "Action": action, "Resource": resource, "Condition": condition});
     let documents = [(
-        POLICY.to_owned(),
+        POLICY_DOCUMENT.to_owned(),
         json!({"Statement": statement}).to_string(),
     )]
     .into();
@@ -55,7 +55,7 @@ fn is_denied<T>(result: &Result<T, Error>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_are_enforced_as_amazon_documents() {
+async fn policy_enforcement_matches_aws_documentation() {
     if !scripts::python_has_modules("awscli, boto3, rsa") {
         return;
     }
@@ -68,7 +68,7 @@ async fn policies_are_enforced_as_amazon_documents() {
             enabled: true,
             root: false,
         };
-        cluster.command(ClusterCommand::PutUser { user }).await;
+        cluster.run_command(ClusterCommand::PutUser { user }).await;
     }
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
@@ -83,11 +83,11 @@ async fn policies_are_enforced_as_amazon_documents() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rdma_requests_have_an_address_and_a_region() {
-    let model = native_front::model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let model = native_front::model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     for provider in PROVIDERS {
         let client = listener.client(provider, ALICE).await;
-        for (condition, expected) in [
+        for (condition, expects_denial) in [
             (json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), true),
             (
                 json!({"NotIpAddress": {"aws:SourceIp": "127.0.0.0/8"}}),
@@ -108,7 +108,7 @@ async fn rdma_requests_have_an_address_and_a_region() {
             .await;
             assert_eq!(
                 is_denied(&native_front::store(&client, "k", b"x").await),
-                expected,
+                expects_denial,
                 "{condition}"
             );
         }
@@ -118,16 +118,16 @@ async fn rdma_requests_have_an_address_and_a_region() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rdma_and_http_need_same_permissions() {
-    let model = native_front::model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let model = native_front::model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     let client = listener.client(Provider::Shm, ALICE).await;
     let body = client.buffer(1).await.unwrap().freeze();
-    let tagged = PutOptions {
+    let tagged_options = PutOptions {
         headers: Headers(vec![("x-amz-tagging".into(), "a=b".into())]),
         ..PutOptions::default()
     };
     client
-        .put_object("photos", "k", &body, &tagged)
+        .put_object("photos", "k", &body, &tagged_options)
         .await
         .unwrap();
     let head = async || {
@@ -150,16 +150,16 @@ async fn rdma_and_http_need_same_permissions() {
     assert_eq!(head().await.headers.get("x-amz-tagging-count"), None);
 
     set_deny_policy(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
-    let unchanged = Precondition::Match(vec![object.etag]);
+    let if_match = Precondition::Match(vec![object.etag]);
     let options = PutOptions {
-        precondition: unchanged.clone(),
+        precondition: if_match.clone(),
         ..PutOptions::default()
     };
     assert!(is_denied(
         &client.put_object("photos", "k", &body, &options).await
     ));
     assert!(is_denied(
-        &client.delete_object("photos", "k", &unchanged).await
+        &client.delete_object("photos", "k", &if_match).await
     ));
     set_deny_policy(
         &model,
@@ -175,7 +175,7 @@ async fn rdma_and_http_need_same_permissions() {
             .await
     ));
     client
-        .delete_object("photos", "k", &unchanged)
+        .delete_object("photos", "k", &if_match)
         .await
         .unwrap();
     drop(client);
@@ -189,9 +189,9 @@ async fn target_bucket_deny_stops_log_delivery() {
             .header("content-length", &body.len().to_string())
             .body(body.to_owned())
     };
-    let status = "<BucketLoggingStatus><LoggingEnabled><TargetBucket>logs</TargetBucket><TargetPrefix>p/</TargetPrefix>\
+    let logging_xml = "<BucketLoggingStatus><LoggingEnabled><TargetBucket>logs</TargetBucket><TargetPrefix>p/</TargetPrefix>\
                   </LoggingEnabled></BucketLoggingStatus>";
-    for (condition, objects) in [
+    for (condition, expected_log_objects) in [
         (
             json!({"ArnLike": {"aws:SourceArn": "arn:aws:s3:::photos"}}),
             0,
@@ -199,14 +199,14 @@ async fn target_bucket_deny_stops_log_delivery() {
         (json!({"Bool": {"aws:SecureTransport": "false"}}), 1),
         (json!({"Bool": {"aws:PrincipalIsAWSService": "false"}}), 1),
     ] {
-        let model = native_front::model().await;
+        let model = native_front::model_with_bucket().await;
         let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
-        for call in [
+        for request in [
             put("/logs", ""),
-            put("/photos?logging", status),
+            put("/photos?logging", logging_xml),
             TestRequest::new("GET", "/photos", ALICE),
         ] {
-            assert!(call.send(server.address).await.status.is_success());
+            assert!(request.send(server.address).await.status.is_success());
         }
         set_deny_policy(
             &model,
@@ -218,23 +218,23 @@ async fn target_bucket_deny_stops_log_delivery() {
         .await;
         // A gateway delivers its logs when it stops.
         server.stop().await;
-        assert_eq!(model.counts().0, objects, "{condition}");
+        assert_eq!(model.counts().0, expected_log_objects, "{condition}");
     }
 }
 
 #[tokio::test]
-async fn stored_policies_with_dead_statements_load_and_are_listed() {
-    let model = native_front::model().await;
-    let alice = json!({"AWS": "arn:aws:iam::000000000000:user/ALICE"});
+async fn stored_policies_with_never_matching_statements_load_and_are_reported() {
+    let model = native_front::model_with_bucket().await;
+    let alice_principal = json!({"AWS": "arn:aws:iam::000000000000:user/ALICE"});
     for (principal, condition, expected) in [
-        (alice.clone(), json!({}), None),
+        (alice_principal.clone(), json!({}), None),
         (
             json!({"AWS": "arn:aws:iam::000000000000:user/alice"}),
             json!({}),
             Some("user/ALICE"),
         ),
         (
-            alice,
+            alice_principal,
             json!({"Bool": {"aws:SecureTransprot": "false"}}),
             Some("aws:securetransprot"),
         ),
@@ -256,8 +256,8 @@ async fn stored_policies_with_dead_statements_load_and_are_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unbound_deny_blocks_user_rename() {
-    let model = native_front::model().await;
+async fn deny_that_names_user_only_by_arn_blocks_rename() {
+    let model = native_front::model_with_bucket().await;
     model.add_user("ROOT", "root-secret-key", true);
     set_deny_policy(
         &model,
@@ -269,10 +269,10 @@ async fn unbound_deny_blocks_user_rename() {
     .await;
     let server = ModelServer::with_model(model, HttpConfig::default()).await;
     let form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
-    let call = TestRequest::new("POST", "/", ("ROOT", "root-secret-key"))
+    let request = TestRequest::new("POST", "/", ("ROOT", "root-secret-key"))
         .body(form)
         .service("iam");
-    let response = call
+    let response = request
         .header("content-type", "application/x-www-form-urlencoded")
         .send(server.address)
         .await;
@@ -290,9 +290,12 @@ fn principal_ids_are_stored_since_level_4() {
     let policy = StoredPolicy { text: "{ }", ids };
     assert_eq!(policy.to_document(Level(3)), "{ }");
     let settings = BucketSettings {
-        documents: [(POLICY.to_owned(), policy.to_document(Level(4)))].into(),
+        documents: [(POLICY_DOCUMENT.to_owned(), policy.to_document(Level(4)))].into(),
         ..BucketSettings::default()
     };
-    let stored = StoredPolicy::from_settings(&settings).unwrap();
-    assert_eq!((stored.text, stored.ids), (policy.text, policy.ids));
+    let stored_policy = StoredPolicy::from_settings(&settings).unwrap();
+    assert_eq!(
+        (stored_policy.text, stored_policy.ids),
+        (policy.text, policy.ids)
+    );
 }

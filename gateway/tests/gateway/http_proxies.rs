@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
-use tenfour_ops::requester::POLICY;
+use tenfour_ops::requester::POLICY_DOCUMENT;
 use tenfour_s3::{HttpConfig, Proxies};
 
 /// Denies reads unless they use TLS and come from 203.0.113.0/24.
@@ -19,14 +19,14 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
 /// source addresses.
 async fn get_via_proxies(
     proxies: Proxies,
-    forwarded: &[&[(&str, &str)]],
+    forwarding_headers: &[&[(&str, &str)]],
 ) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
     let target = AuditTarget::File(FileTarget {
         path: path.clone(),
         rotate_bytes: 0,
-        keep: 1,
+        max_rotated_files: 1,
     });
     let audit = AuditLog::open(AuditConfig {
         target,
@@ -49,7 +49,7 @@ async fn get_via_proxies(
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     }
     server.model.update_config(|config| {
-        let documents = [(POLICY.to_owned(), RESTRICTIVE_POLICY.to_owned())].into();
+        let documents = [(POLICY_DOCUMENT.to_owned(), RESTRICTIVE_POLICY.to_owned())].into();
         let settings = Arc::new(BucketSettings {
             documents,
             ..BucketSettings::default()
@@ -61,21 +61,21 @@ async fn get_via_proxies(
             .collect();
     });
     let mut statuses = Vec::new();
-    for headers in forwarded {
-        let call = TestRequest::new("GET", "/photos/a", ALICE);
-        let call = headers
-            .iter()
-            .fold(call, |call, (name, value)| call.header(name, value));
-        statuses.push(call.send(server.address).await.status);
+    for headers in forwarding_headers {
+        let request = TestRequest::new("GET", "/photos/a", ALICE);
+        let request = headers.iter().fold(request, |request, (name, value)| {
+            request.header(name, value)
+        });
+        statuses.push(request.send(server.address).await.status);
     }
     server.stop().await;
     audit.close().await;
-    let text = std::fs::read_to_string(&path).unwrap();
-    let source = |line: &str| {
+    let log = std::fs::read_to_string(&path).unwrap();
+    let source_address = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
         line["source"].as_str().unwrap_or("nobody").to_owned()
     };
-    (statuses, text.lines().skip(2).map(source).collect())
+    (statuses, log.lines().skip(2).map(source_address).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,14 +84,14 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         ("x-forwarded-for", "203.0.113.9"),
         ("x-forwarded-for", "192.0.2.1"),
     );
-    let forwarded: [&[_]; 4] = [
+    let forwarding_headers: [&[_]; 4] = [
         &[allowed_client],
         &[denied_client],
         &[],
         &[allowed_client, ("x-forwarded-proto", "http")],
     ];
-    let trusted = Proxies::new(&["127.0.0.0/8"], true).unwrap();
-    let (statuses, sources) = get_via_proxies(trusted, &forwarded).await;
+    let trusted_proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
+    let (statuses, sources) = get_via_proxies(trusted_proxies, &forwarding_headers).await;
     assert_eq!(statuses, [200_u16, 403, 403, 403]);
     assert_eq!(
         sources,
@@ -101,7 +101,7 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
     // apply.
     let (statuses, sources) = get_via_proxies(
         Proxies::new(&["127.0.0.1"], false).unwrap(),
-        &forwarded[..1],
+        &forwarding_headers[..1],
     )
     .await;
     assert_eq!(

@@ -38,10 +38,14 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         ),
     ];
     for (name, quota) in limits {
-        let created = TestRequest::new("PUT", &format!("/{name}"), ROOT)
+        let create_response = TestRequest::new("PUT", &format!("/{name}"), ROOT)
             .send(address)
             .await;
-        assert!(created.status.is_success(), "{}", created.text());
+        assert!(
+            create_response.status.is_success(),
+            "{}",
+            create_response.text()
+        );
         let config = gateway.metadata().refresh_config().await.unwrap();
         let bucket: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
         let wait_for_usage = async || {
@@ -58,7 +62,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             text: Some(quota.to_string()),
         };
         cluster
-            .command(ClusterCommand::ChangeBucket { bucket, change })
+            .run_command(ClusterCommand::ChangeBucket { bucket, change })
             .await;
     }
     scripts::run(

@@ -2,7 +2,7 @@
 //! process.
 
 use crate::support::client::send;
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
 use bytes::Bytes;
 use http_body_util::Full;
@@ -59,7 +59,7 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
 async fn readiness_reflects_ability_to_serve_with_reason() {
     let mut cluster = Cluster::start(2, 1).await;
     let gateway = cluster.gateway().await;
-    let server = open_http(gateway.clone(), loopback_config()).await.unwrap();
+    let server = bind_http(gateway.clone(), loopback_config()).await.unwrap();
     let address = server.local_addr();
     let server_task = tokio::spawn(server.run(std::future::pending()));
     wait_for_readiness(address, None).await;

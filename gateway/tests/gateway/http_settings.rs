@@ -13,8 +13,8 @@ use tenfour_ops::now_ms;
 const ROOT: (&str, &str) = ("root", "secret");
 const HOUR_MS: u64 = 3_600_000;
 
-async fn send_ok(call: TestRequest, address: SocketAddr) -> TestResponse {
-    let response = call.send(address).await;
+async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
+    let response = request.send(address).await;
     assert!(
         response.status.is_success(),
         "{} {}",
@@ -36,7 +36,7 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     )
     .await;
     cluster
-        .command(ClusterCommand::SetTime { now_ms: now_ms() })
+        .run_command(ClusterCommand::SetTime { now_ms: now_ms() })
         .await;
     run_boto3_script(address).await;
 
@@ -46,32 +46,39 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
         .header("x-amz-object-lock-retain-until-date", &iso_date(until_ms))
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==")
         .body("hello");
-    let stored = send_ok(put, address).await;
-    let version = format!(
+    let put_response = send_ok(put, address).await;
+    let version_path = format!(
         "/locked/k?versionId={}",
-        stored.headers["x-amz-version-id"].to_str().unwrap()
+        put_response.headers["x-amz-version-id"].to_str().unwrap()
     );
     let delete = async || {
-        TestRequest::new("DELETE", &version, ROOT)
+        TestRequest::new("DELETE", &version_path, ROOT)
             .send(address)
             .await
     };
     for time_ms in [None, Some(until_ms - 1)] {
         if let Some(now_ms) = time_ms {
-            cluster.command(ClusterCommand::SetTime { now_ms }).await;
+            cluster
+                .run_command(ClusterCommand::SetTime { now_ms })
+                .await;
         }
-        let rejected = delete().await;
+        let error_response = delete().await;
         assert_eq!(
-            (rejected.status, rejected.code().as_str()),
+            (error_response.status, error_response.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied")
         );
     }
 
     cluster
-        .command(ClusterCommand::SetTime { now_ms: until_ms })
+        .run_command(ClusterCommand::SetTime { now_ms: until_ms })
         .await;
-    let deleted = delete().await;
-    assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text());
+    let delete_response = delete().await;
+    assert_eq!(
+        delete_response.status,
+        StatusCode::NO_CONTENT,
+        "{}",
+        delete_response.text()
+    );
     server_task.abort();
     gateway.shutdown().await;
 }

@@ -21,42 +21,57 @@ async fn server_with_bucket(config: HttpConfig) -> ModelServer {
     model.add_user(BOB.0, BOB.1, false);
     let region = config.region.clone();
     let server = ModelServer::with_model(model, config).await;
-    let created = TestRequest::new("PUT", "/photos", ALICE)
+    let create_response = TestRequest::new("PUT", "/photos", ALICE)
         .region(&region)
         .send(server.address)
         .await;
-    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
     server
 }
 
 #[tokio::test]
 async fn date_header_is_accepted() {
     let server = server_with_bucket(HttpConfig::default()).await;
-    let put = TestRequest::new("PUT", "/photos/k", ALICE)
+    let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .date_header("date")
         .body("x")
         .send(server.address)
         .await;
-    assert_eq!(put.status, StatusCode::OK, "{}", put.text());
-    let get = TestRequest::new("GET", "/photos/k", ALICE).date_header("date");
-    assert_eq!(get.send(server.address).await.text(), "x");
+    assert_eq!(
+        put_response.status,
+        StatusCode::OK,
+        "{}",
+        put_response.text()
+    );
+    let get_request = TestRequest::new("GET", "/photos/k", ALICE).date_header("date");
+    assert_eq!(get_request.send(server.address).await.text(), "x");
     // A changed date invalidates the signature, and a missing date is rejected.
-    let mut tampered = get.request(server.address);
-    let later = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
-    let later = OffsetDateTime::from_unix_timestamp(later)
+    let mut tampered_request = get_request.build(server.address);
+    let future_time = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
+    let future_time = OffsetDateTime::from_unix_timestamp(future_time)
         .unwrap()
         .format(&Rfc3339)
         .unwrap();
-    tampered
+    tampered_request
         .headers_mut()
-        .insert("date", later.replace(['-', ':'], "").parse().unwrap());
+        .insert("date", future_time.replace(['-', ':'], "").parse().unwrap());
     assert_eq!(
-        send(server.address, tampered).await.code(),
+        send(server.address, tampered_request).await.code(),
         "SignatureDoesNotMatch"
     );
-    let mut undated = get.request(server.address);
-    undated.headers_mut().remove("date");
-    assert!(send(server.address, undated).await.status.is_client_error());
+    let mut undated_request = get_request.build(server.address);
+    undated_request.headers_mut().remove("date");
+    assert!(
+        send(server.address, undated_request)
+            .await
+            .status
+            .is_client_error()
+    );
     server.stop().await;
 }
 
@@ -74,34 +89,38 @@ async fn wrong_region_error_names_the_right_region() {
         ("HEAD", "/photos"),
     ] {
         let body = if method == "PUT" { "x" } else { "" };
-        let rejected = TestRequest::new(method, path, ALICE)
+        let error_response = TestRequest::new(method, path, ALICE)
             .body(body)
             .send(server.address)
             .await;
-        assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{method} {path}");
         assert_eq!(
-            rejected.headers["x-amz-bucket-region"], "eu-test-1",
+            error_response.status,
+            StatusCode::BAD_REQUEST,
+            "{method} {path}"
+        );
+        assert_eq!(
+            error_response.headers["x-amz-bucket-region"], "eu-test-1",
             "{method} {path}"
         );
         if method != "HEAD" {
-            assert_eq!(rejected.code(), "AuthorizationHeaderMalformed");
+            assert_eq!(error_response.code(), "AuthorizationHeaderMalformed");
             assert!(
-                rejected.text().contains("<Region>eu-test-1</Region>"),
+                error_response.text().contains("<Region>eu-test-1</Region>"),
                 "{}",
-                rejected.text()
+                error_response.text()
             );
         }
     }
-    let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request\
+    let presigned_url = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=20261122T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
-    let request = Request::get(presigned)
+    let request = Request::get(presigned_url)
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    let rejected = send(server.address, request).await.text();
+    let error_response = send(server.address, request).await.text();
     assert!(
-        rejected.contains("<Region>eu-test-1</Region>"),
-        "{rejected}"
+        error_response.contains("<Region>eu-test-1</Region>"),
+        "{error_response}"
     );
     server.stop().await;
 }
@@ -114,9 +133,9 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
             .send(server.address)
             .await
     };
-    let created = recreate(ALICE).await;
+    let create_response = recreate(ALICE).await;
     assert_eq!(
-        (created.status, &created.headers["location"]),
+        (create_response.status, &create_response.headers["location"]),
         (StatusCode::OK, &"/photos".parse().unwrap())
     );
     assert_eq!(recreate(BOB).await.code(), "BucketAlreadyExists");
@@ -139,11 +158,11 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
         ..HttpConfig::default()
     })
     .await;
-    let rejected = TestRequest::new("PUT", "/photos", ALICE)
+    let error_response = TestRequest::new("PUT", "/photos", ALICE)
         .region("eu-test-1")
         .send(server.address)
         .await;
-    assert_eq!(rejected.code(), "BucketAlreadyOwnedByYou");
+    assert_eq!(error_response.code(), "BucketAlreadyOwnedByYou");
     server.stop().await;
 }
 
@@ -167,13 +186,13 @@ fn form_v2(
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, user.1.as_bytes());
     let mac = hmac::sign(&secret, policy.as_bytes());
     let signature = STANDARD.encode(mac);
-    let signed = [
+    let signature_fields = [
         ("AWSAccessKeyId", user.0),
         ("policy", &policy),
         ("signature", &signature),
     ];
     let mut body = String::new();
-    for (name, value) in fields.iter().chain(&signed) {
+    for (name, value) in fields.iter().chain(&signature_fields) {
         body +=
             &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
@@ -188,27 +207,27 @@ fn form_v2(
 #[tokio::test]
 async fn forms_accept_sigv2() {
     let server = server_with_bucket(HttpConfig::default()).await;
-    let later = OffsetDateTime::now_utc() + Duration::HOUR;
-    let code = async |user, expiration| {
+    let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
+    let error_code = async |user, expiration| {
         send(server.address, form_v2(user, expiration, &[]))
             .await
             .code()
     };
     assert_eq!(
-        code((ALICE.0, "wrong"), later).await,
+        error_code((ALICE.0, "wrong"), future_time).await,
         "SignatureDoesNotMatch"
     );
     assert_eq!(
-        code(("NOBODY", "secret"), later).await,
+        error_code(("NOBODY", "secret"), future_time).await,
         "InvalidAccessKeyId"
     );
-    assert_eq!(code(BOB, later).await, "AccessDenied");
+    assert_eq!(error_code(BOB, future_time).await, "AccessDenied");
     assert_eq!(
-        code(ALICE, later - Duration::HOUR * 2).await,
+        error_code(ALICE, future_time - Duration::HOUR * 2).await,
         "AccessDenied"
     );
     assert_eq!(server.model.counts(), (0, 0));
-    assert_eq!(code(ALICE, later).await, "");
+    assert_eq!(error_code(ALICE, future_time).await, "");
     assert_eq!(server.model.counts(), (1, 0));
     server.stop().await;
     let server = server_with_bucket(HttpConfig {
@@ -217,7 +236,7 @@ async fn forms_accept_sigv2() {
     })
     .await;
     assert_eq!(
-        send(server.address, form_v2(ALICE, later, &[]))
+        send(server.address, form_v2(ALICE, future_time, &[]))
             .await
             .code(),
         "AccessDenied"
@@ -229,35 +248,35 @@ async fn forms_accept_sigv2() {
 #[tokio::test]
 async fn form_violating_its_policy_is_denied() {
     let server = server_with_bucket(HttpConfig::default()).await;
-    let later = OffsetDateTime::now_utc() + Duration::HOUR;
-    let (parts, body) = form_v2(ALICE, later, &[]).into_parts();
+    let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
+    let (parts, body) = form_v2(ALICE, future_time, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let tampered_body = String::from_utf8(body.to_vec())
         .unwrap()
         .replace("a b/ä", "other");
-    let rejected = send(
+    let error_response = send(
         server.address,
         Request::from_parts(parts, Full::new(tampered_body.into())),
     )
     .await;
     assert_eq!(
-        (rejected.status, rejected.code().as_str()),
+        (error_response.status, error_response.code().as_str()),
         (StatusCode::FORBIDDEN, "AccessDenied")
     );
-    let text = rejected.text();
+    let text = error_response.text();
     assert!(
         text.contains("Invalid according to Policy: Policy Condition failed: "),
         "{text}"
     );
-    let expired = send(
+    let expired_error = send(
         server.address,
-        form_v2(ALICE, later - Duration::HOUR * 2, &[]),
+        form_v2(ALICE, future_time - Duration::HOUR * 2, &[]),
     )
     .await
     .text();
     assert!(
-        expired.contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
-        "{expired}"
+        expired_error.contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
+        "{expired_error}"
     );
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;
@@ -266,13 +285,13 @@ async fn form_violating_its_policy_is_denied() {
 #[tokio::test]
 async fn form_response_has_object_location() {
     let server = server_with_bucket(HttpConfig::default()).await;
-    let later = OffsetDateTime::now_utc() + Duration::HOUR;
+    let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
     let location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
     let etag = "\"5d41402abc4b2a76b9719d911017c592\"";
     for (status, expected) in [("200", 200), ("201", 201), ("", 204)] {
         let field = [("success_action_status", status)];
         let extra_fields = if status.is_empty() { &[][..] } else { &field };
-        let response = send(server.address, form_v2(ALICE, later, extra_fields)).await;
+        let response = send(server.address, form_v2(ALICE, future_time, extra_fields)).await;
         assert_eq!(response.status.as_u16(), expected, "{}", response.text());
         assert_eq!(
             (&response.headers["location"], &response.headers["etag"]),
@@ -280,18 +299,18 @@ async fn form_response_has_object_location() {
         );
         if expected == 201 {
             let text = response.text();
-            for part in [
+            for xml_fragment in [
                 &format!("<Location>{location}</Location>"),
                 "<Bucket>photos</Bucket>",
                 "<Key>a b/ä</Key>",
                 &format!("<ETag>{}</ETag>", etag.replace('"', "&quot;")),
             ] {
-                assert!(text.contains(part), "{part}: {text}");
+                assert!(text.contains(xml_fragment), "{xml_fragment}: {text}");
             }
         }
     }
     let redirect = [("success_action_redirect", "http://example.com/done")];
-    let response = send(server.address, form_v2(ALICE, later, &redirect)).await;
+    let response = send(server.address, form_v2(ALICE, future_time, &redirect)).await;
     assert_eq!(response.status, StatusCode::SEE_OTHER);
     assert!(
         response.headers["location"]
@@ -335,7 +354,7 @@ async fn benchmark_client_supports_tls() {
         },
     )
     .await;
-    let client = |host: &str, trusted: &std::path::Path| {
+    let client_for = |host: &str, ca_bundle: &std::path::Path| {
         let endpoint = format!("https://{host}:{}", server.address.port());
         S3::with_ca_bundle(
             &endpoint,
@@ -343,17 +362,17 @@ async fn benchmark_client_supports_tls() {
             "photos",
             ALICE.0,
             ALICE.1,
-            Some(trusted),
+            Some(ca_bundle),
         )
     };
-    let trusting_client = client("127.0.0.1", &files.certificate).unwrap();
+    let trusting_client = client_for("127.0.0.1", &files.certificate).unwrap();
     trusting_client.create_bucket().await.unwrap();
     trusting_client
         .put("k", Bytes::from("hello"))
         .await
         .unwrap();
     assert_eq!(trusting_client.get_bytes("k", None).await.unwrap(), "hello");
-    let untrusting_client = client(
+    let untrusting_client = client_for(
         "127.0.0.1",
         &write_certificate(other_dir.path()).certificate,
     )
@@ -366,7 +385,7 @@ async fn benchmark_client_supports_tls() {
             .to_string()
             .contains("certificate")
     );
-    let wrong_host_client = client("localhost", &files.certificate).unwrap();
+    let wrong_host_client = client_for("localhost", &files.certificate).unwrap();
     assert!(
         wrong_host_client
             .create_bucket()
@@ -376,7 +395,7 @@ async fn benchmark_client_supports_tls() {
             .contains("certificate")
     );
     assert!(
-        client("127.0.0.1", &files.key)
+        client_for("127.0.0.1", &files.key)
             .err()
             .unwrap()
             .to_string()

@@ -4,7 +4,7 @@
 use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
-use crate::support::rdma_front::{self, RdmaFront};
+use crate::support::rdma_front::{self, RdmaTestServer};
 use crate::support::scripts;
 use hyper::StatusCode;
 use std::net::SocketAddr;
@@ -23,15 +23,15 @@ use tokio::time::sleep;
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 /// Time within which a revoked session must be disconnected.
-const REVOCATION_DEADLINE: Duration = Duration::from_secs(1);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Lifetime of the credentials that expire during the test.
 const LIFETIME: Duration = Duration::from_secs(6);
 
-fn alice(enabled: bool) -> ClusterCommand {
-    alice_with(ALICE.1, enabled)
+fn put_alice(enabled: bool) -> ClusterCommand {
+    put_alice_with_secret(ALICE.1, enabled)
 }
 
-fn alice_with(secret_key: &str, enabled: bool) -> ClusterCommand {
+fn put_alice_with_secret(secret_key: &str, enabled: bool) -> ClusterCommand {
     let (access_key, secret_key) = (ALICE.0.to_owned(), secret_key.to_owned());
     let user = User {
         access_key,
@@ -44,10 +44,10 @@ fn alice_with(secret_key: &str, enabled: bool) -> ClusterCommand {
 }
 
 /// Replaces the secret from which session credentials are derived.
-async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret: u8) {
+async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret_byte: u8) {
     let document = (
         KEY_DOCUMENT.to_owned(),
-        Some(new_key_document([secret; 32])),
+        Some(new_key_document([secret_byte; 32])),
     );
     let revision = config.identities.revision;
     let change = IdentityChange {
@@ -56,13 +56,13 @@ async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret: u8) {
         ..IdentityChange::default()
     };
     cluster
-        .command(ClusterCommand::ChangeIdentities { change })
+        .run_command(ClusterCommand::ChangeIdentities { change })
         .await;
 }
 
 /// Issues temporary credentials for Alice: access key, secret key and token.
-fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
-    let keys = sessions::keys(config).unwrap();
+fn issue_credentials(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
+    let keys = sessions::session_keyring(config).unwrap();
     let now_s = now_ms() / 1000;
     let session = Session {
         access_key: format!("ASIA{name}"),
@@ -81,7 +81,7 @@ fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, St
 }
 
 fn session_config(
-    listener: &RdmaFront,
+    listener: &RdmaTestServer,
     provider: Provider,
     credentials: &(String, String, String),
 ) -> ClientConfig {
@@ -91,7 +91,7 @@ fn session_config(
     config
 }
 
-async fn probe(client: &Client) -> Result<(), Error> {
+async fn put_and_head(client: &Client) -> Result<(), Error> {
     let mut buffer = client.buffer(3).await?;
     buffer.copy_from_slice(b"abc");
     client
@@ -124,35 +124,44 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     rdma_front::scale_timeouts();
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let listener = RdmaFront::for_gateway(gateway.clone()).await;
+    let listener = RdmaTestServer::for_gateway(gateway.clone()).await;
     let (address, server_task) = serve(&gateway).await;
-    cluster.command(alice(true)).await;
+    cluster.run_command(put_alice(true)).await;
     let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
     rotate_session_secret(&cluster, &*refresh_config().await, 1).await;
     let config = refresh_config().await;
-    let created = TestRequest::new("PUT", "/data", ALICE).send(address).await;
-    assert_eq!(created.status, StatusCode::OK, "{}", created.text());
+    let create_response = TestRequest::new("PUT", "/data", ALICE).send(address).await;
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
 
     let hour = Duration::from_secs(3600);
     for provider in [Provider::Shm, Provider::Tcp] {
         let connect = async |credentials: &_| {
             Client::connect(session_config(&listener, provider, credentials)).await
         };
-        let short_lived = issue(&config, "SHORT", LIFETIME);
-        let client = connect(&short_lived).await.unwrap();
-        probe(&client).await.unwrap();
+        let short_lived_credentials = issue_credentials(&config, "SHORT", LIFETIME);
+        let client = connect(&short_lived_credentials).await.unwrap();
+        put_and_head(&client).await.unwrap();
         let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "ExpiredToken");
         assert!(
-            elapsed < LIFETIME + rdma_front::scaled(REVOCATION_DEADLINE),
+            elapsed < LIFETIME + rdma_front::scaled(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
-        let rejected = TestRequest::new("GET", "/data", (&short_lived.0, &short_lived.1))
-            .header("x-amz-security-token", &short_lived.2);
-        assert_eq!(rejected.send(address).await.code(), "ExpiredToken");
+        let expired_request = TestRequest::new(
+            "GET",
+            "/data",
+            (&short_lived_credentials.0, &short_lived_credentials.1),
+        )
+        .header("x-amz-security-token", &short_lived_credentials.2);
+        assert_eq!(expired_request.send(address).await.code(), "ExpiredToken");
 
-        let valid_credentials = issue(&config, "GOOD", hour);
-        let other_token = issue(&config, "OTHER", hour).2;
+        let valid_credentials = issue_credentials(&config, "GOOD", hour);
+        let other_token = issue_credentials(&config, "OTHER", hour).2;
         for token in [
             Some(other_token),
             Some("nonsense".to_owned()),
@@ -163,53 +172,53 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
                 session_token: token.clone(),
                 ..session_config(&listener, provider, &valid_credentials)
             };
-            let rejected = Client::connect(config).await.err();
+            let connect_error = Client::connect(config).await.err();
             assert!(
-                matches!(&rejected, Some(Error::Refused(rejection)) if rejection.code == "AccessDenied"),
-                "{rejected:?}"
+                matches!(&connect_error, Some(Error::Refused(rejection)) if rejection.code == "AccessDenied"),
+                "{connect_error:?}"
             );
         }
 
         let client = connect(&valid_credentials).await.unwrap();
-        probe(&client).await.unwrap();
-        cluster.command(alice(false)).await;
+        put_and_head(&client).await.unwrap();
+        cluster.run_command(put_alice(false)).await;
         let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "AccessDenied");
         assert!(
-            elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
+            elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
-        cluster.command(alice(true)).await;
+        cluster.run_command(put_alice(true)).await;
 
         let client = connect(&valid_credentials).await.unwrap();
-        probe(&client).await.unwrap();
+        put_and_head(&client).await.unwrap();
         cluster
-            .command(alice_with("renewed-secret-key", true))
+            .run_command(put_alice_with_secret("renewed-secret-key", true))
             .await;
         let (elapsed, code) = wait_for_termination(&client).await;
         assert!(
-            code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
+            code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
             "{code} {elapsed:?}"
         );
         assert!(
             connect(&valid_credentials).await.is_err(),
             "the session should be invalid after the user's secret key changed"
         );
-        cluster.command(alice(true)).await;
+        cluster.run_command(put_alice(true)).await;
     }
 
     let client = Client::connect(session_config(
         &listener,
         Provider::Tcp,
-        &issue(&config, "LAST", hour),
+        &issue_credentials(&config, "LAST", hour),
     ))
     .await
     .unwrap();
-    probe(&client).await.unwrap();
+    put_and_head(&client).await.unwrap();
     rotate_session_secret(&cluster, &*refresh_config().await, 2).await;
     let (elapsed, code) = wait_for_termination(&client).await;
     assert!(
-        code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
+        code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
         "{code} {elapsed:?}"
     );
     drop(client);

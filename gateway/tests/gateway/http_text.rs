@@ -49,13 +49,13 @@ async fn non_ascii_file_names_round_trip() {
         ("content-encoding", "é"),
         ("expires", "jamais, déjà"),
     ];
-    let with_headers = |call: TestRequest| {
-        headers
-            .iter()
-            .fold(call, |call, (name, value)| call.header(name, value))
+    let with_headers = |request: TestRequest| {
+        headers.iter().fold(request, |request, (name, value)| {
+            request.header(name, value)
+        })
     };
-    let send_ok = async |call: TestRequest| {
-        let response = call.send(server.address).await;
+    let send_ok = async |request: TestRequest| {
+        let response = request.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
@@ -77,32 +77,38 @@ async fn non_ascii_file_names_round_trip() {
         .split_once("</UploadId>")
         .unwrap()
         .0;
-    let part = TestRequest::new(
+    let part_request = TestRequest::new(
         "PUT",
         &format!("/photos/parts?partNumber=1&uploadId={id}"),
         ALICE,
     )
     .body("x");
-    let etag = send_ok(part).await.headers["etag"]
+    let etag = send_ok(part_request).await.headers["etag"]
         .to_str()
         .unwrap()
         .to_owned();
-    let list = format!(
+    let part_list = format!(
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
-    send_ok(TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list))
-        .await;
+    send_ok(
+        TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(part_list),
+    )
+    .await;
     for key in ["put", "copied", "parts"] {
-        let fetched = send_ok(TestRequest::new("GET", &format!("/photos/{key}"), ALICE)).await;
+        let get_response = send_ok(TestRequest::new("GET", &format!("/photos/{key}"), ALICE)).await;
         headers
             .iter()
-            .for_each(|(name, value)| assert_header(&fetched, name, value));
+            .for_each(|(name, value)| assert_header(&get_response, name, value));
     }
     // Normalisation must not bypass signature verification.
-    let wrongly_signed = TestRequest::new("PUT", "/photos/k", (ALICE.0, "wrong"))
+    let wrong_secret_request = TestRequest::new("PUT", "/photos/k", (ALICE.0, "wrong"))
         .header("content-disposition", NON_ASCII_DISPOSITION);
     assert_eq!(
-        wrongly_signed.body("x").send(server.address).await.code(),
+        wrong_secret_request
+            .body("x")
+            .send(server.address)
+            .await
+            .code(),
         "SignatureDoesNotMatch"
     );
     server.stop().await;
@@ -123,17 +129,30 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
     let put = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
     let put = metadata_headers
         .iter()
-        .fold(put, |call, (name, value)| call.header(name, value));
-    let put = put.send(server.address).await;
-    assert_eq!(put.status, StatusCode::OK, "{}", put.text());
+        .fold(put, |request, (name, value)| request.header(name, value));
+    let put_response = put.send(server.address).await;
+    assert_eq!(
+        put_response.status,
+        StatusCode::OK,
+        "{}",
+        put_response.text()
+    );
     for method in ["GET", "HEAD"] {
-        let fetched = TestRequest::new(method, "/photos/k", ALICE)
+        let get_response = TestRequest::new(method, "/photos/k", ALICE)
             .send(server.address)
             .await;
-        assert_header(&fetched, "x-amz-meta-bytes", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
-        assert_header(&fetched, "x-amz-meta-words", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
-        assert_header(&fetched, "x-amz-meta-ascii", "plain");
-        assert_header(&fetched, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
+        assert_header(
+            &get_response,
+            "x-amz-meta-bytes",
+            "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=",
+        );
+        assert_header(
+            &get_response,
+            "x-amz-meta-words",
+            "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=",
+        );
+        assert_header(&get_response, "x-amz-meta-ascii", "plain");
+        assert_header(&get_response, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
     }
     server.stop().await;
 }
@@ -141,32 +160,32 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
 #[tokio::test]
 async fn metadata_is_limited_only_by_size() {
     let server = server_with_bucket().await;
-    let put = |entries: usize, value: &str| {
-        let call = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
-        let numbers = 0..entries;
-        let call = numbers.fold(call, |call, number| {
-            call.header(&format!("x-amz-meta-{number:03}"), value)
+    let put = |entry_count: usize, value: &str| {
+        let request = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
+        let numbers = 0..entry_count;
+        let request = numbers.fold(request, |request, number| {
+            request.header(&format!("x-amz-meta-{number:03}"), value)
         });
         let address = server.address;
-        async move { call.send(address).await }
+        async move { request.send(address).await }
     };
-    for entries in [125, 500] {
-        let stored = put(entries, "v").await;
+    for entry_count in [125, 500] {
+        let put_response = put(entry_count, "v").await;
         assert_eq!(
-            stored.status,
+            put_response.status,
             StatusCode::OK,
-            "{entries}: {}",
-            stored.text()
+            "{entry_count}: {}",
+            put_response.text()
         );
-        let fetched = TestRequest::new("GET", "/photos/k", ALICE)
+        let get_response = TestRequest::new("GET", "/photos/k", ALICE)
             .send(server.address)
             .await;
-        let stored_count = fetched
+        let stored_count = get_response
             .headers
             .keys()
             .filter(|name| name.as_str().starts_with("x-amz-meta-"))
             .count();
-        assert_eq!(stored_count, entries);
+        assert_eq!(stored_count, entry_count);
     }
     assert_eq!(put(500, "vv").await.code(), "MetadataTooLarge");
     assert_eq!(put(1, &"v".repeat(2046)).await.code(), "MetadataTooLarge");
@@ -177,15 +196,15 @@ async fn metadata_is_limited_only_by_size() {
 #[tokio::test]
 async fn expiration_header_works_with_any_rule_id() {
     let server = server_with_rule("<Expiration><Days>1</Days></Expiration>").await;
-    for call in [
+    for request in [
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
         TestRequest::new("HEAD", "/photos/k", ALICE),
     ] {
-        let response = call.send(server.address).await;
-        let expires = response.headers["x-amz-expiration"].to_str().unwrap();
+        let response = request.send(server.address).await;
+        let expiration_header = response.headers["x-amz-expiration"].to_str().unwrap();
         assert!(
-            expires.ends_with(" GMT\", rule-id=\"a%20%22b%22%0A%C3%A4\""),
-            "{expires}"
+            expiration_header.ends_with(" GMT\", rule-id=\"a%20%22b%22%0A%C3%A4\""),
+            "{expiration_header}"
         );
     }
     server.stop().await;

@@ -1,7 +1,7 @@
 //! Tests of object versioning with boto3, against a real gateway, nodes and metadata replicas.
 
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
 use hyper::StatusCode;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ const ROOT: (&str, &str) = ("root", "secret");
 struct HttpFront {
     gateway: Gateway,
     address: SocketAddr,
-    stop: oneshot::Sender<()>,
+    stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
 
@@ -30,16 +30,16 @@ impl HttpFront {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
         };
-        let server = open_http(gateway.clone(), config).await.unwrap();
+        let server = bind_http(gateway.clone(), config).await.unwrap();
         let address = server.local_addr();
-        let (stop, stopped) = oneshot::channel::<()>();
+        let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move {
-            let _ = stopped.await;
+            let _ = stop_rx.await;
         }));
         Self {
             gateway,
             address,
-            stop,
+            stop_tx,
             server_task,
         }
     }
@@ -52,7 +52,7 @@ impl HttpFront {
     }
 
     async fn close(self) {
-        let _ = self.stop.send(());
+        let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
         self.gateway.shutdown().await;
     }
@@ -66,7 +66,7 @@ fn has_boto3() -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
-fn text(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
@@ -94,8 +94,8 @@ async fn versioning_matches_s3_for_boto3() {
     )
     .await;
     let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", text(&output));
-    assert!(output.status.success(), "{}", text(&output));
+    println!("{}", output_text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     front.close().await;
 }
 
@@ -103,81 +103,89 @@ async fn versioning_matches_s3_for_boto3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;
-    let (first, second) = (
+    let (first_gateway, second_gateway) = (
         HttpFront::open(&cluster).await,
         HttpFront::open(&cluster).await,
     );
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    let mut bucket = 0;
+    let versioning_xml =
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let mut bucket_number = 0;
     let mut create_versioned_bucket = async || {
-        bucket += 1;
-        let path = format!("/bucket-{bucket}");
-        assert_eq!(first.request("PUT", &path, "").await.status, StatusCode::OK);
+        bucket_number += 1;
+        let path = format!("/bucket-{bucket_number}");
+        assert_eq!(
+            first_gateway.request("PUT", &path, "").await.status,
+            StatusCode::OK
+        );
         // The other gateway now has the bucket cached as unversioned.
         assert_eq!(
-            second
+            second_gateway
                 .request("PUT", &format!("{path}/k"), "0")
                 .await
                 .status,
             StatusCode::OK
         );
         assert_eq!(
-            first
-                .request("PUT", &format!("{path}?versioning"), enabled)
+            first_gateway
+                .request("PUT", &format!("{path}?versioning"), versioning_xml)
                 .await
                 .status,
             StatusCode::OK
         );
-        let stored = first.request("PUT", &format!("{path}/k"), "1").await;
-        let id = stored.headers["x-amz-version-id"]
+        let put_response = first_gateway
+            .request("PUT", &format!("{path}/k"), "1")
+            .await;
+        let version_id = put_response.headers["x-amz-version-id"]
             .to_str()
             .unwrap()
             .to_owned();
-        first.request("PUT", &format!("{path}/k"), "2").await;
-        (path, id)
+        first_gateway
+            .request("PUT", &format!("{path}/k"), "2")
+            .await;
+        (path, version_id)
     };
-    let (path, id) = create_versioned_bucket().await;
+    let (path, version_id) = create_versioned_bucket().await;
     assert_eq!(
-        second
-            .request("GET", &format!("{path}/k?versionId={id}"), "")
+        second_gateway
+            .request("GET", &format!("{path}/k?versionId={version_id}"), "")
             .await
             .text(),
         "1"
     );
     let (path, _) = create_versioned_bucket().await;
     assert_eq!(
-        second
+        second_gateway
             .request("GET", &format!("{path}/k?versionId=null"), "")
             .await
             .text(),
         "0"
     );
     let (path, _) = create_versioned_bucket().await;
-    let listing = second
+    let listing = second_gateway
         .request("GET", &format!("{path}?versions"), "")
         .await
         .text();
     assert_eq!(listing.matches("<Version>").count(), 3, "{listing}");
-    let (path, id) = create_versioned_bucket().await;
+    let (path, version_id) = create_versioned_bucket().await;
     assert_eq!(
-        second
+        second_gateway
             .request("DELETE", &format!("{path}/k"), "")
             .await
             .headers["x-amz-delete-marker"],
         "true"
     );
     assert_eq!(
-        first
-            .request("GET", &format!("{path}/k?versionId={id}"), "")
+        first_gateway
+            .request("GET", &format!("{path}/k?versionId={version_id}"), "")
             .await
             .text(),
         "1"
     );
     let (path, _) = create_versioned_bucket().await;
     assert_eq!(
-        second.request("DELETE", &path, "").await.code(),
+        second_gateway.request("DELETE", &path, "").await.code(),
         "BucketNotEmpty"
     );
-    first.close().await;
-    second.close().await;
+    first_gateway.close().await;
+    second_gateway.close().await;
 }

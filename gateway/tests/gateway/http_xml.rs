@@ -20,9 +20,9 @@ async fn server_with_bucket() -> ModelServer {
 }
 
 /// Sends a request, and asserts that it succeeds.
-async fn send_ok(server: &ModelServer, call: TestRequest) -> TestResponse {
-    let description = format!("{} {}", call.method, call.path);
-    let response = call.send(server.address).await;
+async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
+    let description = format!("{} {}", request.method, request.path);
+    let response = request.send(server.address).await;
     assert!(
         response.status.is_success(),
         "{description}: {}",
@@ -32,13 +32,13 @@ async fn send_ok(server: &ModelServer, call: TestRequest) -> TestResponse {
 }
 
 fn percent_encode(key: &str) -> String {
-    let byte = |byte: u8| match byte {
+    let encode_byte = |byte: u8| match byte {
         b'/' | b'-' | b'_' | b'.' | b'~' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => {
             char::from(byte).to_string()
         }
         other => format!("%{other:02X}"),
     };
-    key.bytes().map(byte).collect()
+    key.bytes().map(encode_byte).collect()
 }
 
 fn percent_decode(text: &str) -> String {
@@ -53,8 +53,8 @@ fn percent_decode(text: &str) -> String {
 
 /// Extracts the keys from a response as an XML 1.0 parser would, or returns its error. A `lenient`
 /// parser accepts references to any character.
-fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
-    let check = |character: char| match character {
+fn parse_keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
+    let check_character = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
         other => Err(format!("the character {other:?} is not allowed in XML 1.0")),
     };
@@ -67,7 +67,7 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
             }
             Event::Text(chunk) => {
                 for character in chunk.xml10_content().unwrap().chars() {
-                    text.push(check(character)?);
+                    text.push(check_character(character)?);
                 }
             }
             Event::GeneralRef(name) => match name.decode().unwrap().strip_prefix("#x") {
@@ -77,7 +77,7 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
                     text.push(if lenient {
                         character
                     } else {
-                        check(character)?
+                        check_character(character)?
                     });
                 }
                 None => text.push_str(resolve_xml_entity(&name.decode().unwrap()).unwrap()),
@@ -102,43 +102,48 @@ fn first_escaped_key(xml: &str) -> &str {
 async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", percent_encode(key));
     send_ok(server, TestRequest::new("PUT", &path, ALICE).body("x")).await;
-    let strict = send_ok(
+    let encoded_listing = send_ok(
         server,
         TestRequest::new("GET", "/photos?encoding-type=url&list-type=2", ALICE),
     )
     .await
     .text();
-    let listed_keys = keys(&strict, false)?;
+    let listed_keys = parse_keys(&encoded_listing, false)?;
     if listed_keys.len() != 1 || percent_decode(&listed_keys[0]) != key {
         return Err(format!("{listed_keys:?} is listed, encoded"));
     }
-    let plain = send_ok(
+    let plain_listing = send_ok(
         server,
         TestRequest::new("GET", "/photos?list-type=2", ALICE),
     )
     .await
     .text();
-    if keys(&plain, true)? != [key] {
-        return Err(format!("{plain} is listed"));
+    if parse_keys(&plain_listing, true)? != [key] {
+        return Err(format!("{plain_listing} is listed"));
     }
-    let delete = format!(
+    let delete_xml = format!(
         "<Delete><Object><Key>{}</Key></Object></Delete>",
-        first_escaped_key(&plain)
+        first_escaped_key(&plain_listing)
     );
-    let deleted = send_ok(
+    let delete_response = send_ok(
         server,
-        TestRequest::new("POST", "/photos?delete", ALICE).body(delete),
+        TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml),
     )
     .await
     .text();
-    let deleted_keys = keys(&deleted, false)?;
-    if !deleted.contains("<Deleted>") || deleted_keys.iter().any(|deleted_keys| deleted_keys != key)
+    let deleted_keys = parse_keys(&delete_response, false)?;
+    if !delete_response.contains("<Deleted>")
+        || deleted_keys.iter().any(|deleted_key| deleted_key != key)
     {
-        return Err(format!("unexpected response to the deletion: {deleted}"));
+        return Err(format!(
+            "unexpected response to the deletion: {delete_response}"
+        ));
     }
     match server.model.counts() {
         (0, 0) => Ok(()),
-        remaining => Err(format!("objects and uploads remain after the deletion: {remaining:?}")),
+        remaining => Err(format!(
+            "objects and uploads remain after the deletion: {remaining:?}"
+        )),
     }
 }
 
@@ -199,18 +204,18 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
             )
             .await;
         }
-        let delete = format!("<Delete><Object><Key>{xml_key}</Key></Object></Delete>");
+        let delete_xml = format!("<Delete><Object><Key>{xml_key}</Key></Object></Delete>");
         send_ok(
             &server,
-            TestRequest::new("POST", "/photos?delete", ALICE).body(delete),
+            TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml),
         )
         .await;
-        let remaining = send_ok(&server, TestRequest::new("GET", "/photos", ALICE))
+        let listing = send_ok(&server, TestRequest::new("GET", "/photos", ALICE))
             .await
             .text();
         let mut expected = vec!["a&b", "a<b", "ab", "plain"];
-        expected.retain(|known| *known != key);
-        assert_eq!(keys(&remaining, false).unwrap(), expected, "{xml_key}");
+        expected.retain(|stored_key| *stored_key != key);
+        assert_eq!(parse_keys(&listing, false).unwrap(), expected, "{xml_key}");
     }
     server.stop().await;
 }
@@ -223,14 +228,18 @@ async fn xml_is_parsed_like_s3() {
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
     )
     .await;
-    let delete = "\u{feff}<?xml version=\"1.0\"?>\r\n<s3:Delete xmlns:s3=\"http://s3.amazonaws.com/doc/2006-03-01/\">\r\n\
+    let delete_xml = "\u{feff}<?xml version=\"1.0\"?>\r\n<s3:Delete xmlns:s3=\"http://s3.amazonaws.com/doc/2006-03-01/\">\r\n\
                   \t<s3:Quiet>1</s3:Quiet>\r\n\t<s3:Object><s3:Key>k</s3:Key></s3:Object>\r\n</s3:Delete>\r\n";
-    let quiet = send_ok(
+    let quiet_response = send_ok(
         &server,
-        TestRequest::new("POST", "/photos?delete", ALICE).body(delete),
+        TestRequest::new("POST", "/photos?delete", ALICE).body(delete_xml),
     )
     .await;
-    assert!(!quiet.text().contains("<Deleted>"), "{}", quiet.text());
+    assert!(
+        !quiet_response.text().contains("<Deleted>"),
+        "{}",
+        quiet_response.text()
+    );
     assert_eq!(server.model.counts(), (0, 0));
 
     // With a key that XML 1.0 cannot represent, all responses are still well-formed.
@@ -240,55 +249,58 @@ async fn xml_is_parsed_like_s3() {
     )
     .await
     .text();
-    assert_eq!(keys(&create_response, false), Ok(Vec::new()));
-    let id = create_response
+    assert_eq!(parse_keys(&create_response, false), Ok(Vec::new()));
+    let upload_id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
         .split_once('<')
         .unwrap()
         .0;
-    let part = TestRequest::new(
+    let part_request = TestRequest::new(
         "PUT",
-        &format!("/photos/a%01?partNumber=1&uploadId={id}"),
+        &format!("/photos/a%01?partNumber=1&uploadId={upload_id}"),
         ALICE,
     )
     .body("hello");
-    let etag = send_ok(&server, part).await.headers["etag"]
+    let etag = send_ok(&server, part_request).await.headers["etag"]
         .to_str()
         .unwrap()
         .to_owned();
-    let listed = send_ok(
+    let part_listing = send_ok(
         &server,
-        TestRequest::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE),
+        TestRequest::new("GET", &format!("/photos/a%01?uploadId={upload_id}"), ALICE),
     )
     .await
     .text();
-    assert_eq!(keys(&listed, false), Ok(Vec::new()));
-    let complete = |part: &str| {
-        let list =
+    assert_eq!(parse_keys(&part_listing, false), Ok(Vec::new()));
+    let complete_request = |part: &str| {
+        let part_list =
             format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
-        TestRequest::new("POST", &format!("/photos/a%01?uploadId={id}"), ALICE).body(list)
+        TestRequest::new("POST", &format!("/photos/a%01?uploadId={upload_id}"), ALICE)
+            .body(part_list)
     };
-    let number = |number: &str| format!("<PartNumber>{number}</PartNumber><ETag>{etag}</ETag>");
-    for (rejected, code) in [
-        (number("1,5"), "MalformedXML"),
-        (number("1") + "<Unknown/>", "MalformedXML"),
+    let part_xml = |number: &str| format!("<PartNumber>{number}</PartNumber><ETag>{etag}</ETag>");
+    for (invalid_part, code) in [
+        (part_xml("1,5"), "MalformedXML"),
+        (part_xml("1") + "<Unknown/>", "MalformedXML"),
         (
-            number("1") + "<ChecksumSHA512>a</ChecksumSHA512>",
+            part_xml("1") + "<ChecksumSHA512>a</ChecksumSHA512>",
             "InvalidRequest",
         ),
     ] {
-        let response = complete(&rejected).send(server.address).await;
+        let response = complete_request(&invalid_part).send(server.address).await;
         assert_eq!(
             (response.status, response.code().as_str()),
             (StatusCode::BAD_REQUEST, code),
-            "{rejected}"
+            "{invalid_part}"
         );
         assert!(response.text().contains("<Message>"), "{}", response.text());
     }
-    let complete_response = send_ok(&server, complete(&number("\n1\n"))).await.text();
-    assert_eq!(keys(&complete_response, false), Ok(Vec::new()));
+    let complete_response = send_ok(&server, complete_request(&part_xml("\n1\n")))
+        .await
+        .text();
+    assert_eq!(parse_keys(&complete_response, false), Ok(Vec::new()));
     assert_eq!(
         send_ok(&server, TestRequest::new("GET", "/photos/a%01", ALICE))
             .await
@@ -328,7 +340,7 @@ async fn plus_in_copy_source_is_a_space() {
     )
     .await
     .text();
-    let id = create_response
+    let upload_id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -342,22 +354,22 @@ async fn plus_in_copy_source_is_a_space() {
         ("%C3%A4", "letter"),
     ] {
         let source = format!("/photos/{source}");
-        let copy = |destination: &str| {
+        let copy_request = |destination: &str| {
             TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", &source)
         };
-        send_ok(&server, copy("/photos/copy")).await;
-        let copied = send_ok(&server, TestRequest::new("GET", "/photos/copy", ALICE)).await;
-        assert_eq!(copied.text(), body, "{source}");
-        let part = send_ok(
+        send_ok(&server, copy_request("/photos/copy")).await;
+        let get_response = send_ok(&server, TestRequest::new("GET", "/photos/copy", ALICE)).await;
+        assert_eq!(get_response.text(), body, "{source}");
+        let part_response = send_ok(
             &server,
-            copy(&format!("/photos/parts?partNumber=1&uploadId={id}")),
+            copy_request(&format!("/photos/parts?partNumber=1&uploadId={upload_id}")),
         )
         .await
         .text();
-        let etag = copied.headers["etag"].to_str().unwrap();
+        let etag = get_response.headers["etag"].to_str().unwrap();
         assert!(
-            part.replace("&quot;", "\"").contains(etag),
-            "{source}: {part}"
+            part_response.replace("&quot;", "\"").contains(etag),
+            "{source}: {part_response}"
         );
     }
     server.stop().await;
@@ -372,17 +384,17 @@ async fn checksums_of_all_kinds_are_verified() {
     )
     .await
     .text();
-    let id = create_response
+    let upload_id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
         .split_once('<')
         .unwrap()
         .0;
-    let part = format!("/photos/parts?partNumber=1&uploadId={id}");
-    let code = async |call: TestRequest| call.send(server.address).await.code();
+    let part_path = format!("/photos/parts?partNumber=1&uploadId={upload_id}");
+    let error_code = async |request: TestRequest| request.send(server.address).await.code();
     // Checksums of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
-    for (kind, correct) in [
+    for (kind, checksum) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
         (
             "sha512",
@@ -392,46 +404,55 @@ async fn checksums_of_all_kinds_are_verified() {
         ("xxhash3", "1Eex6kDmmIs=".to_owned()),
         ("xxhash128", "340J6T+HSQCpm4d1zBW2xw==".to_owned()),
     ] {
-        let name = format!("x-amz-checksum-{kind}");
-        for path in ["/photos/k", &part] {
+        let header_name = format!("x-amz-checksum-{kind}");
+        for path in ["/photos/k", &part_path] {
             let put = |body: &'static str| {
                 TestRequest::new("PUT", path, ALICE)
-                    .header(&name, &correct)
+                    .header(&header_name, &checksum)
                     .body(body)
             };
             send_ok(&server, put("hello world")).await;
-            assert_eq!(code(put("hello worlds")).await, "BadDigest", "{kind}");
-            let algorithm =
+            assert_eq!(error_code(put("hello worlds")).await, "BadDigest", "{kind}");
+            let put_with_algorithm =
                 put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
-            send_ok(&server, algorithm).await;
+            send_ok(&server, put_with_algorithm).await;
         }
-        let delete = TestRequest::new("POST", "/photos?delete", ALICE).header(&name, &correct);
-        let list = "<Delete><Object><Key>k</Key></Object></Delete>";
-        assert_eq!(code(delete.body(list)).await, "BadDigest", "{kind}");
+        let delete =
+            TestRequest::new("POST", "/photos?delete", ALICE).header(&header_name, &checksum);
+        let delete_xml = "<Delete><Object><Key>k</Key></Object></Delete>";
+        assert_eq!(
+            error_code(delete.body(delete_xml)).await,
+            "BadDigest",
+            "{kind}"
+        );
         // These requests carry no object data to verify the checksum against.
         let copy =
             TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
-        let complete =
-            TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
+        let complete = TestRequest::new(
+            "POST",
+            &format!("/photos/parts?uploadId={upload_id}"),
+            ALICE,
+        )
+        .body("<a/>");
         let create = TestRequest::new("POST", "/photos/other?uploads", ALICE);
-        for call in [copy.clone(), complete, create.clone()] {
+        for request in [copy.clone(), complete, create.clone()] {
             assert_eq!(
-                code(call.header(&name, &correct)).await,
+                error_code(request.header(&header_name, &checksum)).await,
                 "InvalidRequest",
                 "{kind}"
             );
         }
-        for call in [copy, create] {
+        for request in [copy, create] {
             assert_eq!(
-                code(call.header("x-amz-checksum-algorithm", &kind.to_uppercase())).await,
+                error_code(request.header("x-amz-checksum-algorithm", &kind.to_uppercase())).await,
                 "InvalidRequest"
             );
         }
     }
-    let unknown = TestRequest::new("PUT", "/photos/other", ALICE)
+    let unknown_algorithm_put = TestRequest::new("PUT", "/photos/other", ALICE)
         .header("x-amz-checksum-blake3", "AAAA")
         .body("a");
-    assert_eq!(code(unknown).await, "InvalidRequest");
+    assert_eq!(error_code(unknown_algorithm_put).await, "InvalidRequest");
     assert_eq!(server.model.counts(), (1, 1));
     server.stop().await;
 }
@@ -444,25 +465,28 @@ async fn chunked_document_is_verified_against_trailer() {
         TestRequest::new("PUT", "/photos/k", ALICE).body("x"),
     )
     .await;
-    let list = "<Delete><Object><Key>k</Key></Object></Delete>";
-    let delete = |digest: &[u8]| {
-        let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, digest));
+    let delete_xml = "<Delete><Object><Key>k</Key></Object></Delete>";
+    let delete_request = |checksummed_bytes: &[u8]| {
+        let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, checksummed_bytes));
         let body = format!(
-            "{:x}\r\n{list}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n",
-            list.len()
+            "{:x}\r\n{delete_xml}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n",
+            delete_xml.len()
         );
         TestRequest::new("POST", "/photos?delete", ALICE)
-            .header("x-amz-decoded-content-length", &list.len().to_string())
+            .header(
+                "x-amz-decoded-content-length",
+                &delete_xml.len().to_string(),
+            )
             .header("x-amz-trailer", "x-amz-checksum-sha512")
-            .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
+            .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
             .body(body)
     };
     assert_eq!(
-        delete(b"other").send(server.address).await.code(),
+        delete_request(b"other").send(server.address).await.code(),
         "BadDigest"
     );
     assert_eq!(server.model.counts(), (1, 0));
-    send_ok(&server, delete(list.as_bytes())).await;
+    send_ok(&server, delete_request(delete_xml.as_bytes())).await;
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;
 }

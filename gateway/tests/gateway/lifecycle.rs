@@ -2,7 +2,7 @@
 //! that last a few seconds.
 
 use crate::http_front::{has_boto3, output_text};
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::{Cluster, put, read};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::index::LifecycleRound;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
-use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, Lifecycle, Rule};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_s3::HttpConfig;
 use tenfour_types::{
@@ -31,7 +31,7 @@ async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
 async fn advance_cluster_time(cluster: &Cluster) {
     loop {
         cluster
-            .command(ClusterCommand::SetTime {
+            .run_command(ClusterCommand::SetTime {
                 now_ms: tenfour_ops::now_ms(),
             })
             .await;
@@ -53,7 +53,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     };
     let (name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
     cluster
-        .command(ClusterCommand::CreateBucketWithSettings {
+        .run_command(ClusterCommand::CreateBucketWithSettings {
             name,
             owner,
             created_ms: 1,
@@ -66,7 +66,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
     };
-    let server = open_http(gateway.clone(), config).await.unwrap();
+    let server = bind_http(gateway.clone(), config).await.unwrap();
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -150,7 +150,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
     for key in &keys {
         put(&gateway, key, vec![1]).await.unwrap();
     }
-    let remaining = async || {
+    let keys_exist = async || {
         let reads = keys
             .iter()
             .map(|key| async { read(&gateway, key, ReadRange::All).await.is_ok() });
@@ -166,7 +166,7 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         expiration,
         ..Rule::default()
     }];
-    let text = Some(
+    let document = Some(
         Lifecycle {
             rules,
             transition_minimum: None,
@@ -174,26 +174,26 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         .to_text(),
     );
     let change = BucketChange::Document {
-        name: DOCUMENT.to_owned(),
-        text,
+        name: DOCUMENT_NAME.to_owned(),
+        text: document,
     };
     cluster
-        .command(ClusterCommand::ChangeBucket { bucket, change })
+        .run_command(ClusterCommand::ChangeBucket { bucket, change })
         .await;
 
     // Jump a year ahead, so that cluster time advances only when the test sets it.
     let day_ms = DAY.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster
-        .command(ClusterCommand::SetTime {
+        .run_command(ClusterCommand::SetTime {
             now_ms: midnight_ms + 1,
         })
         .await;
-    let after = Some(ObjectKey::new(&keys[1]).unwrap());
+    let last_scanned_key = Some(ObjectKey::new(&keys[1]).unwrap());
     let checkpoint = LifecycleRound {
         midnight_ms,
         bucket,
-        after,
+        after: last_scanned_key,
         rows: 2,
         ..LifecycleRound::default()
     };
@@ -216,19 +216,19 @@ async fn round_resumes_from_another_gateways_checkpoint() {
     let round = wait_for_round(&gateway, group, midnight_ms).await;
     assert_eq!((round.rows, round.removed), (3, 1));
     assert_eq!(
-        remaining().await,
+        keys_exist().await,
         [true, true, false],
         "the checkpoint should skip the first two keys"
     );
 
     cluster
-        .command(ClusterCommand::SetTime {
+        .run_command(ClusterCommand::SetTime {
             now_ms: midnight_ms + day_ms,
         })
         .await;
     let round = wait_for_round(&gateway, group, midnight_ms + day_ms).await;
     assert_eq!((round.rows, round.removed), (2, 2));
-    assert_eq!(remaining().await, [false; 3]);
+    assert_eq!(keys_exist().await, [false; 3]);
     drop(lifecycle_task);
     gateway.shutdown().await;
 }

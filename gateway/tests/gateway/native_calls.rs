@@ -1,8 +1,8 @@
 //! Tests SDK calls over RDMA against the reference model: connection loss, gateway shutdown and
 //! unknown outcomes.
 
-use crate::native_front::{ALICE, PROVIDERS, model, store};
-use crate::support::rdma_front::{self, RdmaFront, eventually};
+use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
+use crate::support::rdma_front::{self, RdmaTestServer, eventually};
 use std::time::Duration;
 use tenfour_client::native::{Client, Error, GetOptions, PutOptions};
 use tenfour_rdma::Provider;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_share_one_connection() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = listener.client(provider, ALICE).await;
         let calls = (0..200_usize).map(|number| {
@@ -35,39 +35,45 @@ async fn concurrent_calls_share_one_connection() {
             }
         });
         futures::future::join_all(calls).await;
-        assert_eq!(listener.status.connection_permits(), 1);
+        assert_eq!(listener.status.connection_count(), 1);
         drop(client);
-        listener.wait_until_empty().await;
+        listener.wait_until_idle().await;
     }
     listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buckets_are_created_listed_and_removed() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = listener.client(provider, ALICE).await;
-        let code =
+        let error_code =
             |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
         client
             .create_bucket("made")
             .await
             .expect("recreating an owned bucket should succeed");
-        let listed = client.list_buckets().await.unwrap();
-        let names: Vec<_> = listed.iter().map(|bucket| bucket.name.as_str()).collect();
+        let buckets = client.list_buckets().await.unwrap();
+        let names: Vec<_> = buckets.iter().map(|bucket| bucket.name.as_str()).collect();
         assert_eq!(names, ["made", "photos"]);
-        assert!(listed.iter().all(|bucket| bucket.created_ms > 0));
+        assert!(buckets.iter().all(|bucket| bucket.created_ms > 0));
         client.delete_bucket("made").await.unwrap();
-        assert_eq!(code(client.delete_bucket("made").await), "NoSuchBucket");
         assert_eq!(
-            code(client.create_bucket("No_Bucket").await),
+            error_code(client.delete_bucket("made").await),
+            "NoSuchBucket"
+        );
+        assert_eq!(
+            error_code(client.create_bucket("No_Bucket").await),
             "InvalidBucketName"
         );
         store(&client, "k", &[7; 10]).await.unwrap();
-        assert_eq!(code(client.delete_bucket("photos").await), "BucketNotEmpty");
+        assert_eq!(
+            error_code(client.delete_bucket("photos").await),
+            "BucketNotEmpty"
+        );
         drop(client);
-        listener.wait_until_empty().await;
+        listener.wait_until_idle().await;
     }
     listener.stop().await;
 }
@@ -75,7 +81,7 @@ async fn buckets_are_created_listed_and_removed() {
 /// Both in-flight reads and those queued for the connection must survive its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_survive_connection_loss() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = listener.client(provider, ALICE).await;
         store(&client, "k", &[7; 1000]).await.unwrap();
@@ -100,7 +106,7 @@ async fn reads_survive_connection_loss() {
             .unwrap()
             .unwrap();
         drop(client);
-        listener.wait_until_empty().await;
+        listener.wait_until_idle().await;
     }
     listener.stop().await;
 }
@@ -109,14 +115,16 @@ async fn reads_survive_connection_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;
-    let model = model().await;
-    let first = RdmaFront::open(model.clone(), |config| {
+    let model = model_with_bucket().await;
+    let first_gateway = RdmaTestServer::start(model.clone(), |config| {
         config.shutdown_timeout = Duration::from_secs(3600);
     })
     .await;
-    let second = RdmaFront::open(model.clone(), |_| {}).await;
-    let mut config = first.config(Provider::Tcp, ALICE);
-    config.endpoints.push(second.endpoint(Provider::Tcp));
+    let second_gateway = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let mut config = first_gateway.config(Provider::Tcp, ALICE);
+    config
+        .endpoints
+        .push(second_gateway.endpoint(Provider::Tcp));
     config.retry.attempts_max = u32::MAX;
     let client = Client::connect(config).await.unwrap();
     let (body, options) = (
@@ -127,12 +135,12 @@ async fn client_fails_over_from_stopping_gateway() {
     let mut long_put = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {
         result = &mut long_put => panic!("{result:?}"),
-        () = eventually("the object is stored", || model.puts.load(Relaxed) == 1) => {}
+        () = eventually("the object is stored", || model.put_count.load(Relaxed) == 1) => {}
     }
-    let status = first.status.clone();
-    let stop_task = tokio::spawn(first.stop());
+    let status = first_gateway.status.clone();
+    let stop_task = tokio::spawn(first_gateway.stop());
     let failover = async {
-        while second.status.connection_permits() == 0 {
+        while second_gateway.status.connection_count() == 0 {
             client
                 .head_object("photos", "long", &GetOptions::default())
                 .await
@@ -144,7 +152,7 @@ async fn client_fails_over_from_stopping_gateway() {
         failover_result = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
-        status.connection_permits(),
+        status.connection_count(),
         1,
         "the request in progress should continue"
     );
@@ -156,15 +164,15 @@ async fn client_fails_over_from_stopping_gateway() {
         .expect("the gateway should stop once its connections are closed")
         .unwrap();
     drop((client, body));
-    second.wait_until_empty().await;
-    second.stop().await;
+    second_gateway.wait_until_idle().await;
+    second_gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_outcome_is_retried_only_when_safe() {
     use std::sync::atomic::Ordering::Relaxed;
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     let mut config = listener.config(Provider::Tcp, ALICE);
     config.answer_deadline = Duration::from_millis(300);
     let client = Client::connect(config.clone()).await.unwrap();
@@ -179,7 +187,7 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .put_object("photos", "a", &body, &put_options(Precondition::None))
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
-    assert_eq!(model.puts.load(Relaxed), 1);
+    assert_eq!(model.put_count.load(Relaxed), 1);
     // A conditional PUT is retried, but the existing object that the retry finds could come from
     // the first attempt or from another client.
     model.hang_next_write.store(true, Relaxed);
@@ -188,23 +196,23 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(
-        model.puts.load(Relaxed),
+        model.put_count.load(Relaxed),
         2,
         "the retry should not store the object again"
     );
-    let stored = client
+    let stored_object = client
         .head_object("photos", "b", &GetOptions::default())
         .await
         .unwrap()
         .object;
-    let newer = client.buffer(50).await.unwrap().freeze();
+    let new_body = client.buffer(50).await.unwrap().freeze();
     model.hang_next_write.store(true, Relaxed);
-    let if_match_options = put_options(Precondition::Match(vec![stored.etag]));
+    let if_match_options = put_options(Precondition::Match(vec![stored_object.etag]));
     let result = client
-        .put_object("photos", "b", &newer, &if_match_options)
+        .put_object("photos", "b", &new_body, &if_match_options)
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
-    assert_eq!(model.puts.load(Relaxed), 3);
+    assert_eq!(model.put_count.load(Relaxed), 3);
     // A conflict on the first attempt is a definite failure.
     let conflict = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))
@@ -226,17 +234,17 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .put_object("photos", "a", &body, &put_options(Precondition::None))
         .await
         .unwrap();
-    assert_eq!(model.puts.load(Relaxed), 5);
+    assert_eq!(model.put_count.load(Relaxed), 5);
     drop((overwrite_client, client));
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_retry_leaves_outcome_unknown() {
     use std::sync::atomic::Ordering::Relaxed;
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     let mut config = listener.config(Provider::Tcp, ALICE);
     config.retry.overwrite = true;
     let client = Client::connect(config).await.unwrap();
@@ -244,31 +252,37 @@ async fn rejected_retry_leaves_outcome_unknown() {
     model.hang_next_write.store(true, Relaxed);
     let options = PutOptions::default();
     let disable_user = async {
-        eventually("the object is stored", || model.puts.load(Relaxed) == 1).await;
+        eventually("the object is stored", || {
+            model.put_count.load(Relaxed) == 1
+        })
+        .await;
         model.update_config(|config| config.users.get_mut("ALICE").unwrap().enabled = false);
     };
-    let (stored, ()) = tokio::join!(
+    let (put_result, ()) = tokio::join!(
         client.put_object("photos", "a", &body, &options),
         disable_user
     );
-    assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
-    let rejected = client
+    assert!(
+        matches!(put_result, Err(Error::OutcomeUnknown)),
+        "{put_result:?}"
+    );
+    let error = client
         .put_object("photos", "a", &body, &options)
         .await
         .unwrap_err();
     assert_eq!(
-        rejected.code(),
+        error.code(),
         Some("AccessDenied"),
         "a call that was never sent should have a definite outcome"
     );
     drop((client, body));
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn push_waits_for_client_memory_until_request_timeout() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let mut config = listener.config(Provider::Shm, ALICE);
     (config.pool_bytes, config.answer_deadline) = (1 << 20, Duration::from_millis(300));
     config.retry.attempts_max = 1;
@@ -278,18 +292,21 @@ async fn push_waits_for_client_memory_until_request_timeout() {
         .adopt_bytes(vec![7; 3 << 20].into_boxed_slice())
         .freeze();
     let options = PutOptions::default();
-    let put = timeout(
+    let put_result = timeout(
         Duration::from_secs(20),
         client.put_object("photos", "k", &source, &options),
     )
     .await;
-    assert!(matches!(put, Ok(Err(Error::Memory(_)))), "{put:?}");
+    assert!(
+        matches!(put_result, Ok(Err(Error::Memory(_)))),
+        "{put_result:?}"
+    );
     drop(whole_pool);
     client
         .put_object("photos", "k", &source, &options)
         .await
         .unwrap();
     drop((client, source));
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }

@@ -2,9 +2,9 @@
 //! the same objects over HTTP.
 
 use crate::support::client::TestRequest;
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::{Cluster, pattern};
-use crate::support::rdma_front::{self, RdmaFront};
+use crate::support::rdma_front::{self, RdmaTestServer};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_client::native::{
@@ -27,38 +27,38 @@ const MODES: [PutMode; 3] = [PutMode::Auto, PutMode::Push, PutMode::Pull];
 pub struct ClusterFixture {
     cluster: Cluster,
     gateway: Gateway,
-    pub http: SocketAddr,
-    listener: RdmaFront,
-    stop: oneshot::Sender<()>,
+    pub http_address: SocketAddr,
+    listener: RdmaTestServer,
+    stop_tx: oneshot::Sender<()>,
     server_task: tokio::task::JoinHandle<()>,
 }
 
 impl ClusterFixture {
     pub async fn start() -> Self {
-        Self::start_with(14).await
+        Self::start_with_nodes(14).await
     }
 
-    async fn start_with(nodes: u32) -> Self {
+    async fn start_with_nodes(node_count: u32) -> Self {
         rdma_front::scale_timeouts();
-        let cluster = Cluster::start(nodes, 1).await;
+        let cluster = Cluster::start(node_count, 1).await;
         let gateway = cluster.gateway().await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
         };
-        let server = open_http(gateway.clone(), config).await.unwrap();
-        let http = server.local_addr();
-        let (stop, stopped) = oneshot::channel::<()>();
+        let server = bind_http(gateway.clone(), config).await.unwrap();
+        let http_address = server.local_addr();
+        let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move {
-            let _ = stopped.await;
+            let _ = stop_rx.await;
         }));
-        let listener = RdmaFront::for_gateway(gateway.clone()).await;
+        let listener = RdmaTestServer::for_gateway(gateway.clone()).await;
         Self {
             cluster,
             gateway,
-            http,
+            http_address,
             listener,
-            stop,
+            stop_tx,
             server_task,
         }
     }
@@ -71,7 +71,7 @@ impl ClusterFixture {
 
     async fn read_over_http(&self, key: &str) -> Vec<u8> {
         let response = TestRequest::new("GET", &format!("/bucket/{key}"), ROOT)
-            .send(self.http)
+            .send(self.http_address)
             .await;
         assert!(
             response.status.is_success(),
@@ -83,15 +83,15 @@ impl ClusterFixture {
     }
 
     pub async fn stop(self) {
-        self.listener.wait_until_empty().await;
+        self.listener.wait_until_idle().await;
         self.listener.stop().await;
-        let _ = self.stop.send(());
+        let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
         self.gateway.shutdown().await;
     }
 }
 
-pub async fn body(client: &Client, bytes: &[u8]) -> Frozen {
+pub async fn buffer_with(client: &Client, bytes: &[u8]) -> Frozen {
     let mut buffer = client.buffer(bytes.len()).await.unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
@@ -128,15 +128,20 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                     mode,
                     ..PutOptions::default()
                 };
-                let stored = client
-                    .put_object("bucket", &key, &body(&client, &bytes).await, &options)
+                let put_result = client
+                    .put_object(
+                        "bucket",
+                        &key,
+                        &buffer_with(&client, &bytes).await,
+                        &options,
+                    )
                     .await;
-                let stored = stored.unwrap_or_else(|error| panic!("{key}: {error}"));
-                assert_eq!(stored.checksums[0].kind, ChecksumKind::Crc64Nvme);
+                let put_result = put_result.unwrap_or_else(|error| panic!("{key}: {error}"));
+                assert_eq!(put_result.checksums[0].kind, ChecksumKind::Crc64Nvme);
                 assert_eq!(
                     (
-                        stored.served.carrier.as_str(),
-                        stored.served.fabric.as_str()
+                        put_result.served.carrier.as_str(),
+                        put_result.served.fabric.as_str()
                     ),
                     (&*provider.to_string(), if size == 0 { "" } else { "shm" })
                 );
@@ -156,16 +161,16 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                     .unwrap();
                 assert_eq!(
                     (head.object.size, head.object.etag),
-                    (size as u64, stored.etag)
+                    (size as u64, put_result.etag)
                 );
             }
         }
         // Read an object that was stored over HTTP.
         let bytes = pattern(77, 3_000_000);
-        let call = TestRequest::new("PUT", "/bucket/by-http", ROOT)
+        let request = TestRequest::new("PUT", "/bucket/by-http", ROOT)
             .header("content-length", "3000000")
             .body(bytes.clone());
-        assert!(call.send(fixture.http).await.status.is_success());
+        assert!(request.send(fixture.http_address).await.status.is_success());
         assert!(
             read(&client, "by-http", 3_000_000, Range::All)
                 .await
@@ -181,11 +186,11 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                 1_000_000..2_500_000,
             ),
         ] {
-            let part = read(&client, "by-http", 1_500_000, range).await.unwrap();
-            assert!(part == bytes[expected.clone()], "{range:?}");
+            let range_data = read(&client, "by-http", 1_500_000, range).await.unwrap();
+            assert!(range_data == bytes[expected.clone()], "{range:?}");
         }
-        let error_code = |error: Result<Vec<u8>, Error>| {
-            error.unwrap_err().code().unwrap_or_default().to_owned()
+        let error_code = |result: Result<Vec<u8>, Error>| {
+            result.unwrap_err().code().unwrap_or_default().to_owned()
         };
         assert_eq!(
             error_code(read(&client, "by-http", 100, Range::All).await),
@@ -215,7 +220,7 @@ async fn caller_memory_is_used_in_place() {
         let mut config = fixture.listener.config(provider, ROOT);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
-        let mut transferred = 0;
+        let mut transferred_bytes = 0;
         for size in [0, 1, 4 << 10, 64 << 10, 5 << 20] {
             let bytes = pattern(size as u64 + 3, size);
             let source = client
@@ -248,13 +253,13 @@ async fn caller_memory_is_used_in_place() {
                     "{key}"
                 );
                 assert_eq!(destination.as_ptr(), original_ptr);
-                transferred += 2 * size as u64;
+                transferred_bytes += 2 * size as u64;
             }
         }
         let counters = client.host_memory_counters();
         assert_eq!(
             (counters.zero_copy_bytes, counters.copied_bytes),
-            (0, transferred)
+            (0, transferred_bytes)
         );
         // A cancelled call must not free memory that the gateway may still access, and all memory
         // is freed eventually.
@@ -262,15 +267,15 @@ async fn caller_memory_is_used_in_place() {
             .adopt_bytes(pattern(1, 5 << 20).into_boxed_slice())
             .freeze();
         for wait_ms in [0, 1, 3, 10] {
-            let wait = Duration::from_millis(wait_ms);
+            let cancel_after = Duration::from_millis(wait_ms);
             let options = PutOptions::default();
             let put = client.put_object("bucket", "given-up", &source, &options);
-            let _ = tokio::time::timeout(wait, put).await;
+            let _ = tokio::time::timeout(cancel_after, put).await;
             let destination = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
             let key = format!("own-{provider}-{}-Pull", 5 << 20);
             let options = GetOptions::default();
             let get = client.get_object("bucket", &key, destination, &options);
-            let _ = tokio::time::timeout(wait, get).await;
+            let _ = tokio::time::timeout(cancel_after, get).await;
         }
         drop(source);
         let started = Instant::now();
@@ -295,16 +300,16 @@ async fn caller_memory_is_used_in_place() {
 /// Returns the memory that a gateway reserves at startup. Any more in use would be a leak.
 async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
     let new_gateway = fixture.cluster.gateway().await;
-    let reserved = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
+    let reserved_bytes = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
     new_gateway.shutdown().await;
-    reserved
+    reserved_bytes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_checksums_and_headers_match_s3() {
     let fixture = ClusterFixture::start().await;
     let client = fixture.client(Provider::Shm).await;
-    let text = body(&client, b"hello world").await;
+    let content = buffer_with(&client, b"hello world").await;
     let crc = Checksum {
         kind: ChecksumKind::Crc32,
         value: vec![0x0d, 0x4a, 0x11, 0x85],
@@ -319,12 +324,15 @@ async fn conditions_checksums_and_headers_match_s3() {
         checksum: Some(crc.clone()),
         ..PutOptions::default()
     };
-    let stored = client
-        .put_object("bucket", "k", &text, &options)
+    let put_result = client
+        .put_object("bucket", "k", &content, &options)
         .await
         .unwrap();
-    assert_eq!(stored.etag.to_string(), "5eb63bbbe01eeed093cb22bb8f5acdc3");
-    assert_eq!(stored.checksums, std::slice::from_ref(&crc));
+    assert_eq!(
+        put_result.etag.to_string(),
+        "5eb63bbbe01eeed093cb22bb8f5acdc3"
+    );
+    assert_eq!(put_result.checksums, std::slice::from_ref(&crc));
     let head = client
         .head_object("bucket", "k", &GetOptions::default())
         .await
@@ -334,13 +342,13 @@ async fn conditions_checksums_and_headers_match_s3() {
         (head.headers, head.checksums),
         (options.headers.clone(), vec![crc.clone()])
     );
-    let code = |error: Error| error.code().unwrap_or("none").to_owned();
+    let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
     // The same PUT now fails, because the object exists.
     let conflict = client
-        .put_object("bucket", "k", &text, &options)
+        .put_object("bucket", "k", &content, &options)
         .await
         .unwrap_err();
-    assert_eq!(code(conflict), "PreconditionFailed");
+    assert_eq!(error_code(conflict), "PreconditionFailed");
     let put_options = |change: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
         change(&mut options);
@@ -391,10 +399,10 @@ async fn conditions_checksums_and_headers_match_s3() {
                 ..options.clone()
             };
             let error = client
-                .put_object("bucket", "other", &text, &options)
+                .put_object("bucket", "other", &content, &options)
                 .await
                 .unwrap_err();
-            assert_eq!(code(error), expected, "{mode:?}");
+            assert_eq!(error_code(error), expected, "{mode:?}");
         }
     }
     for kind in [
@@ -409,7 +417,7 @@ async fn conditions_checksums_and_headers_match_s3() {
             ..PutOptions::default()
         };
         let stored_checksums = client
-            .put_object("bucket", "kept", &text, &options)
+            .put_object("bucket", "kept", &content, &options)
             .await
             .unwrap()
             .checksums;
@@ -423,14 +431,14 @@ async fn conditions_checksums_and_headers_match_s3() {
         };
         assert_eq!(
             client
-                .put_object("bucket", "kept", &text, &options)
+                .put_object("bucket", "kept", &content, &options)
                 .await
                 .unwrap()
                 .checksums,
             stored_checksums
         );
     }
-    let conditions = |matches, none_matches| GetOptions {
+    let conditional_options = |matches, none_matches| GetOptions {
         conditions: Conditions {
             matches,
             none_matches,
@@ -439,7 +447,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         ..GetOptions::default()
     };
     let destination = client.buffer(100).await.unwrap();
-    let if_none_match = conditions(None, Some(Tag::OneOf(vec![stored.etag])));
+    let if_none_match = conditional_options(None, Some(Tag::OneOf(vec![put_result.etag])));
     let (destination, result) = client
         .get_object("bucket", "k", destination, &if_none_match)
         .await;
@@ -453,21 +461,21 @@ async fn conditions_checksums_and_headers_match_s3() {
             "bucket",
             "k",
             destination.unwrap(),
-            &conditions(Some(Tag::OneOf(vec![wrong_etag])), None),
+            &conditional_options(Some(Tag::OneOf(vec![wrong_etag])), None),
         )
         .await;
-    assert_eq!(code(result.unwrap_err()), "PreconditionFailed");
+    assert_eq!(error_code(result.unwrap_err()), "PreconditionFailed");
     let mismatch = client
         .delete_object("bucket", "k", &Precondition::Match(vec![wrong_etag]))
         .await
         .unwrap_err();
-    assert_eq!(code(mismatch), "PreconditionFailed");
+    assert_eq!(error_code(mismatch), "PreconditionFailed");
     client
-        .delete_object("bucket", "k", &Precondition::Match(vec![stored.etag]))
+        .delete_object("bucket", "k", &Precondition::Match(vec![put_result.etag]))
         .await
         .unwrap();
     assert_eq!(
-        code(
+        error_code(
             client
                 .head_object("bucket", "k", &GetOptions::default())
                 .await
@@ -475,7 +483,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         ),
         "NoSuchKey"
     );
-    drop((client, text));
+    drop((client, content));
     fixture.stop().await;
 }
 
@@ -487,7 +495,7 @@ async fn listings_stream_and_uploads_complete() {
         fixture.client(Provider::Tcp).await,
     ];
     let [client, tcp_client] = &clients;
-    let empty = body(client, b"").await;
+    let empty_body = buffer_with(client, b"").await;
     // Use long keys, so that a listing spans many messages.
     let keys: Vec<String> = (0..300)
         .map(|number| format!("list/{number:04}/{}", "k".repeat(700)))
@@ -495,7 +503,7 @@ async fn listings_stream_and_uploads_complete() {
     let options = PutOptions::default();
     let puts = keys
         .iter()
-        .map(|key| client.put_object("bucket", key, &empty, &options));
+        .map(|key| client.put_object("bucket", key, &empty_body, &options));
     for put in futures::future::join_all(puts).await {
         put.unwrap();
     }
@@ -509,37 +517,47 @@ async fn listings_stream_and_uploads_complete() {
         Entry::CommonPrefix(prefix) => prefix.clone(),
     };
     for client in &clients {
-        let listed = client.list("bucket", &list_all).await.unwrap();
+        let listing = client.list("bucket", &list_all).await.unwrap();
         assert_eq!(
-            listed.entries.iter().map(entry_key).collect::<Vec<_>>(),
+            listing.entries.iter().map(entry_key).collect::<Vec<_>>(),
             keys
         );
-        assert_eq!(listed.next, None);
-        let delimited = ListOptions {
+        assert_eq!(listing.next, None);
+        let delimiter_options = ListOptions {
             delimiter: "/".into(),
             most: 3,
             ..list_all.clone()
         };
-        let first = client.list("bucket", &delimited).await.unwrap();
+        let first_page = client.list("bucket", &delimiter_options).await.unwrap();
         assert_eq!(
-            first.entries.iter().map(entry_key).collect::<Vec<_>>(),
+            first_page.entries.iter().map(entry_key).collect::<Vec<_>>(),
             ["list/0000/", "list/0001/", "list/0002/"]
         );
-        let rest = ListOptions {
-            from: From::Token(first.next.unwrap()),
+        let next_page_options = ListOptions {
+            from: From::Token(first_page.next.unwrap()),
             most: u64::MAX,
-            ..delimited
+            ..delimiter_options
         };
         assert_eq!(
-            client.list("bucket", &rest).await.unwrap().entries.len(),
+            client
+                .list("bucket", &next_page_options)
+                .await
+                .unwrap()
+                .entries
+                .len(),
             297
         );
-        let after = ListOptions {
+        let start_after_options = ListOptions {
             from: From::After(keys[297].clone()),
             ..list_all.clone()
         };
         assert_eq!(
-            client.list("bucket", &after).await.unwrap().entries.len(),
+            client
+                .list("bucket", &start_after_options)
+                .await
+                .unwrap()
+                .entries
+                .len(),
             2
         );
         let invalid_token = ListOptions {
@@ -561,8 +579,8 @@ async fn listings_stream_and_uploads_complete() {
         .create_upload("bucket", "big", &Headers::default(), None)
         .await
         .unwrap();
-    let large = pattern(5, 5 << 20);
-    let small = pattern(6, 1000);
+    let large_part = pattern(5, 5 << 20);
+    let small_part = pattern(6, 1000);
     let mut parts = Vec::new();
     for (number, (client, mode)) in [
         (client, PutMode::Push),
@@ -572,31 +590,35 @@ async fn listings_stream_and_uploads_complete() {
     .into_iter()
     .enumerate()
     {
-        let bytes = if number == 2 { &small } else { &large };
+        let bytes = if number == 2 {
+            &small_part
+        } else {
+            &large_part
+        };
         let options = PutOptions {
             mode,
             ..PutOptions::default()
         };
         let number = number as u32 + 1;
-        let stored = client
+        let put_result = client
             .upload_part(
                 "bucket",
                 "big",
                 &upload,
                 number,
-                &body(client, bytes).await,
+                &buffer_with(client, bytes).await,
                 &options,
             )
             .await
             .unwrap();
         parts.push(NamedPart {
             number,
-            etag: stored.etag,
-            checksum: stored.checksums.first().cloned(),
+            etag: put_result.etag,
+            checksum: put_result.checksums.first().cloned(),
         });
     }
     let unordered_parts = [parts[1].clone(), parts[0].clone()];
-    let rejected = client
+    let result = client
         .complete_upload(
             "bucket",
             "big",
@@ -605,14 +627,14 @@ async fn listings_stream_and_uploads_complete() {
             &CompleteOptions::default(),
         )
         .await;
-    assert_eq!(rejected.unwrap_err().code(), Some("InvalidPartOrder"));
+    assert_eq!(result.unwrap_err().code(), Some("InvalidPartOrder"));
     let too_many_parts: Vec<NamedPart> = (1..=1000)
         .map(|number| NamedPart {
             number,
             ..parts[0].clone()
         })
         .collect();
-    let rejected = client
+    let result = client
         .complete_upload(
             "bucket",
             "big",
@@ -622,7 +644,7 @@ async fn listings_stream_and_uploads_complete() {
         )
         .await;
     assert_eq!(
-        rejected.unwrap_err().code(),
+        result.unwrap_err().code(),
         Some("InvalidPart"),
         "a list of 1,000 parts should arrive across several messages"
     );
@@ -630,12 +652,12 @@ async fn listings_stream_and_uploads_complete() {
         size: Some((10 << 20) + 1000),
         ..CompleteOptions::default()
     };
-    let completed = tcp_client
+    let completion = tcp_client
         .complete_upload("bucket", "big", &upload, &parts, &options)
         .await
         .unwrap();
-    assert_eq!(completed.etag.parts, Some(3));
-    let repeated = client
+    assert_eq!(completion.etag.parts, Some(3));
+    let repeated_completion = client
         .complete_upload(
             "bucket",
             "big",
@@ -646,10 +668,10 @@ async fn listings_stream_and_uploads_complete() {
         .await
         .unwrap();
     assert_eq!(
-        repeated.etag, completed.etag,
+        repeated_completion.etag, completion.etag,
         "a repeated completion should return the same ETag"
     );
-    let expected = [&large[..], &large, &small].concat();
+    let expected = [&large_part[..], &large_part, &small_part].concat();
     assert!(fixture.read_over_http("big").await == expected);
     assert!(
         read(client, "big", expected.len(), Range::All)
@@ -657,7 +679,7 @@ async fn listings_stream_and_uploads_complete() {
             .unwrap()
             == expected
     );
-    assert!(read(tcp_client, "big", 1000, Range::Part(3)).await.unwrap() == small);
+    assert!(read(tcp_client, "big", 1000, Range::Part(3)).await.unwrap() == small_part);
     let upload = client
         .create_upload("bucket", "gone", &Headers::default(), None)
         .await
@@ -674,7 +696,7 @@ async fn listings_stream_and_uploads_complete() {
             .code(),
         Some("NoSuchUpload")
     );
-    drop((clients, empty));
+    drop((clients, empty_body));
     fixture.stop().await;
 }
 
@@ -690,7 +712,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         ),
         "the client must not fall back to HTTP unless configured to"
     );
-    config.fallback_http = Some(format!("http://{}", fixture.http));
+    config.fallback_http = Some(format!("http://{}", fixture.http_address));
     let client = Client::connect(config).await.unwrap();
     assert_eq!(client.transport().await.unwrap(), "http");
     let bytes = pattern(9, 300_000);
@@ -700,13 +722,16 @@ async fn calls_fall_back_to_http_without_rdma() {
         precondition: Precondition::Absent,
         ..PutOptions::default()
     };
-    let content = body(&client, &bytes).await;
-    let stored = client
+    let content = buffer_with(&client, &bytes).await;
+    let put_result = client
         .put_object("bucket", "http", &content, &options)
         .await
         .unwrap();
     assert_eq!(
-        (stored.served.carrier.as_str(), stored.checksums[0].kind),
+        (
+            put_result.served.carrier.as_str(),
+            put_result.checksums[0].kind
+        ),
         ("http", ChecksumKind::Sha256)
     );
     let conflict = client
@@ -716,8 +741,8 @@ async fn calls_fall_back_to_http_without_rdma() {
     assert_eq!(conflict.code(), Some("PreconditionFailed"));
     assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
     assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
-    let native = fixture.client(Provider::Tcp).await;
-    let native_head = native
+    let rdma_client = fixture.client(Provider::Tcp).await;
+    let native_head = rdma_client
         .head_object("bucket", "http", &GetOptions::default())
         .await
         .unwrap();
@@ -738,12 +763,12 @@ async fn calls_fall_back_to_http_without_rdma() {
             native_head.object.modified_ms / 1000
         )
     );
-    let listed = client
+    let listing = client
         .list("bucket", &ListOptions::default())
         .await
         .unwrap();
-    assert_eq!(listed.entries.len(), 1);
-    assert_same_rejections(&client, &native).await;
+    assert_eq!(listing.entries.len(), 1);
+    assert_same_rejections(&client, &rdma_client).await;
     for key in [
         "http/../http",
         "x/..",
@@ -754,12 +779,15 @@ async fn calls_fall_back_to_http_without_rdma() {
         "%2e%2e/http",
         "a b+c?d#e&f=g",
     ] {
-        let (text, options) = (body(&client, key.as_bytes()).await, PutOptions::default());
+        let (content, options) = (
+            buffer_with(&client, key.as_bytes()).await,
+            PutOptions::default(),
+        );
         client
-            .put_object("bucket", key, &text, &options)
+            .put_object("bucket", key, &content, &options)
             .await
             .unwrap();
-        for reader in [&client, &native] {
+        for reader in [&client, &rdma_client] {
             assert_eq!(
                 read(reader, key, 100, Range::All).await.unwrap(),
                 key.as_bytes(),
@@ -770,11 +798,11 @@ async fn calls_fall_back_to_http_without_rdma() {
             .delete_object("bucket", key, &Precondition::None)
             .await
             .unwrap();
-        let missing = native
+        let error = rdma_client
             .head_object("bucket", key, &GetOptions::default())
             .await
             .unwrap_err();
-        assert_eq!(missing.code(), Some("NoSuchKey"), "{key}");
+        assert_eq!(error.code(), Some("NoSuchKey"), "{key}");
         assert!(
             read(&client, "http", 300_000, Range::All).await.unwrap() == bytes,
             "{key}"
@@ -800,7 +828,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         etag: part.etag,
         checksum: None,
     }];
-    let completed = client
+    let completion = client
         .complete_upload(
             "bucket",
             "parts",
@@ -810,8 +838,13 @@ async fn calls_fall_back_to_http_without_rdma() {
         )
         .await
         .unwrap();
-    assert_eq!(completed.etag.parts, Some(1));
-    assert!(read(&native, "parts", 300_000, Range::All).await.unwrap() == bytes);
+    assert_eq!(completion.etag.parts, Some(1));
+    assert!(
+        read(&rdma_client, "parts", 300_000, Range::All)
+            .await
+            .unwrap()
+            == bytes
+    );
     client
         .delete_object("bucket", "parts", &Precondition::None)
         .await
@@ -824,18 +857,18 @@ async fn calls_fall_back_to_http_without_rdma() {
             .code(),
         Some("NoSuchKey")
     );
-    drop((client, native, content));
+    drop((client, rdma_client, content));
     fixture.stop().await;
 }
 
 /// Asserts that invalid requests get the same error code over HTTP and RDMA.
-async fn assert_same_rejections(client: &Client, native: &Client) {
-    let code = |error: Error| error.code().unwrap_or("none").to_owned();
-    for client in [client, native] {
-        for (first, end) in [(0, 0), (5, 5), (5, 2)] {
-            let range = Range::From(first, Some(end));
+async fn assert_same_rejections(client: &Client, rdma_client: &Client) {
+    let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
+    for client in [client, rdma_client] {
+        for (start, end) in [(0, 0), (5, 5), (5, 2)] {
+            let range = Range::From(start, Some(end));
             assert_eq!(
-                code(read(client, "http", 300_000, range).await.unwrap_err()),
+                error_code(read(client, "http", 300_000, range).await.unwrap_err()),
                 "InvalidArgument"
             );
             let options = GetOptions {
@@ -843,9 +876,9 @@ async fn assert_same_rejections(client: &Client, native: &Client) {
                 ..GetOptions::default()
             };
             let head = client.head_object("bucket", "http", &options).await;
-            assert_eq!(code(head.unwrap_err()), "InvalidArgument");
+            assert_eq!(error_code(head.unwrap_err()), "InvalidArgument");
         }
-        let text = body(client, b"x").await;
+        let content = buffer_with(client, b"x").await;
         for (bucket, key, header, expected) in [
             ("..", "k", ("x-amz-meta-a", "v"), "InvalidBucketName"),
             (
@@ -868,26 +901,26 @@ async fn assert_same_rejections(client: &Client, native: &Client) {
                 headers,
                 ..PutOptions::default()
             };
-            let rejected = client
-                .put_object(bucket, key, &text, &options)
+            let error = client
+                .put_object(bucket, key, &content, &options)
                 .await
                 .unwrap_err();
-            assert_eq!(code(rejected), expected, "{bucket} {key} {header:?}");
+            assert_eq!(error_code(error), expected, "{bucket} {key} {header:?}");
         }
     }
 }
 
 /// Starts a proxy that corrupts 0xee bytes in both directions. That value does not occur in HTTP
 /// headers.
-async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
-    async fn tamper(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
+async fn tampering_proxy(server_address: SocketAddr) -> SocketAddr {
+    async fn tamper(mut reader: impl AsyncRead + Unpin, mut writer: impl AsyncWrite + Unpin) {
         let mut bytes = vec![0; 1 << 16];
-        while let Ok(read @ 1..) = from.read(&mut bytes).await {
-            bytes[..read]
+        while let Ok(len @ 1..) = reader.read(&mut bytes).await {
+            bytes[..len]
                 .iter_mut()
                 .filter(|byte| **byte == 0xee)
                 .for_each(|byte| *byte = 0xef);
-            if to.write_all(&bytes[..read]).await.is_err() {
+            if writer.write_all(&bytes[..len]).await.is_err() {
                 break;
             }
         }
@@ -896,9 +929,12 @@ async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
     let proxy_address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (from, to_client) = client.into_split();
-            let (from_server, to_server) = TcpStream::connect(to).await.unwrap().into_split();
-            tokio::spawn(tamper(from, to_server));
+            let (from_client, to_client) = client.into_split();
+            let (from_server, to_server) = TcpStream::connect(server_address)
+                .await
+                .unwrap()
+                .into_split();
+            tokio::spawn(tamper(from_client, to_server));
             tokio::spawn(tamper(from_server, to_client));
         }
     });
@@ -909,26 +945,29 @@ async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
 async fn corruption_in_transit_over_http_is_detected() {
     let fixture = ClusterFixture::start().await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
-    config.fallback_http = Some(format!("http://{}", tampering_proxy(fixture.http).await));
+    config.fallback_http = Some(format!(
+        "http://{}",
+        tampering_proxy(fixture.http_address).await
+    ));
     let client = Client::connect(config).await.unwrap();
-    let text = body(&client, &[0xee; 1000]).await;
-    let stored = client
-        .put_object("bucket", "k", &text, &PutOptions::default())
+    let content = buffer_with(&client, &[0xee; 1000]).await;
+    let put_result = client
+        .put_object("bucket", "k", &content, &PutOptions::default())
         .await;
     assert_eq!(
-        stored.unwrap_err().code(),
+        put_result.unwrap_err().code(),
         Some("XAmzContentSHA256Mismatch")
     );
-    let native = fixture.client(Provider::Tcp).await;
-    let head = native
+    let rdma_client = fixture.client(Provider::Tcp).await;
+    let head = rdma_client
         .head_object("bucket", "k", &GetOptions::default())
         .await;
     assert_eq!(head.unwrap_err().code(), Some("NoSuchKey"));
-    native
+    rdma_client
         .put_object(
             "bucket",
             "k",
-            &body(&native, &[0xee; 1000]).await,
+            &buffer_with(&rdma_client, &[0xee; 1000]).await,
             &PutOptions::default(),
         )
         .await
@@ -939,7 +978,7 @@ async fn corruption_in_transit_over_http_is_detected() {
         "{:?}",
         result.map(|bytes| bytes.len())
     );
-    drop((client, native, text));
+    drop((client, rdma_client, content));
     fixture.stop().await;
 }
 
@@ -955,28 +994,29 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     };
     let metadata = fixture.gateway.metadata();
     metadata
-        .cluster(ClusterCommand::PutUser { user: user(true) })
+        .cluster_command(ClusterCommand::PutUser { user: user(true) })
         .await
         .unwrap()
         .unwrap();
-    let mut raw = rdma_front::RawClient::log_in(&fixture.listener.tcp, ("alice", "alice-secret"))
-        .await
-        .unwrap();
+    let mut raw_client =
+        rdma_front::RawClient::log_in(&fixture.listener.tcp, ("alice", "alice-secret"))
+            .await
+            .unwrap();
     let client = fixture
         .listener
         .client(Provider::Shm, ("alice", "alice-secret"))
         .await;
     metadata
-        .cluster(ClusterCommand::PutUser { user: user(false) })
+        .cluster_command(ClusterCommand::PutUser { user: user(false) })
         .await
         .unwrap()
         .unwrap();
     let started = Instant::now();
-    tokio::time::timeout(Duration::from_secs(1), raw.receive())
+    tokio::time::timeout(Duration::from_secs(1), raw_client.receive())
         .await
         .expect("the connection should close within a second");
     assert!(started.elapsed() < Duration::from_secs(1));
-    raw.assert_disconnected().await;
+    raw_client.assert_disconnected().await;
     let rejected = client
         .head_object("bucket", "k", &GetOptions::default())
         .await
@@ -984,27 +1024,31 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     assert_eq!(rejected.code(), Some("AccessDenied"));
     // Once the user is enabled again, the same client reconnects automatically.
     metadata
-        .cluster(ClusterCommand::PutUser { user: user(true) })
+        .cluster_command(ClusterCommand::PutUser { user: user(true) })
         .await
         .unwrap()
         .unwrap();
-    let denied = client
+    let error = client
         .head_object("bucket", "k", &GetOptions::default())
         .await
         .unwrap_err();
     assert_eq!(
-        denied.code(),
+        error.code(),
         Some("AccessDenied"),
         "the new connection should be denied access to another user's bucket"
     );
-    let root = fixture.client(Provider::Tcp).await;
-    let text = body(&root, b"hello").await;
-    root.put_object("bucket", "k", &text, &PutOptions::default())
+    let root_client = fixture.client(Provider::Tcp).await;
+    let content = buffer_with(&root_client, b"hello").await;
+    root_client
+        .put_object("bucket", "k", &content, &PutOptions::default())
         .await
         .unwrap();
-    root.disconnect().await;
-    assert_eq!(read(&root, "k", 5, Range::All).await.unwrap(), b"hello");
-    drop((raw, client, root, text));
+    root_client.disconnect().await;
+    assert_eq!(
+        read(&root_client, "k", 5, Range::All).await.unwrap(),
+        b"hello"
+    );
+    drop((raw_client, client, root_client, content));
     fixture.stop().await;
 }
 
@@ -1017,7 +1061,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn objects_round_trip_in_all_modes() {
-        let fixture = ClusterFixture::start_with(3).await;
+        let fixture = ClusterFixture::start_with_nodes(3).await;
         let client = fixture.client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");
         for size in [1, 4 << 10, 1 << 20, 32 << 20] {
@@ -1029,12 +1073,17 @@ mod verbs {
                     mode,
                     ..PutOptions::default()
                 };
-                let stored = client
-                    .put_object("bucket", &key, &body(&client, &bytes).await, &options)
+                let put_result = client
+                    .put_object(
+                        "bucket",
+                        &key,
+                        &buffer_with(&client, &bytes).await,
+                        &options,
+                    )
                     .await;
-                let stored = stored.unwrap_or_else(|error| panic!("{key}: {error}"));
+                let put_result = put_result.unwrap_or_else(|error| panic!("{key}: {error}"));
                 assert_eq!(
-                    (&*stored.served.carrier, &*stored.served.fabric),
+                    (&*put_result.served.carrier, &*put_result.served.fabric),
                     ("verbs", "shm")
                 );
                 assert!(

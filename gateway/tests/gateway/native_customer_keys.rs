@@ -1,13 +1,13 @@
 //! Tests SSE-C over RDMA: objects are interchangeable with HTTP, and keys are never sent over an
 //! unencrypted connection.
 
-use crate::native_cluster::body;
-use crate::native_front::{ALICE, PROVIDERS, model, store};
+use crate::native_cluster::buffer_with;
+use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
 use crate::support::client::TestRequest;
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::model::Model;
-use crate::support::rdma_front::{RawClient, RdmaFront};
+use crate::support::rdma_front::{RawClient, RdmaTestServer};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_client::native::{
@@ -18,7 +18,7 @@ use tenfour_gateway::GatewayConfig;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::Backend as _;
 use tenfour_ops::encryption::EncryptionSettings;
-use tenfour_ops::requester::POLICY;
+use tenfour_ops::requester::POLICY_DOCUMENT;
 use tenfour_rdma::Provider;
 use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
 
@@ -35,7 +35,7 @@ async fn connect_with_key(config: ClientConfig, key: CustomerKey) -> Result<Clie
 }
 
 /// Builds an HTTP request with the SSE-C headers for `KEY`.
-fn http_call(method: &'static str, key: &str) -> TestRequest {
+fn http_request(method: &'static str, key: &str) -> TestRequest {
     TestRequest::new(method, &format!("/bucket/{key}"), ROOT)
         .header(ALGORITHM, "AES256")
         .header(
@@ -64,7 +64,7 @@ async fn read(
     Ok(buffer.unwrap()[..result?.bytes].to_vec())
 }
 
-fn code<T>(result: Result<T, Error>) -> String {
+fn error_code<T>(result: Result<T, Error>) -> String {
     result.err().map_or("none".to_owned(), |error| {
         error
             .code()
@@ -85,13 +85,16 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             ..cluster.gateway_config()
         })
         .await;
-    let ((http, server_task), listener) = (
+    let ((http_address, server_task), listener) = (
         serve(&gateway).await,
-        RdmaFront::for_gateway(gateway.clone()).await,
+        RdmaTestServer::for_gateway(gateway.clone()).await,
     );
     let (bytes, put_options) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
-    let stored = http_call("PUT", "theirs").body("hello").send(http).await;
-    assert!(stored.status.is_success(), "{}", stored.text());
+    let put_response = http_request("PUT", "theirs")
+        .body("hello")
+        .send(http_address)
+        .await;
+    assert!(put_response.status.is_success(), "{}", put_response.text());
     for provider in PROVIDERS {
         let client = connect_with_key(listener.config(provider, ROOT), KEY)
             .await
@@ -111,7 +114,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         // Cover objects that fit in a slot, share a stripe or have their own stripe, and then a
         // multipart object.
         for length in [0, 1000, 70_000, 1 << 20] {
-            let content = body(&client, &bytes[..length]).await;
+            let content = buffer_with(&client, &bytes[..length]).await;
             client
                 .put_object("bucket", &length.to_string(), &content, &put_options)
                 .await
@@ -125,19 +128,19 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         let mut parts = Vec::new();
         for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
             for wrong_client in [&wrong_key_client, &keyless_client] {
-                let content = body(wrong_client, b"x").await;
-                let rejected = wrong_client
+                let content = buffer_with(wrong_client, b"x").await;
+                let result = wrong_client
                     .upload_part("bucket", key, &upload, number, &content, &put_options)
                     .await;
-                assert_eq!(code(rejected), "InvalidRequest");
+                assert_eq!(error_code(result), "InvalidRequest");
             }
-            let content = body(&client, part).await;
-            let stored = client
+            let content = buffer_with(&client, part).await;
+            let put_result = client
                 .upload_part("bucket", key, &upload, number, &content, &put_options)
                 .await;
             parts.push(NamedPart {
                 number,
-                etag: stored.unwrap().etag,
+                etag: put_result.unwrap().etag,
                 checksum: None,
             });
         }
@@ -153,7 +156,12 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 "{key}"
             );
             assert!(
-                http_call("GET", key).send(http).await.body.unwrap() == bytes[..length],
+                http_request("GET", key)
+                    .send(http_address)
+                    .await
+                    .body
+                    .unwrap()
+                    == bytes[..length],
                 "{key}"
             );
             let head = client
@@ -164,25 +172,27 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 (head.object.size, head.object.headers.get(ALGORITHM)),
                 (length as u64, Some("AES256"))
             );
-            for (wrong_client, rejected) in [
+            for (wrong_client, expected_code) in [
                 (&wrong_key_client, "AccessDenied"),
                 (&keyless_client, "InvalidRequest"),
             ] {
                 assert_eq!(
-                    code(read(wrong_client, ("bucket", key), Range::All).await),
-                    rejected,
+                    error_code(read(wrong_client, ("bucket", key), Range::All).await),
+                    expected_code,
                     "{key}"
                 );
                 assert_eq!(
-                    code(wrong_client.head_object("bucket", key, &get_options).await),
-                    rejected,
+                    error_code(wrong_client.head_object("bucket", key, &get_options).await),
+                    expected_code,
                     "{key}"
                 );
             }
         }
-        let boundary = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
+        let boundary_range = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
         assert_eq!(
-            read(&client, ("bucket", key), boundary).await.unwrap(),
+            read(&client, ("bucket", key), boundary_range)
+                .await
+                .unwrap(),
             bytes[(5 << 20) - 2..(5 << 20) + 2]
         );
 
@@ -190,34 +200,34 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .put_object(
                 "bucket",
                 "plain",
-                &body(&keyless_client, b"x").await,
+                &buffer_with(&keyless_client, b"x").await,
                 &put_options,
             )
             .await
             .unwrap();
         assert_eq!(
-            code(read(&client, ("bucket", "plain"), Range::All).await),
+            error_code(read(&client, ("bucket", "plain"), Range::All).await),
             "InvalidRequest"
         );
-        for (header, rejected) in [
+        for (header, expected_code) in [
             ("x-amz-server-side-encryption", "InvalidArgument"),
             (ALGORITHM, "InvalidRequest"),
         ] {
             let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
             let (content, options) = (
-                body(&client, b"x").await,
+                buffer_with(&client, b"x").await,
                 PutOptions {
                     headers,
                     ..PutOptions::default()
                 },
             );
             assert_eq!(
-                code(
+                error_code(
                     client
                         .put_object("bucket", "both", &content, &options)
                         .await
                 ),
-                rejected
+                expected_code
             );
         }
         // Operations that need no key work even if the client has one.
@@ -227,7 +237,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .await
             .unwrap();
     }
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
     server_task.abort();
     gateway.shutdown().await;
@@ -235,7 +245,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_requires_encrypted_connection() {
-    let listener = RdmaFront::open(model().await, |config| {
+    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.encryption = WireEncryption::Never;
     })
     .await;
@@ -258,10 +268,10 @@ async fn customer_key_requires_encrypted_connection() {
                 "is unencrypted",
             ),
         ] {
-            let rejected = code(connect_with_key(config, KEY).await);
-            assert!(rejected.contains(reason), "{rejected}");
+            let error_message = error_code(connect_with_key(config, KEY).await);
+            assert!(error_message.contains(reason), "{error_message}");
         }
-        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
             .await
             .ok()
             .unwrap();
@@ -272,15 +282,16 @@ async fn customer_key_requires_encrypted_connection() {
             expected_owner: None,
             operation,
         };
-        raw.send(&ToGateway::RequestWithKey {
-            id: 1,
-            request,
-            key: KEY,
-        })
-        .await;
+        raw_client
+            .send(&ToGateway::RequestWithKey {
+                id: 1,
+                request,
+                key: KEY,
+            })
+            .await;
         let Some(ToClient::Reply {
             result: Err(error), ..
-        }) = raw.receive().await
+        }) = raw_client.receive().await
         else {
             panic!("the gateway accepted a customer key over an unencrypted connection")
         };
@@ -299,7 +310,7 @@ async fn set_deny_policy(model: &Model, condition: Value) {
     });
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
     model.update_config(|config| {
-        let documents = [(POLICY.to_owned(), policy)].into();
+        let documents = [(POLICY_DOCUMENT.to_owned(), policy)].into();
         let settings = Arc::new(BucketSettings {
             documents,
             ..BucketSettings::default()
@@ -315,8 +326,8 @@ async fn set_deny_policy(model: &Model, condition: Value) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_can_require_encrypted_connection_and_key() {
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     let config = || listener.config(Provider::Tcp, ALICE);
     let clients = [
         Client::connect(config()).await.unwrap(),
@@ -341,19 +352,19 @@ async fn policies_can_require_encrypted_connection_and_key() {
         set_deny_policy(&model, condition.clone()).await;
         for (client, expected) in clients.iter().zip(expected) {
             assert_eq!(
-                code(store(client, "k", b"hello").await),
+                error_code(store(client, "k", b"hello").await),
                 expected,
                 "{condition}"
             );
             assert_eq!(
-                code(read(client, ("photos", "k"), Range::All).await),
+                error_code(read(client, ("photos", "k"), Range::All).await),
                 expected,
                 "{condition}"
             );
             let result = client
                 .create_upload("photos", "k", &Headers::default(), None)
                 .await;
-            assert_eq!(code(result), expected, "{condition}");
+            assert_eq!(error_code(result), expected, "{condition}");
         }
     }
     drop(clients);

@@ -4,8 +4,8 @@
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
 
-use crate::native_front::{ALICE, model, store};
-use crate::support::rdma_front::{RdmaFront, connect_unauthenticated, domain};
+use crate::native_front::{ALICE, model_with_bucket, store};
+use crate::support::rdma_front::{RdmaTestServer, connect_unauthenticated, open_domain};
 use recorder::Recorder;
 use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
 use tenfour_rdma::{
@@ -16,7 +16,7 @@ use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
 /// Returns a client configuration for `endpoint`.
-fn config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
+fn client_config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
     let mut config = ClientConfig::new(ALICE.0, ALICE.1);
     (config.endpoints, config.encryption) = (vec![endpoint], encryption);
     config.retry.attempts_max = 1;
@@ -25,7 +25,7 @@ fn config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_and_keys_are_encrypted_on_the_wire() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
@@ -34,19 +34,19 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
         .collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_readable) in [(Always, false), (Never, true)] {
-        let recorder = Recorder::in_front_of(address).await;
-        let client = Client::connect(config(Endpoint::Tcp(recorder.address), encryption))
+        let recorder = Recorder::start(address).await;
+        let client = Client::connect(client_config(Endpoint::Tcp(recorder.address), encryption))
             .await
             .unwrap();
         // Cover an inline PUT in a slot, and one that the gateway READs from the client's memory.
-        for bytes in [2_000, data.len()] {
-            store(&client, key, &data[..bytes]).await.unwrap();
-            let destination = client.buffer(bytes).await.unwrap();
+        for size in [2_000, data.len()] {
+            store(&client, key, &data[..size]).await.unwrap();
+            let destination = client.buffer(size).await.unwrap();
             let (buffer, result) = client
                 .get_object("photos", key, destination, &GetOptions::default())
                 .await;
-            assert_eq!(result.unwrap().bytes, bytes);
-            assert!(buffer.unwrap()[..] == data[..bytes]);
+            assert_eq!(result.unwrap().bytes, size);
+            assert!(buffer.unwrap()[..] == data[..size]);
         }
         assert_eq!(
             recorder.count_leaked_chunks(&data) > 0,
@@ -64,18 +64,18 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_forces_encryption_on_loopback() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
     let (recorder, key) = (
-        Recorder::in_front_of(address).await,
+        Recorder::start(address).await,
         *blake3::hash(b"a key").as_bytes(),
     );
     let customer_key = Some(CustomerKey(key));
     let client = Client::connect(ClientConfig {
         customer_key,
-        ..config(Endpoint::Tcp(recorder.address), Auto)
+        ..client_config(Endpoint::Tcp(recorder.address), Auto)
     });
     let client = client.await.unwrap();
     // The key is sent once in a slot and once in a message.
@@ -92,13 +92,13 @@ async fn customer_key_forces_encryption_on_loopback() {
 /// a device is present.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_sided_writes_arrive_decrypted() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let bytes: Vec<u8> = (0..3_000_000_u32)
         .map(|index| (index ^ (index >> 9)) as u8)
         .collect();
-    let device = listener.verbs.as_ref().map(|_| Provider::Verbs);
-    for provider in [Provider::Shm].into_iter().chain(device) {
-        let client = Client::connect(config(listener.endpoint(provider), Always))
+    let verbs_provider = listener.verbs.as_ref().map(|_| Provider::Verbs);
+    for provider in [Provider::Shm].into_iter().chain(verbs_provider) {
+        let client = Client::connect(client_config(listener.endpoint(provider), Always))
             .await
             .unwrap();
         // Cover inline and chunked transfers.
@@ -115,18 +115,18 @@ async fn one_sided_writes_arrive_decrypted() {
             );
         }
         // A client without encryption reads the same data.
-        let plain = Client::connect(config(listener.endpoint(provider), Never))
+        let plaintext_client = Client::connect(client_config(listener.endpoint(provider), Never))
             .await
             .unwrap();
-        let destination = plain.buffer(70_000).await.unwrap();
+        let destination = plaintext_client.buffer(70_000).await.unwrap();
         let key = format!("{provider}-70000");
-        let (buffer, result) = plain
+        let (buffer, result) = plaintext_client
             .get_object("photos", &key, destination, &GetOptions::default())
             .await;
         assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..70_000]);
-        drop((client, plain));
+        drop((client, plaintext_client));
     }
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
@@ -134,10 +134,13 @@ async fn one_sided_writes_arrive_decrypted() {
 /// encryption cannot be downgraded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_side_can_require_encryption() {
-    let listener = RdmaFront::open(model().await, |config| config.encryption = Always).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.encryption = Always;
+    })
+    .await;
     let endpoint = listener.endpoint(Provider::Tcp);
     store(
-        &Client::connect(config(endpoint.clone(), Auto))
+        &Client::connect(client_config(endpoint.clone(), Auto))
             .await
             .unwrap(),
         "k",
@@ -145,7 +148,7 @@ async fn either_side_can_require_encryption() {
     )
     .await
     .unwrap();
-    let error = Client::connect(config(endpoint.clone(), Never))
+    let error = Client::connect(client_config(endpoint.clone(), Never))
         .await
         .err()
         .unwrap();
@@ -160,7 +163,7 @@ async fn either_side_can_require_encryption() {
     )
     .await
     .unwrap();
-    let error = Client::connect(config(listener.endpoint(Provider::Shm), Never))
+    let error = Client::connect(client_config(listener.endpoint(Provider::Shm), Never))
         .await
         .err()
         .unwrap();
@@ -170,10 +173,13 @@ async fn either_side_can_require_encryption() {
     );
     listener.stop().await;
 
-    let listener = RdmaFront::open(model().await, |config| config.encryption = Never).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.encryption = Never;
+    })
+    .await;
     let endpoint = listener.endpoint(Provider::Tcp);
-    drop(connect_unauthenticated(&domain(Provider::Tcp), &endpoint).await);
-    let error = Client::connect(config(endpoint, Always))
+    drop(connect_unauthenticated(&open_domain(Provider::Tcp), &endpoint).await);
+    let error = Client::connect(client_config(endpoint, Always))
         .await
         .err()
         .unwrap();
@@ -215,42 +221,42 @@ async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> E
     proxy_endpoint
 }
 
-async fn relay(from: Connection, to: Connection) {
-    while let Ok(Received::Message(message)) = from.recv().await {
-        if to.send(message).await.is_err() {
+async fn relay(source: Connection, destination: Connection) {
+    while let Ok(Received::Message(message)) = source.recv().await {
+        if destination.send(message).await.is_err() {
             break;
         }
     }
-    to.close().await;
+    destination.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_detects_man_in_the_middle() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let proxy_endpoint = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
-    let rejected = Client::connect(config(proxy_endpoint, Auto))
+    let connect_error = Client::connect(client_config(proxy_endpoint, Auto))
         .await
         .err()
         .unwrap();
     assert!(
-        matches!(&rejected, Error::Refused(rejection) if rejection.code == "AccessDenied"),
-        "{rejected}"
+        matches!(&connect_error, Error::Refused(rejection) if rejection.code == "AccessDenied"),
+        "{connect_error}"
     );
     // Without encryption the proxy goes undetected: it can read the messages, although they are
     // signed.
     let proxy_endpoint = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
     drop(
-        Client::connect(config(proxy_endpoint.clone(), Auto))
+        Client::connect(client_config(proxy_endpoint.clone(), Auto))
             .await
             .unwrap(),
     );
-    let rejected = Client::connect(config(proxy_endpoint, Always))
+    let connect_error = Client::connect(client_config(proxy_endpoint, Always))
         .await
         .err()
         .unwrap();
     assert!(
-        matches!(&rejected, Error::Connect(error) if matches!(**error, ConnectError::Setup(_))),
-        "{rejected}"
+        matches!(&connect_error, Error::Connect(error) if matches!(**error, ConnectError::Setup(_))),
+        "{connect_error}"
     );
     listener.stop().await;
 }

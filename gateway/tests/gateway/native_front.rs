@@ -3,8 +3,8 @@
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
-    self, RawClient, RdmaFront, connect_unauthenticated, eventually, login, secrets, send_login,
-    today,
+    self, RawClient, RdmaTestServer, connect_unauthenticated, derive_secrets, eventually,
+    login_request, send_login, today,
 };
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -26,9 +26,9 @@ pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 pub const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 /// Environment variable that gives the victim process the gateway's endpoint.
-const VICTIM: &str = "TENFOUR_NATIVE_VICTIM";
+const VICTIM_ENDPOINT_VAR: &str = "TENFOUR_NATIVE_VICTIM";
 
-pub async fn model() -> Model {
+pub async fn model_with_bucket() -> Model {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -54,7 +54,7 @@ fn request(key: &str, operation: Operation) -> Request {
     }
 }
 
-fn put(bytes: &[u8], size: u64, mode: TransferMode) -> Operation {
+fn put_operation(bytes: &[u8], size: u64, mode: TransferMode) -> Operation {
     let digest = *blake3::hash(bytes).as_bytes();
     let content = Content {
         size,
@@ -71,14 +71,14 @@ fn put(bytes: &[u8], size: u64, mode: TransferMode) -> Operation {
     }
 }
 
-fn head() -> Operation {
+fn head_operation() -> Operation {
     Operation::Head(Read::default())
 }
 
 /// Builds the contents of a slot: frame header, message and body.
-fn slot_contents(raw: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
+fn slot_contents(raw_client: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
     let message = ToGateway::Request { id, request };
-    let mut slot = raw.frame(&message);
+    let mut slot = raw_client.build_frame(&message);
     slot.resize(slot_body_offset(slot.len() - HEADER_BYTES), 0);
     slot.extend_from_slice(bytes);
     slot
@@ -95,7 +95,7 @@ pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_needs_secret_and_failures_are_indistinguishable() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         assert!(
             RawClient::log_in(&listener.endpoint(provider), ALICE)
@@ -118,20 +118,20 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
         assert!(
             errors
                 .iter()
-                .all(|text| text.code == "AccessDenied" && *text == errors[0]),
+                .all(|error| error.code == "AccessDenied" && *error == errors[0]),
             "{errors:?}"
         );
-        let domain = rdma_front::domain(provider);
+        let domain = rdma_front::open_domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
             let (connection, client_greeting, server_greeting) =
                 connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
-            let secrets = secrets(
+            let secrets = derive_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
                 ALICE,
                 date,
             );
-            let response = send_login(&connection, &login(&secrets, ALICE.0, date)).await;
+            let response = send_login(&connection, &login_request(&secrets, ALICE.0, date)).await;
             assert!(
                 matches!(response, Some(LoginResponse::Rejected(_))),
                 "{date}"
@@ -139,20 +139,26 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
         }
         // A recorded login cannot be replayed on another connection or transport.
         let date = today();
-        let (first, client_greeting, server_greeting) =
+        let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
-        let recorded = login(
-            &secrets(&first, (&client_greeting, &server_greeting), ALICE, &date),
+        let recorded_login = login_request(
+            &derive_secrets(
+                &first_connection,
+                (&client_greeting, &server_greeting),
+                ALICE,
+                &date,
+            ),
             ALICE.0,
             &date,
         );
-        let (second, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+        let (second_connection, ..) =
+            connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         assert!(matches!(
-            send_login(&second, &recorded).await,
+            send_login(&second_connection, &recorded_login).await,
             Some(LoginResponse::Rejected(_))
         ));
         assert!(matches!(
-            send_login(&first, &recorded).await,
+            send_login(&first_connection, &recorded_login).await,
             Some(LoginResponse::Accepted(_))
         ));
     }
@@ -160,7 +166,7 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
         Client::connect(listener.config(Provider::Tcp, ("ALICE", "wrong"))).await,
         Err(Error::Refused(error)) if error.code == "AccessDenied"
     ));
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
@@ -168,8 +174,8 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
 /// by noise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_user_and_wrong_proof_take_equal_time() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
-    let domain = rdma_front::domain(Provider::Tcp);
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let domain = rdma_front::open_domain(Provider::Tcp);
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..60 {
         let case = round % 2;
@@ -177,8 +183,8 @@ async fn unknown_user_and_wrong_proof_take_equal_time() {
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &listener.tcp).await;
         let date = today();
-        let login = login(
-            &secrets(
+        let login = login_request(
+            &derive_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
                 user,
@@ -194,23 +200,26 @@ async fn unknown_user_and_wrong_proof_take_equal_time() {
         ));
         times[case].push(started.elapsed());
     }
-    let [wrong, unknown] = times.map(|mut times| {
+    let [wrong_proof_time, unknown_user_time] = times.map(|mut times| {
         times.sort_unstable();
         times[times.len() / 2]
     });
-    let ratio = wrong.as_secs_f64() / unknown.as_secs_f64();
+    let ratio = wrong_proof_time.as_secs_f64() / unknown_user_time.as_secs_f64();
     assert!(
         (0.25..4.0).contains(&ratio),
-        "wrong proof: {wrong:?}, unknown user: {unknown:?}"
+        "wrong proof: {wrong_proof_time:?}, unknown user: {unknown_user_time:?}"
     );
     listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_or_malformed_client_is_disconnected() {
-    let listener = RdmaFront::open(model().await, |config| config.unauthenticated_max = 4).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.unauthenticated_max = 4;
+    })
+    .await;
     for provider in PROVIDERS {
-        let domain = rdma_front::domain(provider);
+        let domain = rdma_front::open_domain(provider);
         // Garbage instead of a login.
         let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let _ = connection.send(vec![7; 5000].into()).await;
@@ -221,7 +230,7 @@ async fn silent_or_malformed_client_is_disconnected() {
         let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let message = ToGateway::Request {
             id: 1,
-            request: request("k", head()),
+            request: request("k", head_operation()),
         }
         .to_bytes();
         let _ = connection.send(message.into()).await;
@@ -229,22 +238,22 @@ async fn silent_or_malformed_client_is_disconnected() {
             .await
             .unwrap();
     }
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     // The number of unauthenticated connections is limited; new ones evict the longest-silent one.
-    let domain = rdma_front::domain(Provider::Tcp);
-    let mut silent = Vec::new();
+    let domain = rdma_front::open_domain(Provider::Tcp);
+    let mut silent_connections = Vec::new();
     for _ in 0..8 {
-        silent.push(connect_unauthenticated(&domain, &listener.tcp).await);
+        silent_connections.push(connect_unauthenticated(&domain, &listener.tcp).await);
     }
-    let raw = RawClient::log_in(&listener.tcp, ALICE).await.unwrap();
-    for (connection, ..) in &silent {
+    let raw_client = RawClient::log_in(&listener.tcp, ALICE).await.unwrap();
+    for (connection, ..) in &silent_connections {
         timeout(Duration::from_secs(60), connection.closed())
             .await
             .unwrap();
     }
-    drop(raw);
+    drop(raw_client);
     eventually("all connection permits are released", || {
-        listener.status.connection_permits() == 0
+        listener.status.connection_count() == 0
     })
     .await;
     assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_ok());
@@ -253,194 +262,213 @@ async fn silent_or_malformed_client_is_disconnected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn out_of_sequence_frame_ends_session() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let endpoint = listener.endpoint(provider);
         // Tampered: one flipped bit, at various positions.
         for byte_index in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
-            let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-            let mut frame = raw.frame(&ToGateway::Request {
+            let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+            let mut frame = raw_client.build_frame(&ToGateway::Request {
                 id: 1,
-                request: request("k", head()),
+                request: request("k", head_operation()),
             });
             frame[byte_index] ^= 1;
-            raw.assert_disconnected_by(frame).await;
+            raw_client.assert_disconnected_by(frame).await;
         }
         // Replayed.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let frame = raw.frame(&ToGateway::Request {
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
-            request: request("k", head()),
+            request: request("k", head_operation()),
         });
-        raw.connection.send(frame.clone().into()).await.unwrap();
+        raw_client
+            .connection
+            .send(frame.clone().into())
+            .await
+            .unwrap();
         assert!(matches!(
-            raw.receive().await,
+            raw_client.receive().await,
             Some(ToClient::Reply { id: 1, .. })
         ));
-        raw.assert_disconnected_by(frame).await;
+        raw_client.assert_disconnected_by(frame).await;
         // Reordered.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let _first = raw.frame(&ToGateway::Request {
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let _skipped_frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
-            request: request("k", head()),
+            request: request("k", head_operation()),
         });
-        let second = raw.frame(&ToGateway::Request {
+        let second_frame = raw_client.build_frame(&ToGateway::Request {
             id: 2,
-            request: request("k", head()),
+            request: request("k", head_operation()),
         });
-        raw.assert_disconnected_by(second).await;
+        raw_client.assert_disconnected_by(second_frame).await;
         // Reflected: a frame that the gateway sent.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let mut mirrored = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        mirrored.send_request(1, request("k", head())).await;
-        let tenfour_rdma::Received::Message(reply) = mirrored.connection.recv().await.unwrap()
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let mut reflecting_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        reflecting_client
+            .send_request(1, request("k", head_operation()))
+            .await;
+        let tenfour_rdma::Received::Message(reply) =
+            reflecting_client.connection.recv().await.unwrap()
         else {
             panic!()
         };
-        mirrored.assert_disconnected_by(reply).await;
+        reflecting_client.assert_disconnected_by(reply).await;
         // A frame from another session of the same user.
-        let mut other = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let frame = other.frame(&ToGateway::Request {
+        let mut other_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let frame = other_client.build_frame(&ToGateway::Request {
             id: 1,
-            request: request("k", head()),
+            request: request("k", head_operation()),
         });
-        raw.assert_disconnected_by(frame).await;
+        raw_client.assert_disconnected_by(frame).await;
         // A message with trailing bytes, and an undecodable one.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let mut frame = raw.frame(&ToGateway::Request {
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let mut frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
-            request: request("k", head()),
+            request: request("k", head_operation()),
         });
         frame.push(0);
-        raw.assert_disconnected_by(frame).await;
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let head = raw.sealer.header(&[1, 200, 200]).unwrap();
-        raw.assert_disconnected_by([&head[..], &[1, 200, 200]].concat())
+        raw_client.assert_disconnected_by(frame).await;
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let frame_header = raw_client.sealer.header(&[1, 200, 200]).unwrap();
+        raw_client
+            .assert_disconnected_by([&frame_header[..], &[1, 200, 200]].concat())
             .await;
     }
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_are_enforced_and_rejected_puts_store_nothing() {
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |config| {
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |config| {
         config.idle_timeout = Duration::from_millis(300);
     })
     .await;
     for provider in PROVIDERS {
         let endpoint = listener.endpoint(provider);
         // Too many concurrent requests: pushes that are never written stay outstanding.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for id in 0..=REQUESTS_MAX as u32 {
-            let frame = raw.frame(&ToGateway::Request {
+            let frame = raw_client.build_frame(&ToGateway::Request {
                 id,
-                request: request("k", put(b"x", 1, TransferMode::Push)),
+                request: request("k", put_operation(b"x", 1, TransferMode::Push)),
             });
-            if raw.connection.send(frame.into()).await.is_err() {
+            if raw_client.connection.send(frame.into()).await.is_err() {
                 break;
             }
         }
-        raw.assert_disconnected().await;
+        raw_client.assert_disconnected().await;
         // A duplicate id of a request in progress.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for _ in 0..2 {
-            let frame = raw.frame(&ToGateway::Request {
+            let frame = raw_client.build_frame(&ToGateway::Request {
                 id: 7,
-                request: request("k", put(b"x", 1, TransferMode::Push)),
+                request: request("k", put_operation(b"x", 1, TransferMode::Push)),
             });
-            let _ = raw.connection.send(frame.into()).await;
+            let _ = raw_client.connection.send(frame.into()).await;
         }
-        raw.assert_disconnected().await;
+        raw_client.assert_disconnected().await;
         // A second write to a slot, whose access grant was revoked by the first write.
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let slot = raw.welcome.slots[0];
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let slot = raw_client.welcome.slots[0];
         let bytes = slot_contents(
-            &mut raw,
+            &mut raw_client,
             1,
-            request("slot", put(b"hello", 5, TransferMode::Inline)),
+            request("slot", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hello",
         );
-        let source = raw.frozen_buffer(&bytes).await;
-        raw.connection
+        let source = raw_client.frozen_buffer(&bytes).await;
+        raw_client
+            .connection
             .write(source.clone(), slot.remote, Some(0))
             .await
             .unwrap();
         let Some(ToClient::Reply {
-            slot: Some(next),
+            slot: Some(next_slot),
             result: Ok(Response::Stored { .. }),
             ..
-        }) = raw.receive().await
+        }) = raw_client.receive().await
         else {
             panic!("expected a Stored reply with a new slot")
         };
         assert_ne!(
-            next.remote.key, slot.remote.key,
+            next_slot.remote.key, slot.remote.key,
             "each grant should have a new key"
         );
         assert_eq!(
-            raw.connection.write(source, slot.remote, Some(0)).await,
+            raw_client
+                .connection
+                .write(source, slot.remote, Some(0))
+                .await,
             Err(OperationError::RemoteAccess),
             "the old grant should be revoked"
         );
-        raw.assert_disconnected().await;
+        raw_client.assert_disconnected().await;
         // An immediate value that names a nonexistent slot, and then a truncated slot.
-        let raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let zeros = raw.frozen_buffer(&[0; 64]).await;
-        let _ = raw
+        let raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let zeros = raw_client.frozen_buffer(&[0; 64]).await;
+        let _ = raw_client
             .connection
-            .write(zeros, raw.welcome.slots[1].remote, Some(99))
+            .write(zeros, raw_client.welcome.slots[1].remote, Some(99))
             .await;
-        timeout(Duration::from_secs(5), raw.connection.closed())
+        timeout(Duration::from_secs(5), raw_client.connection.closed())
             .await
             .unwrap();
-        let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        let slot = raw.welcome.slots[0];
+        let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+        let slot = raw_client.welcome.slots[0];
         let bytes = slot_contents(
-            &mut raw,
+            &mut raw_client,
             1,
-            request("cut", put(b"hello", 5, TransferMode::Inline)),
+            request("cut", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hell",
         );
-        let source = raw.frozen_buffer(&bytes).await;
-        raw.connection
+        let source = raw_client.frozen_buffer(&bytes).await;
+        raw_client
+            .connection
             .write(source, slot.remote, Some(0))
             .await
             .unwrap();
-        let reply = raw.receive().await;
+        let reply = raw_client.receive().await;
         assert!(
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "IncompleteBody"),
             "{reply:?}"
         );
         // A body that does not match the digest in the message.
-        let next = match reply {
+        let next_slot = match reply {
             Some(ToClient::Reply {
-                slot: Some(next), ..
-            }) => next,
+                slot: Some(next_slot),
+                ..
+            }) => next_slot,
             other => panic!("{other:?}"),
         };
         let bytes = slot_contents(
-            &mut raw,
+            &mut raw_client,
             2,
-            request("forged", put(b"hello", 5, TransferMode::Inline)),
+            request("forged", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hallo",
         );
-        let source = raw.frozen_buffer(&bytes).await;
-        raw.connection
-            .write(source, next.remote, Some(0))
+        let source = raw_client.frozen_buffer(&bytes).await;
+        raw_client
+            .connection
+            .write(source, next_slot.remote, Some(0))
             .await
             .unwrap();
-        let reply = raw.receive().await;
+        let reply = raw_client.receive().await;
         assert!(
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "XAmzContentSHA256Mismatch"),
             "{reply:?}"
         );
         // A push whose client never writes the data.
-        raw.send_request(3, request("slow", put(b"x", 1, TransferMode::Push)))
+        raw_client
+            .send_request(
+                3,
+                request("slow", put_operation(b"x", 1, TransferMode::Push)),
+            )
             .await;
         assert!(matches!(
-            raw.receive().await,
+            raw_client.receive().await,
             Some(ToClient::WriteHere {
                 id: 3,
                 chunk: 0,
@@ -448,27 +476,30 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             })
         ));
         let started = Instant::now();
-        let reply = raw.receive().await;
+        let reply = raw_client.receive().await;
         assert!(
             matches!(&reply, Some(ToClient::Reply { id: 3, result: Err(error), .. }) if error.code == "RequestTimeout"),
             "{reply:?}"
         );
         assert!(started.elapsed() < Duration::from_secs(5));
         // The connection stays open, and invalid requests get error replies.
-        raw.send_request(
-            4,
-            Request {
-                bucket: "BAD".into(),
-                ..request("k", head())
-            },
-        )
-        .await;
+        raw_client
+            .send_request(
+                4,
+                Request {
+                    bucket: "BAD".into(),
+                    ..request("k", head_operation())
+                },
+            )
+            .await;
         assert!(
-            matches!(raw.receive().await, Some(ToClient::Reply { id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
+            matches!(raw_client.receive().await, Some(ToClient::Reply { id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
         );
-        raw.send_request(5, request("slow", head())).await;
+        raw_client
+            .send_request(5, request("slow", head_operation()))
+            .await;
         assert!(
-            matches!(raw.receive().await, Some(ToClient::Reply { id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
+            matches!(raw_client.receive().await, Some(ToClient::Reply { id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
         );
     }
     assert_eq!(
@@ -476,12 +507,12 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         1,
         "only the inline PUT should have stored an object"
     );
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
 async fn assert_isolation(providers: &[Provider]) {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
         let alice = listener.client(provider, ALICE).await;
         store(&alice, "mine", &[1; 1000]).await.unwrap();
@@ -501,24 +532,24 @@ async fn assert_isolation(providers: &[Provider]) {
             .unwrap();
         let slot = victim.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
-            let raw = RawClient::log_in(&listener.endpoint(provider), user)
+            let raw_client = RawClient::log_in(&listener.endpoint(provider), user)
                 .await
                 .unwrap();
-            let source = raw.frozen_buffer(&[9; 64]).await;
+            let source = raw_client.frozen_buffer(&[9; 64]).await;
             assert_eq!(
-                raw.connection.write(source, slot, None).await,
+                raw_client.connection.write(source, slot, None).await,
                 Err(OperationError::RemoteAccess)
             );
-            let raw = RawClient::log_in(&listener.endpoint(provider), user)
+            let raw_client = RawClient::log_in(&listener.endpoint(provider), user)
                 .await
                 .unwrap();
-            let destination = raw.domain.pool().lease(64).await.unwrap();
-            let read = raw
+            let destination = raw_client.domain.pool().lease(64).await.unwrap();
+            let read_result = raw_client
                 .connection
                 .read(destination, Remote { bytes: 64, ..slot })
                 .await;
             assert!(
-                matches!(read, Err(OperationError::RemoteAccess)),
+                matches!(read_result, Err(OperationError::RemoteAccess)),
                 "a slot must never be readable"
             );
         }
@@ -534,20 +565,24 @@ async fn users_cannot_access_each_others_objects_or_memory() {
 
 /// Writes to granted memory with random keys. Logs in first, since nothing is granted before login.
 async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
-    let listener = RdmaFront::open(model().await, |config| config.connections_max = 400).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.connections_max = 400;
+    })
+    .await;
     for &provider in providers {
-        let domain = rdma_front::domain(provider);
+        let domain = rdma_front::open_domain(provider);
         let source = {
             let mut buffer = domain.pool().lease(64).await.unwrap();
             buffer.fill(9);
             buffer.freeze()
         };
-        let mut granted = 0;
+        let mut granted_count = 0;
         for _ in 0..attempts {
-            let raw = RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE)
-                .await
-                .unwrap();
-            let slot = raw.welcome.slots.first().map_or(
+            let raw_client =
+                RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE)
+                    .await
+                    .unwrap();
+            let slot = raw_client.welcome.slots.first().map_or(
                 Remote {
                     address: 1 << 32,
                     bytes: 64,
@@ -560,20 +595,21 @@ async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
                 bytes: 64,
                 ..slot
             };
-            granted += usize::from(
-                raw.connection
+            granted_count += usize::from(
+                raw_client
+                    .connection
                     .write(source.clone(), random_remote, None)
                     .await
                     != Err(OperationError::RemoteAccess),
             );
         }
         assert_eq!(
-            granted, 0,
+            granted_count, 0,
             "{provider}: some of {attempts} random keys granted access"
         );
-        println!("{provider}: {attempts} random keys, {granted} granted access");
+        println!("{provider}: {attempts} random keys, {granted_count} granted access");
     }
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
@@ -590,13 +626,13 @@ async fn hundred_thousand_random_keys_grant_no_access() {
     assert_random_keys_denied(&PROVIDERS, 100_000).await;
 }
 
-type Change = fn(&mut tenfour_metadata_client::api::Config);
+type ConfigChange = fn(&mut tenfour_metadata_client::api::Config);
 
 /// Applies `change` to the configuration, and returns the time until Alice's sessions receive a
 /// closing notice.
-async fn time_to_termination(change: Change) -> Duration {
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+async fn time_to_termination(change: ConfigChange) -> Duration {
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     let mut clients = Vec::new();
     for provider in PROVIDERS {
         clients.push(
@@ -608,17 +644,20 @@ async fn time_to_termination(change: Change) -> Duration {
     let bob = RawClient::log_in(&listener.tcp, BOB).await.unwrap();
     model.update_config(change);
     let started = Instant::now();
-    for raw in &mut clients {
-        let notice = timeout(Duration::from_secs(60), raw.receive())
+    for raw_client in &mut clients {
+        let notice = timeout(Duration::from_secs(60), raw_client.receive())
             .await
             .expect("expected a notification");
         assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
     }
     let elapsed = started.elapsed();
-    for raw in &mut clients {
-        raw.assert_disconnected().await;
+    for raw_client in &mut clients {
+        raw_client.assert_disconnected().await;
     }
-    assert!(bob.connection.is_connected(), "other users should stay connected");
+    assert!(
+        bob.connection.is_connected(),
+        "other users should stay connected"
+    );
     assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_err());
     listener.stop().await;
     elapsed
@@ -626,7 +665,7 @@ async fn time_to_termination(change: Change) -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_user_is_disconnected_within_a_second() {
-    let changes: [Change; 3] = [
+    let changes: [ConfigChange; 3] = [
         |config| config.users.get_mut("ALICE").unwrap().enabled = false,
         |config| config.users.get_mut("ALICE").unwrap().secret_key = "a new secret".into(),
         |config| drop(config.users.remove("ALICE")),
@@ -646,49 +685,51 @@ async fn revoked_user_is_disconnected_within_a_second() {
 /// Asserts that a client cannot read or store an earlier client's data in shared memory by writing
 /// less than it declared.
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
         let previous_client = listener.client(provider, ALICE).await;
         let secret = [0xa5; 60_000];
         futures::future::join_all((0..16).map(|_| store(&previous_client, "secret", &secret)))
             .await;
-        let mut large = previous_client.buffer(6 << 20).await.unwrap();
-        large.fill(0xa5);
-        let push = PutOptions {
+        let mut large_buffer = previous_client.buffer(6 << 20).await.unwrap();
+        large_buffer.fill(0xa5);
+        let push_options = PutOptions {
             mode: PutMode::Push,
             ..PutOptions::default()
         };
         previous_client
-            .put_object("photos", "secret", &large.freeze(), &push)
+            .put_object("photos", "secret", &large_buffer.freeze(), &push_options)
             .await
             .unwrap();
         drop(previous_client);
-        listener.wait_until_empty().await;
+        listener.wait_until_idle().await;
         // A push of which only the first bytes are written.
-        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
             .await
             .unwrap();
         let mut expected = vec![0; 1_300_000];
         expected[..5].copy_from_slice(b"hello");
-        raw.send_request(
-            1,
-            request(
-                "pushed",
-                put(&expected, expected.len() as u64, TransferMode::Push),
-            ),
-        )
-        .await;
-        let hello = raw.frozen_buffer(b"hello").await;
+        raw_client
+            .send_request(
+                1,
+                request(
+                    "pushed",
+                    put_operation(&expected, expected.len() as u64, TransferMode::Push),
+                ),
+            )
+            .await;
+        let hello = raw_client.frozen_buffer(b"hello").await;
         let reply = loop {
-            match raw.receive().await {
+            match raw_client.receive().await {
                 Some(ToClient::WriteHere { chunk, remote, .. }) => {
                     if chunk == 0 {
-                        raw.connection
-                            .write(hello.clone(), remote.sub(0, 5).unwrap(), None)
+                        raw_client
+                            .connection
+                            .write(hello.clone(), remote.subrange(0, 5).unwrap(), None)
                             .await
                             .unwrap();
                     }
-                    raw.send(&ToGateway::Written { id: 1, chunk }).await;
+                    raw_client.send(&ToGateway::Written { id: 1, chunk }).await;
                 }
                 other => break other,
             }
@@ -705,24 +746,34 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         );
         // A slot whose declared body was never written: the notifying WRITE targets the end of the
         // slot.
-        let slot = raw.welcome.slots[0].remote;
+        let slot = raw_client.welcome.slots[0].remote;
         let contents = slot_contents(
-            &mut raw,
+            &mut raw_client,
             2,
-            request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)),
+            request(
+                "in-slot",
+                put_operation(&[0; 1000], 1000, TransferMode::Inline),
+            ),
             &[0; 1000],
         );
-        let head = raw.frozen_buffer(&contents[..contents.len() - 1000]).await;
-        raw.connection.write(head, slot, None).await.unwrap();
-        let rest = raw.frozen_buffer(&vec![9; contents.len()]).await;
-        let slot_tail = slot
-            .sub((SLOT_BYTES - contents.len()) as u32, contents.len() as u32)
-            .unwrap();
-        raw.connection
-            .write(rest, slot_tail, Some(0))
+        let slot_header = raw_client
+            .frozen_buffer(&contents[..contents.len() - 1000])
+            .await;
+        raw_client
+            .connection
+            .write(slot_header, slot, None)
             .await
             .unwrap();
-        let reply = raw.receive().await;
+        let filler = raw_client.frozen_buffer(&vec![9; contents.len()]).await;
+        let slot_tail = slot
+            .subrange((SLOT_BYTES - contents.len()) as u32, contents.len() as u32)
+            .unwrap();
+        raw_client
+            .connection
+            .write(filler, slot_tail, Some(0))
+            .await
+            .unwrap();
+        let reply = raw_client.receive().await;
         assert!(
             matches!(
                 &reply,
@@ -733,7 +784,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             "{reply:?}"
         );
-        drop(raw);
+        drop(raw_client);
         let client = listener.client(provider, ALICE).await;
         for (key, expected) in [("pushed", &expected[..]), ("in-slot", &[0; 1000][..])] {
             let destination = client.buffer(expected.len()).await.unwrap();
@@ -746,7 +797,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             );
         }
         drop(client);
-        listener.wait_until_empty().await;
+        listener.wait_until_idle().await;
     }
     listener.stop().await;
 }
@@ -758,8 +809,8 @@ async fn granted_memory_is_zeroed() {
 
 /// Starts a proxy that forwards only the first `max_bytes` from the client until the returned
 /// sender is triggered.
-async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
-    let Endpoint::Tcp(to) = *frontend else {
+async fn gated_proxy(frontend: &Endpoint, max_bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
+    let Endpoint::Tcp(gateway_address) = *frontend else {
         panic!("{frontend}")
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -767,10 +818,12 @@ async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sen
     let (open_gate, gate_opened) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-        let (mut from_listener, mut to_listener) =
-            TcpStream::connect(to).await.unwrap().into_split();
+        let (mut from_listener, mut to_listener) = TcpStream::connect(gateway_address)
+            .await
+            .unwrap()
+            .into_split();
         tokio::spawn(async move { tokio::io::copy(&mut from_listener, &mut to_client).await });
-        tokio::io::copy(&mut (&mut from_client).take(bytes), &mut to_listener)
+        tokio::io::copy(&mut (&mut from_client).take(max_bytes), &mut to_listener)
             .await
             .unwrap();
         gate_opened.await.unwrap();
@@ -781,58 +834,66 @@ async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sen
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_rejection_waits_for_pending_reads() {
-    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let (endpoint, open_gate) = gated_proxy(&listener.tcp, 256 << 10).await;
-    let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+    let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
-    let source = raw.frozen_buffer(&bytes).await;
-    let grant = raw
+    let source = raw_client.frozen_buffer(&bytes).await;
+    let grant = raw_client
         .connection
         .grant_read(source, 0..bytes.len(), Duration::from_secs(60))
         .unwrap();
     let mode = TransferMode::Pull(vec![grant.remote()]);
-    raw.send_request(
-        1,
-        request(
-            &format!("k{WRITE_TIMES_OUT_SUFFIX}"),
-            put(&bytes, bytes.len() as u64, mode),
-        ),
-    )
-    .await;
+    raw_client
+        .send_request(
+            1,
+            request(
+                &format!("k{WRITE_TIMES_OUT_SUFFIX}"),
+                put_operation(&bytes, bytes.len() as u64, mode),
+            ),
+        )
+        .await;
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_millis(200)) => {}
-        early_reply = raw.receive() => panic!("{early_reply:?}"),
+        early_reply = raw_client.receive() => panic!("{early_reply:?}"),
     }
     open_gate.send(()).unwrap();
-    let reply = raw.receive().await;
+    let reply = raw_client.receive().await;
     assert!(
         matches!(&reply, Some(ToClient::Reply { result: Err(_), .. })),
         "{reply:?}"
     );
-    drop((grant, raw));
-    listener.wait_until_empty().await;
+    drop((grant, raw_client));
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
 /// Entry point of the child process that is killed mid-PUT; not a test by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
-    let Ok(endpoint) = std::env::var(VICTIM) else {
+    let Ok(endpoint) = std::env::var(VICTIM_ENDPOINT_VAR) else {
         return;
     };
     rdma_front::scale_timeouts();
     let endpoint: Endpoint = endpoint.parse().unwrap();
-    let mut raw = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-    raw.send_request(1, request("half", put(b"?", 40 << 20, TransferMode::Push)))
+    let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
+    raw_client
+        .send_request(
+            1,
+            request("half", put_operation(b"?", 40 << 20, TransferMode::Push)),
+        )
         .await;
-    let Some(ToClient::WriteHere { chunk, remote, .. }) = raw.receive().await else {
+    let Some(ToClient::WriteHere { chunk, remote, .. }) = raw_client.receive().await else {
         panic!()
     };
-    let source = raw.frozen_buffer(&vec![5; remote.bytes as usize]).await;
-    let written = raw.frame(&ToGateway::Written { id: 1, chunk });
-    raw.connection
-        .post_write_then_send(source, remote, written.into())
+    let source = raw_client
+        .frozen_buffer(&vec![5; remote.bytes as usize])
+        .await;
+    let written_frame = raw_client.build_frame(&ToGateway::Written { id: 1, chunk });
+    raw_client
+        .connection
+        .post_write_then_send(source, remote, written_frame.into())
         .await
         .unwrap()
         .await
@@ -841,7 +902,7 @@ async fn victim() {
     std::future::pending::<()>().await;
 }
 
-async fn kill_client_mid_put(listener: &RdmaFront, provider: Provider) {
+async fn kill_client_mid_put(listener: &RdmaTestServer, provider: Provider) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
@@ -849,12 +910,12 @@ async fn kill_client_mid_put(listener: &RdmaFront, provider: Provider) {
             "--nocapture",
             "--test-threads=1",
         ])
-        .env(VICTIM, listener.endpoint(provider).to_string())
+        .env(VICTIM_ENDPOINT_VAR, listener.endpoint(provider).to_string())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let stdout = child.stdout.take().unwrap();
-    let half_way = tokio::task::spawn_blocking(move || {
+    let wait_for_half_way = tokio::task::spawn_blocking(move || {
         use std::io::BufRead as _;
         std::io::BufReader::new(stdout)
             .lines()
@@ -862,10 +923,13 @@ async fn kill_client_mid_put(listener: &RdmaFront, provider: Provider) {
             .any(|line| line.contains("half way"))
     });
     assert!(
-        timeout(rdma_front::scaled(Duration::from_secs(20)), half_way)
-            .await
-            .unwrap()
-            .unwrap()
+        timeout(
+            rdma_front::scaled(Duration::from_secs(20)),
+            wait_for_half_way
+        )
+        .await
+        .unwrap()
+        .unwrap()
     );
     assert!(listener.status.used_bytes() > 0);
     child.kill().unwrap();
@@ -874,11 +938,11 @@ async fn kill_client_mid_put(listener: &RdmaFront, provider: Provider) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_client_leaks_nothing() {
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     for provider in PROVIDERS {
         kill_client_mid_put(&listener, provider).await;
-        listener.wait_until_empty().await;
+        listener.wait_until_idle().await;
         assert_eq!(model.counts().0, 0);
     }
     listener.stop().await;
@@ -886,48 +950,57 @@ async fn killed_client_leaks_nothing() {
 
 /// Opens `connection_count` connections per provider and ends them in various ways, killing a
 /// client process after every hundred.
-async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
-    let model = model().await;
-    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) {
+    let model = model_with_bucket().await;
+    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
     assert_eq!(
         (
             listener.status.used_bytes(),
-            listener.status.connection_permits()
+            listener.status.connection_count()
         ),
         (0, 0)
     );
     for &provider in providers {
-        for round in 0..connections {
-            let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        for round in 0..connection_count {
+            let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
                 .await
                 .unwrap();
             match round % 5 {
                 // Clean close.
-                0 => raw.connection.close().await,
+                0 => raw_client.connection.close().await,
                 // In the middle of a PUT.
                 1 => {
-                    raw.send_request(1, request("half", put(b"?", 4 << 20, TransferMode::Push)))
+                    raw_client
+                        .send_request(
+                            1,
+                            request("half", put_operation(b"?", 4 << 20, TransferMode::Push)),
+                        )
                         .await;
                 }
                 // With a request in flight.
-                2 => raw.send_request(1, request("k", head())).await,
+                2 => {
+                    raw_client
+                        .send_request(1, request("k", head_operation()))
+                        .await;
+                }
                 // After a complete PUT.
                 3 => {
-                    let slot = raw.welcome.slots[0];
+                    let slot = raw_client.welcome.slots[0];
                     let bytes = slot_contents(
-                        &mut raw,
+                        &mut raw_client,
                         1,
-                        request("k", put(b"hello", 5, TransferMode::Inline)),
+                        request("k", put_operation(b"hello", 5, TransferMode::Inline)),
                         b"hello",
                     );
                     assert!(bytes.len() < SLOT_BYTES);
-                    let source = raw.frozen_buffer(&bytes).await;
-                    raw.connection
+                    let source = raw_client.frozen_buffer(&bytes).await;
+                    raw_client
+                        .connection
                         .write(source, slot.remote, Some(0))
                         .await
                         .unwrap();
                     assert!(matches!(
-                        raw.receive().await,
+                        raw_client.receive().await,
                         Some(ToClient::Reply { result: Ok(_), .. })
                     ));
                 }
@@ -939,8 +1012,10 @@ async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
             }
         }
     }
-    listener.wait_until_empty().await;
-    println!("memory is at its baseline after {connections} connections on each of {providers:?}");
+    listener.wait_until_idle().await;
+    println!(
+        "memory is at its baseline after {connection_count} connections on each of {providers:?}"
+    );
     // The gateway still serves requests.
     let client = listener.client(providers[0], ALICE).await;
     store(&client, "after", &[1; 100_000]).await.unwrap();
@@ -954,7 +1029,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connections: usize) {
         .await
         .unwrap();
     drop((client, body));
-    listener.wait_until_empty().await;
+    listener.wait_until_idle().await;
     listener.stop().await;
 }
 
@@ -969,29 +1044,29 @@ async fn no_memory_leaks_after_a_thousand_connections() {
 mod verbs {
     use super::*;
 
-    const DEVICE: [Provider; 1] = [Provider::Verbs];
+    const VERBS_PROVIDERS: [Provider; 1] = [Provider::Verbs];
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn users_are_isolated() {
-        assert_isolation(&DEVICE).await;
+        assert_isolation(&VERBS_PROVIDERS).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn random_keys_are_denied() {
-        assert_random_keys_denied(&DEVICE, 500).await;
+        assert_random_keys_denied(&VERBS_PROVIDERS, 500).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn granted_memory_is_zero_filled() {
-        assert_granted_memory_zeroed(&DEVICE).await;
+        assert_granted_memory_zeroed(&VERBS_PROVIDERS).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn connections_leak_no_memory() {
-        assert_no_memory_leak(&DEVICE, 1000).await;
+        assert_no_memory_leak(&VERBS_PROVIDERS, 1000).await;
     }
 }

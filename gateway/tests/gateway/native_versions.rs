@@ -1,6 +1,6 @@
 //! Tests object versioning with the SDK, over RDMA and HTTP, against a real gateway.
 
-use crate::native_cluster::{ClusterFixture, body};
+use crate::native_cluster::{ClusterFixture, buffer_with};
 use crate::support::client::TestRequest;
 use tenfour_client::native::{
     Client, ClientConfig, Error, From, GetOptions, Headers, ListOptions, Precondition, PutOptions,
@@ -20,7 +20,7 @@ async fn read(client: &Client, key: &str, version: &str) -> Result<Vec<u8>, Erro
     Ok(buffer.unwrap()[..result.bytes].to_vec())
 }
 
-fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
+fn error_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().code().unwrap_or_default().to_owned()
 }
 
@@ -53,7 +53,7 @@ async fn list_all_versions(
             versions.push((key, version, is_latest, is_marker));
         }
         match page.next {
-            Some(next) => options.from = From::Token(next),
+            Some(token) => options.from = From::Token(token),
             None => return versions,
         }
     }
@@ -61,16 +61,21 @@ async fn list_all_versions(
 
 async fn assert_versions_kept(client: &Client, prefix: &str) {
     let key = &format!("{prefix}/k");
-    let mut ids = Vec::new();
+    let mut version_ids = Vec::new();
     for text in ["one", "two"] {
         let options = PutOptions::default();
         let (_, id) = client
-            .put_version(BUCKET, key, &body(client, text.as_bytes()).await, &options)
+            .put_version(
+                BUCKET,
+                key,
+                &buffer_with(client, text.as_bytes()).await,
+                &options,
+            )
             .await
             .unwrap();
-        ids.push(id.unwrap());
+        version_ids.push(id.unwrap());
     }
-    for (id, text) in ids.iter().zip(["one", "two"]) {
+    for (id, text) in version_ids.iter().zip(["one", "two"]) {
         assert_eq!(read(client, key, id).await.unwrap(), text.as_bytes());
         let head = client
             .head_version(BUCKET, key, id, &GetOptions::default())
@@ -81,30 +86,39 @@ async fn assert_versions_kept(client: &Client, prefix: &str) {
             (Some(id.as_str()), 3)
         );
     }
-    let current = client
+    let current_head = client
         .head_object(BUCKET, key, &GetOptions::default())
         .await
         .unwrap();
-    assert_eq!(current.object.version_id(), Some(ids[1].as_str()));
-    let deleted = client
+    assert_eq!(
+        current_head.object.version_id(),
+        Some(version_ids[1].as_str())
+    );
+    let deletion = client
         .delete_version(BUCKET, key, None, &Precondition::None)
         .await
         .unwrap();
-    let marker = deleted.version_id.filter(|_| deleted.is_marker).unwrap();
+    let marker_id = deletion.version_id.filter(|_| deletion.is_marker).unwrap();
     assert_eq!(
-        code(
+        error_code(
             client
                 .head_object(BUCKET, key, &GetOptions::default())
                 .await
         ),
         "NoSuchKey"
     );
-    assert_eq!(code(read(client, key, &marker).await), "MethodNotAllowed");
-    assert_eq!(code(read(client, key, "nonsense").await), "InvalidArgument");
+    assert_eq!(
+        error_code(read(client, key, &marker_id).await),
+        "MethodNotAllowed"
+    );
+    assert_eq!(
+        error_code(read(client, key, "nonsense").await),
+        "InvalidArgument"
+    );
     let expected = [
-        (&marker, true, true),
-        (&ids[1], false, false),
-        (&ids[0], false, false),
+        (&marker_id, true, true),
+        (&version_ids[1], false, false),
+        (&version_ids[0], false, false),
     ];
     let expected =
         expected.map(|(id, is_latest, is_marker)| (key.clone(), id.clone(), is_latest, is_marker));
@@ -115,26 +129,29 @@ async fn assert_versions_kept(client: &Client, prefix: &str) {
             "{limit}"
         );
     }
-    let removed = client
-        .delete_version(BUCKET, key, Some(&marker), &Precondition::None)
+    let marker_deletion = client
+        .delete_version(BUCKET, key, Some(&marker_id), &Precondition::None)
         .await
         .unwrap();
     assert_eq!(
-        (removed.version_id, removed.is_marker),
-        (Some(marker), true)
+        (marker_deletion.version_id, marker_deletion.is_marker),
+        (Some(marker_id), true)
     );
     client
-        .delete_version(BUCKET, key, Some(&ids[1]), &Precondition::None)
+        .delete_version(BUCKET, key, Some(&version_ids[1]), &Precondition::None)
         .await
         .unwrap();
-    assert_eq!(read(client, key, &ids[0]).await.unwrap(), b"one");
-    assert_eq!(code(read(client, key, &ids[1]).await), "NoSuchVersion");
+    assert_eq!(read(client, key, &version_ids[0]).await.unwrap(), b"one");
+    assert_eq!(
+        error_code(read(client, key, &version_ids[1]).await),
+        "NoSuchVersion"
+    );
     // The version-unaware calls still work.
     client
         .put_object(
             BUCKET,
             key,
-            &body(client, b"three").await,
+            &buffer_with(client, b"three").await,
             &PutOptions::default(),
         )
         .await
@@ -167,7 +184,7 @@ async fn assert_attributes_kept(client: &Client, key: &str) {
         ..PutOptions::default()
     };
     client
-        .put_object(BUCKET, key, &body(client, b"tagged").await, &options)
+        .put_object(BUCKET, key, &buffer_with(client, b"tagged").await, &options)
         .await
         .unwrap();
     let headers_received = client
@@ -187,33 +204,35 @@ async fn assert_attributes_kept(client: &Client, key: &str) {
 async fn versions_are_written_read_listed_and_removed() {
     let fixture = ClusterFixture::start().await;
     let client = fixture.client(Provider::Tcp).await;
-    let stored = client
+    let put_result = client
         .put_version(
             BUCKET,
             "old",
-            &body(&client, b"old").await,
+            &buffer_with(&client, b"old").await,
             &PutOptions::default(),
         )
         .await;
     assert_eq!(
-        stored.unwrap().1,
+        put_result.unwrap().1,
         None,
         "an unversioned bucket should return no version id"
     );
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    let enable = TestRequest::new("PUT", "/bucket?versioning", ("root", "secret")).body(enabled);
-    let response = enable.send(fixture.http).await;
+    let versioning_xml =
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let enable_request =
+        TestRequest::new("PUT", "/bucket?versioning", ("root", "secret")).body(versioning_xml);
+    let response = enable_request.send(fixture.http_address).await;
     assert!(response.status.is_success(), "{}", response.text());
     let mut config = ClientConfig::new("root", "secret");
-    config.fallback_http = Some(format!("http://{}", fixture.http));
-    let http = Client::connect(config).await.unwrap();
-    let shm = fixture.client(Provider::Shm).await;
-    for client in [&client, &shm, &http] {
+    config.fallback_http = Some(format!("http://{}", fixture.http_address));
+    let http_client = Client::connect(config).await.unwrap();
+    let shm_client = fixture.client(Provider::Shm).await;
+    for client in [&client, &shm_client, &http_client] {
         let transport = client.transport().await.unwrap();
         assert_versions_kept(client, &transport).await;
         assert_attributes_kept(client, &format!("tagged-{transport}")).await;
         assert_eq!(read(client, "old", "null").await.unwrap(), b"old");
     }
-    drop((client, shm, http));
+    drop((client, shm_client, http_client));
     fixture.stop().await;
 }

@@ -39,10 +39,10 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
         enabled: true,
         root: false,
     };
-    cluster.command(ClusterCommand::PutUser { user }).await;
-    let (gateway, other) = (cluster.gateway().await, cluster.gateway().await);
+    cluster.run_command(ClusterCommand::PutUser { user }).await;
+    let (gateway, other_gateway) = (cluster.gateway().await, cluster.gateway().await);
     let ((address, server_task), (other_address, other_server_task)) =
-        (serve(&gateway).await, serve(&other).await);
+        (serve(&gateway).await, serve(&other_gateway).await);
     let assert_success =
         |response: TestResponse| assert!(response.status.is_success(), "{}", response.text());
 
@@ -59,32 +59,33 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
         put_rules(address, "team-0", 1000).await.code(),
         "EntityTooLarge"
     );
-    let rules = TestRequest::new("GET", "/team-0?lifecycle=", TEAM)
+    let lifecycle_response = TestRequest::new("GET", "/team-0?lifecycle=", TEAM)
         .send(other_address)
         .await;
-    assert_eq!(rules.text().matches("<Rule>").count(), 1000);
+    assert_eq!(lifecycle_response.text().matches("<Rule>").count(), 1000);
 
-    let get = async || {
+    let get_error_code = async || {
         TestRequest::new("GET", "/team-5/key", TEAM)
             .send(other_address)
             .await
             .code()
     };
-    assert_eq!(get().await, "NoSuchKey");
-    let deny = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::team-5/*"}}"#;
+    assert_eq!(get_error_code().await, "NoSuchKey");
+    let deny_policy = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::team-5/*"}}"#;
     assert_success(
         TestRequest::new("PUT", "/team-5?policy=", ROOT)
-            .body(deny)
+            .body(deny_policy)
             .send(address)
             .await,
     );
-    assert_eq!(get().await, "AccessDenied");
+    assert_eq!(get_error_code().await, "AccessDenied");
     let form = "Action=CreateUser&Version=2010-05-08&UserName=new";
-    let call = TestRequest::new("POST", "/", ROOT)
+    let iam_request = TestRequest::new("POST", "/", ROOT)
         .service("iam")
-        .payload(&hex::encode(digest(&SHA256, form.as_bytes())));
+        .payload_hash(&hex::encode(digest(&SHA256, form.as_bytes())));
     assert_success(
-        call.header("content-type", "application/x-www-form-urlencoded")
+        iam_request
+            .header("content-type", "application/x-www-form-urlencoded")
             .body(form)
             .send(address)
             .await,
@@ -93,5 +94,5 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
     server_task.abort();
     other_server_task.abort();
     gateway.shutdown().await;
-    other.shutdown().await;
+    other_gateway.shutdown().await;
 }

@@ -47,9 +47,9 @@ impl Context {
     /// Makes the context current until the guard is dropped. For threads that this crate does not
     /// own.
     pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
-        let previous = result::ctx::get_current().with_call_name("cuCtxGetCurrent")?;
+        let previous_context = result::ctx::get_current().with_call_name("cuCtxGetCurrent")?;
         self.make_current()?;
-        Ok(ContextGuard(previous.unwrap_or(ptr::null_mut())))
+        Ok(ContextGuard(previous_context.unwrap_or(ptr::null_mut())))
     }
 
     pub(super) fn attribute(&self, attribute: sys::CUdevice_attribute) -> Result<i32, DeviceError> {
@@ -133,30 +133,30 @@ fn c_string(text: &str) -> CString {
 
 fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
     let load_ptx = |ptx: &str| {
-        let load_ptx = c_string(ptx);
+        let ptx_string = c_string(ptx);
         // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call
         // returns.
-        unsafe { result::module::load_data(load_ptx.as_ptr().cast()) }
+        unsafe { result::module::load_data(ptx_string.as_ptr().cast()) }
             .with_call_name("cuModuleLoadData")
     };
     let err = match load_ptx(source.ptx) {
         Err(err) if super::probe::compiler_is_present() => err,
-        loaded => return loaded,
+        result => return result,
     };
     tracing::info!(
         refused = %err,
         "the driver rejected the bundled PTX; compiling the kernels from source"
     );
-    let device_info = super::probe::device(device)?;
+    let device_info = super::probe::device_info(device)?;
     let (major, minor) = device_info.compute_capability;
     let options = CompileOptions {
         options: vec![format!("--gpu-architecture=compute_{major}{minor}")],
         ..CompileOptions::default()
     };
-    let compiled =
+    let compiled_ptx =
         compile_ptx_with_opts(source.text, options).map_err(|error| DeviceError::Driver {
             call: "nvrtcCompileProgram",
             reason: error.to_string(),
         })?;
-    load_ptx(&compiled.to_src())
+    load_ptx(&compiled_ptx.to_src())
 }

@@ -6,7 +6,7 @@ use cudarc::driver::result;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
 use super::module::Stream;
-use super::{DriverResultExt, Module, Pinned};
+use super::{DriverResultExt, Module, PinnedMemory};
 use crate::device::{Device, DeviceError, Input, Job, LANES, Slot, group_by_work};
 use crate::host_memory::Registrations;
 
@@ -20,12 +20,12 @@ pub(crate) struct Cuda {
 /// Host and device memory for a stripe: ten sources, followed by the output shards.
 #[derive(Debug)]
 pub(crate) struct CudaSlot {
-    host: Pinned,
-    device: u64,
+    host_memory: PinnedMemory,
+    device_address: u64,
     module: Arc<Module>,
     /// Shard size of the current job.
     shard_bytes: usize,
-    rows: usize,
+    output_count: usize,
 }
 
 impl Cuda {
@@ -45,13 +45,13 @@ impl Cuda {
 
 impl Slot for CudaSlot {
     fn inputs(&mut self) -> &mut [u8] {
-        &mut self.host
+        &mut self.host_memory
     }
 
     fn outputs(&self) -> &[u8] {
         let start = DATA_SHARDS * self.shard_bytes;
-        self.host
-            .get(start..start + self.rows * self.shard_bytes)
+        self.host_memory
+            .get(start..start + self.output_count * self.shard_bytes)
             .unwrap_or_default()
     }
 }
@@ -60,7 +60,7 @@ impl Drop for CudaSlot {
     fn drop(&mut self) {
         let _ = self.module.make_current();
         // SAFETY: allocated in `slot`; a slot is dropped only when no batch holds it.
-        let _ = unsafe { result::free_sync(self.device) };
+        let _ = unsafe { result::free_sync(self.device_address) };
     }
 }
 
@@ -73,15 +73,15 @@ impl Device for Cuda {
 
     fn allocate_slot(&mut self) -> Result<CudaSlot, DeviceError> {
         let bytes = TOTAL_SHARDS * SHARD_BYTES_MAX;
-        let host = Pinned::new(self.module.context(), bytes)?;
+        let host_memory = PinnedMemory::new(self.module.context(), bytes)?;
         // SAFETY: the context is current.
-        let device = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
+        let device_address = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(CudaSlot {
-            host,
-            device,
+            host_memory,
+            device_address,
             module: self.module.clone(),
             shard_bytes: 0,
-            rows: 0,
+            output_count: 0,
         })
     }
 
@@ -94,16 +94,16 @@ impl Device for Cuda {
         for job in jobs.iter_mut() {
             copy_in(stream, job)?;
         }
-        for (work, stripes) in group_by_work(jobs, |_, slot| slot.device) {
+        for (work, stripes) in group_by_work(jobs, |_, slot| slot.device_address) {
             // SAFETY: every stripe is in the device memory of a slot that this batch owns.
             unsafe { stream.launch(&self.module, &work, &stripes)? };
         }
         for job in jobs.iter_mut() {
             let CudaSlot {
-                host,
-                device,
+                host_memory: host,
+                device_address: device,
                 shard_bytes,
-                rows,
+                output_count: rows,
                 ..
             } = &mut job.slot;
             let start = DATA_SHARDS * *shard_bytes;
@@ -135,17 +135,20 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
         inputs,
         slot,
     } = job;
-    (slot.shard_bytes, slot.rows) = (*shard_bytes, work.requested().len());
+    (slot.shard_bytes, slot.output_count) = (*shard_bytes, work.output_indices().len());
     let mut index = 0;
     while index < DATA_SHARDS {
-        let destination = slot.device + (index * *shard_bytes) as u64;
+        let destination = slot.device_address + (index * *shard_bytes) as u64;
         let (source_ptr, shard_count) = match inputs[index] {
             Input::Registered(source) => (source.address as *const u8, 1),
             Input::Staged => {
-                let staged = inputs[index..]
+                let staged_inputs = inputs[index..]
                     .iter()
                     .take_while(|input| matches!(input, Input::Staged));
-                (slot.host[index * *shard_bytes..].as_ptr(), staged.count())
+                (
+                    slot.host_memory[index * *shard_bytes..].as_ptr(),
+                    staged_inputs.count(),
+                )
             }
         };
         // SAFETY: the source is valid for this length, because it lies in the slot or is a whole

@@ -23,18 +23,18 @@ use crate::host_memory::Registrations;
 use crate::work::{Stripe, Work};
 
 /// Pinned host memory.
-pub(crate) struct Pinned {
+pub(crate) struct PinnedMemory {
     context: Arc<Context>,
     start: NonNull<u8>,
     bytes: usize,
 }
 
 // SAFETY: plain memory, to which access is governed by ownership of the value.
-unsafe impl Send for Pinned {}
+unsafe impl Send for PinnedMemory {}
 // SAFETY: a shared reference allows only reads.
-unsafe impl Sync for Pinned {}
+unsafe impl Sync for PinnedMemory {}
 
-impl Pinned {
+impl PinnedMemory {
     /// Allocates zeroed memory.
     pub(crate) fn new(context: &Arc<Context>, bytes: usize) -> Result<Self, DeviceError> {
         let _context_guard = context.enter_scoped()?;
@@ -56,7 +56,7 @@ impl Pinned {
     }
 }
 
-impl Deref for Pinned {
+impl Deref for PinnedMemory {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -66,14 +66,14 @@ impl Deref for Pinned {
     }
 }
 
-impl DerefMut for Pinned {
+impl DerefMut for PinnedMemory {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as above, and `self` is borrowed exclusively.
         unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
     }
 }
 
-impl Drop for Pinned {
+impl Drop for PinnedMemory {
     fn drop(&mut self) {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
@@ -83,7 +83,7 @@ impl Drop for Pinned {
     }
 }
 
-impl fmt::Debug for Pinned {
+impl fmt::Debug for PinnedMemory {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "PinnedMemory({} bytes)", self.bytes)
     }
@@ -110,7 +110,7 @@ impl Drop for HostRegistration {
 /// read stale pages, and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
-    list: &Registrations,
+    registrations: &Registrations,
     owner: Box<dyn Any + Send + Sync>,
     start: usize,
     bytes: usize,
@@ -120,7 +120,7 @@ pub(crate) fn register(
     unsafe { sys::cuMemHostRegister_v2(start as *mut _, bytes, sys::CU_MEMHOSTREGISTER_PORTABLE) }
         .result()
         .with_call_name("cuMemHostRegister")?;
-    list.add(
+    registrations.add(
         start,
         bytes,
         HostRegistration {
@@ -139,7 +139,7 @@ pub struct DeviceMemory {
     module: Arc<Module>,
     start: u64,
     bytes: usize,
-    is_owned: bool,
+    should_free: bool,
 }
 
 impl DeviceMemory {
@@ -154,7 +154,7 @@ impl DeviceMemory {
             module: module.clone(),
             start,
             bytes,
-            is_owned: true,
+            should_free: true,
         })
     }
 
@@ -175,7 +175,7 @@ impl DeviceMemory {
                 module: module.clone(),
                 start,
                 bytes,
-                is_owned: false,
+                should_free: false,
             })
         })
     }
@@ -205,7 +205,7 @@ impl DeviceMemory {
     /// Copies the first `bytes` bytes to the host.
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
         self.check_capacity(bytes)?;
-        let mut destination = Pinned::new(self.module.context(), bytes)?;
+        let mut destination = PinnedMemory::new(self.module.context(), bytes)?;
         // SAFETY: both ranges are valid for `bytes`; if `finish` fails, the destination is leaked.
         unsafe {
             self.stream
@@ -258,11 +258,11 @@ impl DeviceMemory {
         shard_bytes: usize,
         work: &Work,
     ) -> Result<(), DeviceError> {
-        let needed = stripes
+        let needed_bytes = stripes
             .checked_mul(shard_bytes)
             .and_then(|bytes| bytes.checked_mul(TOTAL_SHARDS));
         if shard_bytes == 0
-            || needed.is_none_or(|needed| needed > self.bytes)
+            || needed_bytes.is_none_or(|needed_bytes| needed_bytes > self.bytes)
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
@@ -274,7 +274,9 @@ impl DeviceMemory {
         self.module.make_current()?;
         let stripe_bytes = (shard_bytes * TOTAL_SHARDS) as u64;
         let stripes: Vec<Stripe> = (0..stripes as u64)
-            .map(|number| Stripe::in_order(self.start + number * stripe_bytes, shard_bytes))
+            .map(|stripe_index| {
+                Stripe::in_order(self.start + stripe_index * stripe_bytes, shard_bytes)
+            })
             .collect();
         // SAFETY: the stripes are within this memory, which is borrowed until `finish`.
         unsafe { self.stream.launch(&self.module, work, &stripes) }
@@ -296,7 +298,7 @@ impl DeviceMemory {
         let result = self.stream.finish(BATCH_TIMEOUT.scaled());
         // Leak the memory after a failure: freeing it would block while the device may still use
         // it.
-        self.is_owned &= result.is_ok();
+        self.should_free &= result.is_ok();
         result
     }
 
@@ -314,7 +316,7 @@ impl DeviceMemory {
 
 impl Drop for DeviceMemory {
     fn drop(&mut self) {
-        if self.is_owned {
+        if self.should_free {
             let _ = self.module.make_current();
             // SAFETY: allocated in `new`; the driver waits for any work that still uses it.
             let _ = unsafe { result::free_sync(self.start) };

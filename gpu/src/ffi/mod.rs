@@ -19,7 +19,7 @@ mod worker;
 
 pub(crate) use cuda::Cuda;
 pub use memory::DeviceMemory;
-pub(crate) use memory::{Pinned, register};
+pub(crate) use memory::{PinnedMemory, register};
 pub use module::Module;
 pub use probe::FoundDevice;
 pub use region::{CudaDevices, CudaMemory, CudaRegion, DmaBuf, NotShared, PointerError};

@@ -12,7 +12,7 @@ use super::context::{Context, KernelSource, LoadedModule};
 use crate::device::DeviceError;
 use crate::work::{Kernel, Launch, Stripe, THREADS, Work, launches};
 
-const CODE: KernelSource = KernelSource {
+const ERASURE_KERNELS: KernelSource = KernelSource {
     text: include_str!("../kernel/code.cu"),
     ptx: include_str!("../kernel/code.ptx"),
 };
@@ -20,7 +20,7 @@ const CODE: KernelSource = KernelSource {
 /// The erasure coding kernels, loaded into a device's primary context.
 #[derive(Debug)]
 pub struct Module {
-    loaded: LoadedModule,
+    loaded_module: LoadedModule,
     functions: [sys::CUfunction; Kernel::ALL.len()],
     name: String,
 }
@@ -36,13 +36,13 @@ impl Module {
         let context = Context::open(ordinal)?;
         let name = result::device::get_name(context.device).with_call_name("cuDeviceGetName")?;
         context.make_current()?;
-        let loaded = LoadedModule::new(&context, &CODE)?;
+        let loaded_module = LoadedModule::new(&context, &ERASURE_KERNELS)?;
         let mut functions = [ptr::null_mut(); _];
         for (kernel, function) in Kernel::ALL.into_iter().zip(&mut functions) {
-            *function = loaded.function(kernel.name())?;
+            *function = loaded_module.function(kernel.name())?;
         }
         Ok(Arc::new(Self {
-            loaded,
+            loaded_module,
             functions,
             name,
         }))
@@ -55,7 +55,7 @@ impl Module {
 
     /// Returns the context that the kernels are loaded in.
     pub(crate) fn context(&self) -> &Arc<Context> {
-        &self.loaded.context
+        &self.loaded_module.context
     }
 
     /// Makes the context current on the calling thread.
@@ -80,14 +80,14 @@ impl Stream {
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
         let stream = result::stream::create(result::stream::StreamKind::NonBlocking)
             .with_call_name("cuStreamCreate")?;
-        let mut created = Self {
+        let mut new_stream = Self {
             context: context.clone(),
             stream,
             end_event: ptr::null_mut(),
         };
-        created.end_event = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
+        new_stream.end_event = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
             .with_call_name("cuEventCreate")?;
-        Ok(created)
+        Ok(new_stream)
     }
 
     /// # Safety
@@ -161,7 +161,7 @@ impl Stream {
                 &mut arguments[..]
             };
             // SAFETY: the parameters match the kernel; the caller guarantees the rest.
-            unsafe { self.run(function, (blocks, stripes), parameters)? };
+            unsafe { self.launch_function(function, (blocks, stripes), parameters)? };
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl Stream {
     /// `function` must belong to this stream's context and take these parameters, which are read
     /// before the call returns. They must point to device memory that nothing else uses until the
     /// kernel completes.
-    pub(super) unsafe fn run(
+    pub(super) unsafe fn launch_function(
         &self,
         function: sys::CUfunction,
         (columns, rows): (u32, u32),
@@ -196,7 +196,7 @@ impl Stream {
         // SAFETY: the event is alive as long as `self`.
         match unsafe { result::event::query(self.end_event) } {
             Err(error) if error.0 == sys::CUresult::CUDA_ERROR_NOT_READY => Ok(false),
-            other => other.map(|()| true).with_call_name("cuEventQuery"),
+            result => result.map(|()| true).with_call_name("cuEventQuery"),
         }
     }
 

@@ -23,9 +23,9 @@ type HostKernel = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
 pub(crate) struct HostKernels([HostKernel; Kernel::ALL.len()]);
 
 /// Returns the kernels, compiling them on first use, or `None` without a compiler.
-pub(crate) fn compiled() -> Option<HostKernels> {
-    static COMPILED: OnceLock<Option<HostKernels>> = OnceLock::new();
-    *COMPILED.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load))
+pub(crate) fn host_kernels() -> Option<HostKernels> {
+    static HOST_KERNELS: OnceLock<Option<HostKernels>> = OnceLock::new();
+    *HOST_KERNELS.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load))
 }
 
 /// Compiles a source file of this crate into a shared library in a temporary directory. Returns
@@ -111,7 +111,7 @@ impl HostSlot {
     /// Sets the output range for the next job.
     pub(crate) fn prepare(&mut self, work: &Work, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
-        self.outputs = start..start + work.requested().len() * shard_bytes;
+        self.outputs = start..start + work.output_indices().len() * shard_bytes;
     }
 
     pub(crate) fn outputs_mut(&mut self) -> &mut [u8] {
@@ -145,7 +145,7 @@ impl Device for HostDevice {
     }
 
     fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
-        let mut bases = Vec::new();
+        let mut slot_addresses = Vec::new();
         for job in jobs.iter_mut() {
             assert!(
                 job.inputs
@@ -154,9 +154,9 @@ impl Device for HostDevice {
                 "nothing is registered"
             );
             job.slot.prepare(&job.work, job.shard_bytes);
-            bases.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
+            slot_addresses.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
-        for (work, stripes) in group_by_work(jobs, |number, _| bases[number]) {
+        for (work, stripes) in group_by_work(jobs, |job_index, _| slot_addresses[job_index]) {
             let plan = work.plan_parameter();
             for Launch {
                 blocks,

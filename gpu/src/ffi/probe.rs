@@ -49,11 +49,11 @@ pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
 /// Lists the driver's devices.
 pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
     let count = result::device::get_count().with_call_name("cuDeviceGetCount")?;
-    (0..count).map(device).collect()
+    (0..count).map(device_info).collect()
 }
 
 /// Describes the device with this ordinal.
-pub(super) fn device(ordinal: i32) -> Result<FoundDevice, DeviceError> {
+pub(super) fn device_info(ordinal: i32) -> Result<FoundDevice, DeviceError> {
     describe(ordinal).with_call_name("cuDeviceGetAttribute")
 }
 

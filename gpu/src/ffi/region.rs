@@ -132,7 +132,7 @@ impl CudaDevices {
             info,
             memory: Arc::new(memory),
         };
-        catch_driver_panic(|| region.wait_until_filled())?;
+        catch_driver_panic(|| region.wait_for_pending_work())?;
         Ok(region)
     }
 
@@ -189,10 +189,10 @@ impl CudaRegion {
 
     /// Copies bytes at `offset` to the host.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
-        let from = self.range_address(offset..offset.saturating_add(into.len()))?;
+        let source_address = self.range_address(offset..offset.saturating_add(into.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         Ok(catch_driver_panic(|| unsafe {
-            self.worker.read(from, into)
+            self.worker.read(source_address, into)
         })?)
     }
 
@@ -201,9 +201,9 @@ impl CudaRegion {
         if !self.is_writable() {
             return Err(PointerError::ReadOnly(self.address()));
         }
-        let to = self.range_address(offset..offset.saturating_add(from.len()))?;
+        let destination_address = self.range_address(offset..offset.saturating_add(from.len()))?;
         // SAFETY: as above.
-        let result = catch_driver_panic(|| unsafe { self.worker.write(to, from) });
+        let result = catch_driver_panic(|| unsafe { self.worker.write(destination_address, from) });
         if matches!(result, Err(DeviceError::Hung(_))) {
             // The copy may still happen, so leak the memory to prevent its reuse.
             std::mem::forget(self.memory.clone());
@@ -266,17 +266,18 @@ impl CudaRegion {
 
     /// Computes the BLAKE3 hash of a range on the device. The range must start at a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
-        let from = self.range_address(range.clone())?;
+        let source_address = self.range_address(range.clone())?;
         let full_subtrees = subtree_count(range.len());
         // SAFETY: the range is within the region, whose owner keeps it allocated.
-        let values =
-            catch_driver_panic(|| unsafe { self.worker.chaining_values(from, full_subtrees) })?;
+        let chaining_values = catch_driver_panic(|| unsafe {
+            self.worker.chaining_values(source_address, full_subtrees)
+        })?;
         let mut last_subtree = vec![0; range.len() - full_subtrees * SUBTREE_BYTES];
         self.read(
             range.start + full_subtrees * SUBTREE_BYTES,
             &mut last_subtree,
         )?;
-        Ok(digest(values, &last_subtree))
+        Ok(digest(chaining_values, &last_subtree))
     }
 
     /// Checks that `range` is within the region, and returns its address.
@@ -292,7 +293,7 @@ impl CudaRegion {
         Ok(address + range.start as u64)
     }
 
-    fn wait_until_filled(&self) -> Result<(), DeviceError> {
+    fn wait_for_pending_work(&self) -> Result<(), DeviceError> {
         let Some(stream) = self.memory.filled_by() else {
             return Ok(());
         };
@@ -307,7 +308,7 @@ impl CudaRegion {
                     return Err(DeviceError::Hung(started.elapsed()));
                 }
                 sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(POLL_INTERVAL),
-                response => return response.result().with_call_name("cuStreamQuery"),
+                status => return status.result().with_call_name("cuStreamQuery"),
             }
         }
     }
@@ -340,13 +341,16 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
     let end = address
         .checked_add(bytes as u64)
         .ok_or(PointerError::Unknown(address))?;
-    let first = query_pointer(address)?;
-    let mut mapped_end = first.end;
+    let first_mapping = query_pointer(address)?;
+    let mut mapped_end = first_mapping.end;
     // Contiguous mappings count as one allocation.
     while mapped_end < end {
         match query_pointer(mapped_end) {
-            Ok(next) if next.ordinal == first.ordinal && next.end > mapped_end => {
-                mapped_end = next.end;
+            Ok(next_mapping)
+                if next_mapping.ordinal == first_mapping.ordinal
+                    && next_mapping.end > mapped_end =>
+            {
+                mapped_end = next_mapping.end;
             }
             _ => {
                 return Err(PointerError::TooLong {
@@ -357,16 +361,16 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
             }
         }
     }
-    Ok(first)
+    Ok(first_mapping)
 }
 
 fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
-    let (mut kind, mut is_managed, mut ordinal) = (0_u32, 0_u32, -1_i32);
+    let (mut memory_type, mut is_managed, mut ordinal) = (0_u32, 0_u32, -1_i32);
     let (mut context, mut start, mut size) = (ptr::null_mut::<u8>(), 0_u64, 0_usize);
     let attributes = [
         (
             Pointer::CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
-            (&raw mut kind).cast(),
+            (&raw mut memory_type).cast(),
         ),
         (
             Pointer::CU_POINTER_ATTRIBUTE_IS_MANAGED,
@@ -394,7 +398,7 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         attributes.map(|(_, output)| output),
     );
     // SAFETY: each output has the size of its attribute, and the driver accepts any address.
-    let response = unsafe {
+    let status = unsafe {
         sys::cuPointerGetAttributes(
             attributes.len() as u32,
             names.as_mut_ptr(),
@@ -403,15 +407,16 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         )
     };
     let end = start.saturating_add(size as u64);
-    let is_device = kind == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
-    match response.result() {
+    let is_device =
+        memory_type == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
+    match status.result() {
         Ok(()) if is_device && ordinal >= 0 && end > address => Ok(PointerInfo {
             ordinal,
             is_managed: is_managed != 0,
             context: context as usize,
             end,
         }),
-        Ok(()) if kind == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => {
+        Ok(()) if memory_type == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => {
             Err(PointerError::Host(address))
         }
         Err(error) if error.0 != sys::CUresult::CUDA_ERROR_INVALID_VALUE => {
@@ -427,17 +432,23 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
 
 /// Exports a range as a DMA-BUF, rounded out to whole pages as the driver requires.
 fn export_dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, DeviceError> {
-    let page = rustix::param::page_size() as u64;
-    let start = address - address % page;
-    let length = (address + bytes as u64).next_multiple_of(page) - start;
+    let page_size = rustix::param::page_size() as u64;
+    let start = address - address % page_size;
+    let length = (address + bytes as u64).next_multiple_of(page_size) - start;
     let mut file = -1_i32;
-    let kind = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
+    let handle_type = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
     let _context_guard = worker.context.enter_scoped()?;
     // SAFETY: a context is current, and `file` can hold a descriptor.
     unsafe {
-        sys::cuMemGetHandleForAddressRange((&raw mut file).cast(), start, length as usize, kind, 0)
-            .result()
-            .with_call_name("cuMemGetHandleForAddressRange")?;
+        sys::cuMemGetHandleForAddressRange(
+            (&raw mut file).cast(),
+            start,
+            length as usize,
+            handle_type,
+            0,
+        )
+        .result()
+        .with_call_name("cuMemGetHandleForAddressRange")?;
         // The descriptor is new, so we own it.
         Ok(DmaBuf {
             file: OwnedFd::from_raw_fd(file),

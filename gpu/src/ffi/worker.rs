@@ -15,13 +15,13 @@ use tenfour_types::Scaled;
 
 use super::DriverResultExt;
 use super::context::{Context, KernelSource, LoadedModule};
-use super::memory::Pinned;
+use super::memory::PinnedMemory;
 use super::module::Stream;
 use crate::device::DeviceError;
 use crate::digest::{LEVELS, SUBTREE_BYTES};
 use crate::work::THREADS;
 
-const DIGEST: KernelSource = KernelSource {
+const DIGEST_KERNELS: KernelSource = KernelSource {
     text: include_str!("../kernel/digest.cu"),
     ptx: include_str!("../kernel/digest.ptx"),
 };
@@ -32,26 +32,26 @@ const STAGING_BYTES: usize = 4 << 20;
 const SUBTREES_PER_BATCH: usize = 256;
 const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << LEVELS;
 /// Size of a chaining value.
-const VALUE_BYTES: usize = 32;
+const CHAINING_VALUE_BYTES: usize = 32;
 /// Generous, because the application's own work on the device may run first.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const LANE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to spin for completion, and the sleep interval after that.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
 
 /// One level of the hash tree. The layout must match the struct in `kernel/digest.cu` exactly.
 #[repr(C)]
 struct TreeLevel {
-    from: u64,
-    to: u64,
-    first: u64,
+    input_address: u64,
+    output_address: u64,
+    first_chunk: u64,
     count: u64,
 }
 
 /// The kernels of `kernel/digest.cu`.
 struct Kernels {
-    chunks: sys::CUfunction,
-    parents: sys::CUfunction,
-    _loaded: LoadedModule,
+    chunk_kernel: sys::CUfunction,
+    parent_kernel: sys::CUfunction,
+    _module: LoadedModule,
 }
 
 // SAFETY: driver handles may be used from any thread.
@@ -70,7 +70,7 @@ impl ChainingValueBuffer {
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
         // Space for the chunks' values, followed by their parents'. Higher levels alternate between
         // the two.
-        let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * VALUE_BYTES;
+        let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
@@ -93,8 +93,8 @@ impl Drop for ChainingValueBuffer {
 /// A stream and its buffers, used by one caller at a time.
 struct Lane {
     stream: Stream,
-    staging: Pinned,
-    values: Option<ChainingValueBuffer>,
+    staging: PinnedMemory,
+    value_buffer: Option<ChainingValueBuffer>,
 }
 
 impl Lane {
@@ -104,8 +104,10 @@ impl Lane {
         let started = Instant::now();
         while !self.stream.is_done()? {
             match started.elapsed() {
-                waited if waited > TIMEOUT.scaled() => return Err(DeviceError::Hung(waited)),
-                waited if waited > SPIN_DURATION => thread::sleep(SPIN_DURATION),
+                elapsed if elapsed > LANE_TIMEOUT.scaled() => {
+                    return Err(DeviceError::Hung(elapsed));
+                }
+                elapsed if elapsed > SPIN_DURATION => thread::sleep(SPIN_DURATION),
                 _ => std::hint::spin_loop(),
             }
         }
@@ -136,8 +138,8 @@ impl Worker {
     /// `from` must point to `into.len()` bytes of device memory.
     pub(super) unsafe fn read(&self, from: u64, into: &mut [u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (number, chunk) in into.chunks_mut(STAGING_BYTES).enumerate() {
-                let from = from + (number * STAGING_BYTES) as u64;
+            for (chunk_index, chunk) in into.chunks_mut(STAGING_BYTES).enumerate() {
+                let from = from + (chunk_index * STAGING_BYTES) as u64;
                 // SAFETY: the staging buffer fits the largest chunk, and lives until the copy
                 // completes.
                 unsafe {
@@ -157,8 +159,8 @@ impl Worker {
     /// `to` must point to `from.len()` bytes of device memory.
     pub(super) unsafe fn write(&self, to: u64, from: &[u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (number, chunk) in from.chunks(STAGING_BYTES).enumerate() {
-                let to = to + (number * STAGING_BYTES) as u64;
+            for (chunk_index, chunk) in from.chunks(STAGING_BYTES).enumerate() {
+                let to = to + (chunk_index * STAGING_BYTES) as u64;
                 lane.staging[..chunk.len()].copy_from_slice(chunk);
                 // SAFETY: as above.
                 unsafe {
@@ -191,24 +193,28 @@ impl Worker {
         }
         let kernels = self.kernels()?;
         self.with_lane(|lane| {
-            let scratch = match &mut lane.values {
+            let scratch = match &mut lane.value_buffer {
                 Some(values) => values.start,
-                none => none.insert(ChainingValueBuffer::new(&self.context)?).start,
+                empty_slot => {
+                    empty_slot
+                        .insert(ChainingValueBuffer::new(&self.context)?)
+                        .start
+                }
             };
             let mut results = Vec::with_capacity(subtrees);
-            for first in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
-                let count = SUBTREES_PER_BATCH.min(subtrees - first);
+            for first_subtree in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
+                let count = SUBTREES_PER_BATCH.min(subtrees - first_subtree);
                 // SAFETY: the caller guarantees the input; the lane owns the rest.
-                let values =
-                    unsafe { launch_levels(lane, kernels, from, scratch, (first, count))? };
-                let bytes = count * VALUE_BYTES;
+                let values_address =
+                    unsafe { launch_levels(lane, kernels, from, scratch, (first_subtree, count))? };
+                let bytes = count * CHAINING_VALUE_BYTES;
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
                     lane.stream
-                        .copy_out(lane.staging.as_mut_ptr(), values, bytes)?;
+                        .copy_out(lane.staging.as_mut_ptr(), values_address, bytes)?;
                 };
                 lane.finish()?;
-                results.extend(lane.staging[..bytes].as_chunks::<VALUE_BYTES>().0);
+                results.extend(lane.staging[..bytes].as_chunks::<CHAINING_VALUE_BYTES>().0);
             }
             Ok(results)
         })
@@ -217,12 +223,13 @@ impl Worker {
     fn kernels(&self) -> Result<&Kernels, DeviceError> {
         let load = || {
             let _context_guard = self.context.enter_scoped()?;
-            let loaded = LoadedModule::new(&self.context, &DIGEST)?;
-            let (chunks, parents) = (loaded.function("chunks")?, loaded.function("parents")?);
+            let module = LoadedModule::new(&self.context, &DIGEST_KERNELS)?;
+            let (chunk_kernel, parent_kernel) =
+                (module.function("chunks")?, module.function("parents")?);
             Ok(Kernels {
-                chunks,
-                parents,
-                _loaded: loaded,
+                chunk_kernel,
+                parent_kernel,
+                _module: module,
             })
         };
         self.kernels
@@ -242,8 +249,8 @@ impl Worker {
             Some(lane) => lane,
             None => Lane {
                 stream: Stream::new(&self.context)?,
-                staging: Pinned::new(&self.context, STAGING_BYTES)?,
-                values: None,
+                staging: PinnedMemory::new(&self.context, STAGING_BYTES)?,
+                value_buffer: None,
             },
         };
         let result = work(&mut lane);
@@ -268,42 +275,45 @@ unsafe fn launch_levels(
     kernels: &Kernels,
     from: u64,
     scratch: u64,
-    (first, subtrees): (usize, usize),
+    (first_subtree, subtrees): (usize, usize),
 ) -> Result<u64, DeviceError> {
     let mut count = (subtrees << LEVELS) as u64;
-    let (mut current, mut next) = (scratch, scratch + (CHUNKS_PER_BATCH * VALUE_BYTES) as u64);
-    let chunks = TreeLevel {
-        from: from + (first * SUBTREE_BYTES) as u64,
-        to: current,
-        first: (first << LEVELS) as u64,
+    let (mut current_buffer, mut next_buffer) = (
+        scratch,
+        scratch + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
+    );
+    let chunk_level = TreeLevel {
+        input_address: from + (first_subtree * SUBTREE_BYTES) as u64,
+        output_address: current_buffer,
+        first_chunk: (first_subtree << LEVELS) as u64,
         count,
     };
     // SAFETY: guaranteed by the caller.
-    unsafe { run(lane, kernels.chunks, chunks)? };
+    unsafe { launch_level(lane, kernels.chunk_kernel, chunk_level)? };
     for _ in 0..LEVELS {
         count /= 2;
         // SAFETY: each level reads one part of the scratch buffer and writes the other, and both
         // fit.
         unsafe {
-            run(
+            launch_level(
                 lane,
-                kernels.parents,
+                kernels.parent_kernel,
                 TreeLevel {
-                    from: current,
-                    to: next,
-                    first: 0,
+                    input_address: current_buffer,
+                    output_address: next_buffer,
+                    first_chunk: 0,
                     count,
                 },
             )?;
         };
-        (current, next) = (next, current);
+        (current_buffer, next_buffer) = (next_buffer, current_buffer);
     }
-    Ok(current)
+    Ok(current_buffer)
 }
 
 /// # Safety
 /// The level must point to device memory, and `function` must be one of [`Kernels`].
-unsafe fn run(
+unsafe fn launch_level(
     lane: &Lane,
     function: sys::CUfunction,
     mut level: TreeLevel,
@@ -311,5 +321,8 @@ unsafe fn run(
     let blocks = level.count.div_ceil(u64::from(THREADS)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
     // SAFETY: guaranteed by the caller; both kernels take a `TreeLevel`.
-    unsafe { lane.stream.run(function, (blocks, 1), &mut parameters) }
+    unsafe {
+        lane.stream
+            .launch_function(function, (blocks, 1), &mut parameters)
+    }
 }

@@ -9,9 +9,9 @@ const PTX: &str = include_str!("../kernel/digest.ptx");
 /// Base address of the simulated device memory.
 const BASE: u64 = 1 << 32;
 
-struct Bytes(Vec<u8>);
+struct SimulatedMemory(Vec<u8>);
 
-impl Memory for Bytes {
+impl Memory for SimulatedMemory {
     fn vector(&mut self, address: u64) -> &mut [u8; 16] {
         let offset = (address - BASE) as usize;
         assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
@@ -19,7 +19,7 @@ impl Memory for Bytes {
     }
 }
 
-fn run(program: &Program, level: [u64; 4], memory: &mut Bytes) {
+fn run_level(program: &Program, level: [u64; 4], memory: &mut SimulatedMemory) {
     let parameter: Vec<u8> = level.into_iter().flat_map(u64::to_le_bytes).collect();
     let blocks = level[3].div_ceil(u64::from(THREADS)) as u32;
     program.run_grid((blocks, 1), &[&parameter, &[]], memory);
@@ -34,8 +34,8 @@ fn ptx_chaining_values_match_blake3() {
     let bytes: Vec<u8> = (0..3 * SUBTREE_BYTES)
         .map(|index| ((index * 31) >> 3) as u8)
         .collect();
-    let mut memory = Bytes(bytes.clone());
-    let (first, second) = (
+    let mut memory = SimulatedMemory(bytes.clone());
+    let (first_buffer, second_buffer) = (
         BASE + bytes.len() as u64,
         BASE + bytes.len() as u64 + (SUBTREE_BYTES / 8) as u64,
     );
@@ -47,15 +47,15 @@ fn ptx_chaining_values_match_blake3() {
             .finalize_non_root(),
     ];
     let mut count = 1 << LEVELS;
-    run(
+    run_level(
         &chunks,
-        [BASE + SUBTREE_BYTES as u64, first, count, count],
+        [BASE + SUBTREE_BYTES as u64, first_buffer, count, count],
         &mut memory,
     );
-    let (mut current, mut next) = (first, second);
+    let (mut current, mut next) = (first_buffer, second_buffer);
     for _ in 0..LEVELS {
         count /= 2;
-        run(&parents, [current, next, 0, count], &mut memory);
+        run_level(&parents, [current, next, 0, count], &mut memory);
         (current, next) = (next, current);
     }
     let offset = (current - BASE) as usize;

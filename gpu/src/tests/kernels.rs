@@ -2,13 +2,13 @@
 //! against the reference.
 
 use super::ptx::PtxDevice;
-use super::{Shards, loss_patterns, stripe};
+use super::{Shards, loss_patterns, random_stripe};
 use crate::device::{Device, Input, Job, Slot};
-use crate::ffi::on_host::{HostDevice, HostSlot, compiled};
+use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::work::Work;
 
 /// Runs stripes as one batch, and verifies the output.
-fn check(
+fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
     slots: &mut Vec<HostSlot>,
     batch: &[(Work, &Shards)],
@@ -38,22 +38,22 @@ fn check(
         .collect();
     device.launch(0, &mut jobs).unwrap();
     for (job, (work, shards)) in jobs.into_iter().zip(batch) {
-        for (output, requested) in job
+        for (output, shard_index) in job
             .slot
             .outputs()
             .chunks_exact(job.shard_bytes)
-            .zip(work.requested())
+            .zip(work.output_indices())
         {
             assert!(
-                output == shards[*requested],
-                "{:?}: shard {requested}, {} bytes",
+                output == shards[*shard_index],
+                "{:?}: shard {shard_index}, {} bytes",
                 work.kernel,
                 job.shard_bytes
             );
         }
         assert_eq!(
             job.slot.outputs().len(),
-            work.requested().len() * job.shard_bytes
+            work.output_indices().len() * job.shard_bytes
         );
         slots.push(job.slot);
     }
@@ -61,48 +61,52 @@ fn check(
 
 /// Tests every loss pattern, with every number of requested shards.
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
-    let (shards, mut slots) = (stripe(shard_bytes, 1), Vec::new());
-    let (mut patterns, mut rebuilt) = (0, 0);
+    let (shards, mut slots) = (random_stripe(shard_bytes, 1), Vec::new());
+    let (mut pattern_count, mut rebuild_count) = (0, 0);
     for lost in loss_patterns() {
-        patterns += 1;
+        pattern_count += 1;
         let present = std::array::from_fn(|shard| !lost.contains(&shard));
         if lost.is_empty() {
-            check(&mut device, &mut slots, &[(Work::encode(), &shards)]);
+            check_batch(&mut device, &mut slots, &[(Work::encode(), &shards)]);
         }
         // Request each number of lost shards, from both ends of the list.
-        for requested in (1..=lost.len()).flat_map(|rows| {
+        for requested in (1..=lost.len()).flat_map(|requested_count| {
             [
-                lost[..rows].to_vec(),
-                lost.iter().rev().take(rows).copied().collect(),
+                lost[..requested_count].to_vec(),
+                lost.iter().rev().take(requested_count).copied().collect(),
             ]
         }) {
-            check(
+            check_batch(
                 &mut device,
                 &mut slots,
                 &[(Work::rebuild(present, &requested).unwrap(), &shards)],
             );
-            rebuilt += 1;
+            rebuild_count += 1;
         }
     }
-    assert_eq!(patterns, 1471);
-    assert!(rebuilt > 8000, "{rebuilt}");
+    assert_eq!(pattern_count, 1471);
+    assert!(rebuild_count > 8000, "{rebuild_count}");
 }
 
 #[test]
-fn every_loss_pattern() {
-    let Some(kernels) = compiled() else { return };
+fn host_kernels_rebuild_every_loss_pattern() {
+    let Some(kernels) = host_kernels() else {
+        return;
+    };
     check_all_loss_patterns(HostDevice::new(kernels), 192);
 }
 
 #[test]
-fn every_loss_pattern_in_ptx() {
+fn ptx_rebuilds_every_loss_pattern() {
     check_all_loss_patterns(PtxDevice::new(), 64);
 }
 
 /// Tests lengths around thread, block and CRC block boundaries, up to the maximum.
 #[test]
-fn encode_at_many_lengths() {
-    let Some(kernels) = compiled() else { return };
+fn host_kernels_handle_many_shard_lengths() {
+    let Some(kernels) = host_kernels() else {
+        return;
+    };
     let mut device = HostDevice::new(kernels);
     let mut slots = Vec::new();
     let lengths = (1..=70).map(|lines| lines * 64).chain([
@@ -117,10 +121,10 @@ fn encode_at_many_lengths() {
         1 << 20,
     ]);
     for shard_bytes in lengths {
-        let shards = stripe(shard_bytes, shard_bytes as u64);
+        let shards = random_stripe(shard_bytes, shard_bytes as u64);
         let present = std::array::from_fn(|shard| shard >= 4);
         let rebuild = Work::rebuild(present, &[3, 1, 0, 2]).unwrap();
-        check(
+        check_batch(
             &mut device,
             &mut slots,
             &[(Work::encode(), &shards), (rebuild, &shards)],
@@ -131,28 +135,30 @@ fn encode_at_many_lengths() {
 /// Tests a batch with stripes of many sizes, more than fit in one launch.
 fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27)
-        .map(|number| stripe(number * 320, number as u64))
+        .map(|number| random_stripe(number * 320, number as u64))
         .collect();
     let present = std::array::from_fn(|shard| shard != 2 && shard != 12);
-    let works = [
+    let work_items = [
         Work::encode(),
         Work::rebuild(present, &[2]).unwrap(),
         Work::rebuild(present, &[2, 12]).unwrap(),
     ];
-    let batch: Vec<(Work, &Shards)> = works
+    let batch: Vec<(Work, &Shards)> = work_items
         .into_iter()
         .flat_map(|work| stripes.iter().map(move |shards| (work.clone(), shards)))
         .collect();
-    check(&mut device, &mut Vec::new(), &batch);
+    check_batch(&mut device, &mut Vec::new(), &batch);
 }
 
 #[test]
-fn large_batch() {
-    let Some(kernels) = compiled() else { return };
+fn host_kernels_handle_large_batch() {
+    let Some(kernels) = host_kernels() else {
+        return;
+    };
     check_large_batch(HostDevice::new(kernels));
 }
 
 #[test]
-fn large_batch_in_ptx() {
+fn ptx_handles_large_batch() {
     check_large_batch(PtxDevice::new());
 }

@@ -22,11 +22,11 @@ fn reference() -> Arc<dyn Codec> {
 }
 
 /// Returns a stripe of random data, with parity from the reference codec.
-pub(crate) fn stripe(shard_bytes: usize, seed: u64) -> Shards {
-    let mut random = StdRng::seed_from_u64(seed);
+pub(crate) fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut shards: Shards = std::array::from_fn(|_| vec![0; shard_bytes]);
     let (data, parity) = shards.split_at_mut(10);
-    data.iter_mut().for_each(|shard| random.fill_bytes(shard));
+    data.iter_mut().for_each(|shard| rng.fill_bytes(shard));
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
     let mut parity = parity.iter_mut().map(|shard| &mut shard[..]);
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| parity.next().unwrap());
@@ -35,13 +35,17 @@ pub(crate) fn stripe(shard_bytes: usize, seed: u64) -> Shards {
 }
 
 /// Returns the ten data shards.
-pub(crate) fn data(shards: &Shards) -> [&[u8]; 10] {
+pub(crate) fn data_shards(shards: &Shards) -> [&[u8]; 10] {
     std::array::from_fn(|shard| &shards[shard][..])
 }
 
 /// Every set of at most four lost shards.
 fn loss_patterns() -> impl Iterator<Item = Vec<usize>> {
     (0..1_u32 << 14)
-        .filter(|lost| lost.count_ones() <= 4)
-        .map(|lost| (0..14).filter(|shard| lost >> shard & 1 == 1).collect())
+        .filter(|lost_mask| lost_mask.count_ones() <= 4)
+        .map(|lost_mask| {
+            (0..14)
+                .filter(|shard| lost_mask >> shard & 1 == 1)
+                .collect()
+        })
 }

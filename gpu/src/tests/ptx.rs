@@ -15,7 +15,7 @@ const PTX: &str = include_str!("../kernel/code.ptx");
 /// Spacing of slots in the simulated address space: slot `n` starts at `n + 1` times this.
 const SLOT_ADDRESS_STRIDE: u64 = 1 << 32;
 /// Address of a kernel's second parameter in the parameter space.
-const SECOND_PARAMETER: u64 = 1 << 16;
+const SECOND_PARAMETER_ADDRESS: u64 = 1 << 16;
 
 #[derive(Debug, Clone, Copy)]
 enum Operand {
@@ -37,12 +37,12 @@ struct Instruction {
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,
-    registers: usize,
+    register_count: usize,
 }
 
-const BLOCK: usize = 0;
-const STRIPE: usize = 1;
-const THREAD: usize = 2;
+const BLOCK_REGISTER: usize = 0;
+const STRIPE_REGISTER: usize = 1;
+const THREAD_REGISTER: usize = 2;
 
 /// The device's memory, in vectors of 16 bytes.
 pub(super) trait Memory {
@@ -56,14 +56,14 @@ impl Program {
         let (_, text) = ptx.split_once(&entry_prefix).unwrap();
         let (signature, body) = text.split_once("{\n").unwrap();
         let (body, _) = body.split_once("\n}").unwrap();
-        let parameters = signature.matches(".param").count() as u64;
-        let mut names: HashMap<&str, Operand> = HashMap::new();
+        let parameter_count = signature.matches(".param").count() as u64;
+        let mut operands_by_name: HashMap<&str, Operand> = HashMap::new();
         for (name, number) in [
-            ("%ctaid.x", BLOCK),
-            ("%ctaid.y", STRIPE),
-            ("%tid.x", THREAD),
+            ("%ctaid.x", BLOCK_REGISTER),
+            ("%ctaid.y", STRIPE_REGISTER),
+            ("%tid.x", THREAD_REGISTER),
         ] {
-            names.insert(name, Operand::Register(number));
+            operands_by_name.insert(name, Operand::Register(number));
         }
         let lines = || {
             body.lines()
@@ -74,22 +74,22 @@ impl Program {
         let mut pc = 0;
         for line in lines().filter(|line| !line.starts_with('.')) {
             match line.strip_suffix(':') {
-                Some(label) => drop(names.insert(label, Operand::Value(pc))),
+                Some(label) => drop(operands_by_name.insert(label, Operand::Value(pc))),
                 None => pc += 1,
             }
         }
-        let parameter = |name: &str| {
+        let parse_parameter = |name: &str| {
             let number: u64 = name
                 .strip_prefix(kernel)?
                 .strip_prefix("_param_")?
                 .parse()
                 .ok()?;
-            (number < parameters).then_some(Operand::Value(number * SECOND_PARAMETER))
+            (number < parameter_count).then_some(Operand::Value(number * SECOND_PARAMETER_ADDRESS))
         };
-        let mut registers = 3;
-        let mut operand = |text: &'static str| {
-            if let Some(existing) = names.get(text) {
-                return *existing;
+        let mut register_count = 3;
+        let mut parse_operand = |text: &'static str| {
+            if let Some(known_operand) = operands_by_name.get(text) {
+                return *known_operand;
             }
             if let Some(value) = text
                 .strip_prefix("0x")
@@ -101,14 +101,14 @@ impl Program {
                 .parse::<i64>()
                 .ok()
                 .map(|value| Operand::Value(value as u64))
-                .or(parameter(text))
+                .or(parse_parameter(text))
             {
                 return value;
             }
             assert!(text.starts_with('%'), "unknown operand {text:?}");
-            registers += 1;
-            names.insert(text, Operand::Register(registers - 1));
-            Operand::Register(registers - 1)
+            register_count += 1;
+            operands_by_name.insert(text, Operand::Register(register_count - 1));
+            Operand::Register(register_count - 1)
         };
         let mut instructions = Vec::new();
         for line in lines().filter(|line| !line.starts_with('.') && !line.ends_with(':')) {
@@ -117,7 +117,7 @@ impl Program {
                 .strip_prefix('@')
                 .map(|line| line.split_once(' ').unwrap())
             {
-                Some((predicate, line)) => (Some(operand(predicate)), line.trim()),
+                Some((predicate, line)) => (Some(parse_operand(predicate)), line.trim()),
                 None => (None, line),
             };
             let guard = guard.map(|predicate| match predicate {
@@ -138,7 +138,7 @@ impl Program {
                         Some(address) => {
                             let (base, offset) = address.split_once('+').unwrap_or((address, "0"));
                             let offset = offset.parse().unwrap();
-                            match operand(base) {
+                            match parse_operand(base) {
                                 Operand::Register(base) => Operand::Memory(base, offset),
                                 Operand::Value(value) => {
                                     Operand::Value(value.wrapping_add_signed(offset))
@@ -146,7 +146,7 @@ impl Program {
                                 other => panic!("invalid address {address} with base {other:?}"),
                             }
                         }
-                        None => operand(word),
+                        None => parse_operand(word),
                     }
                 })
                 .collect();
@@ -158,7 +158,7 @@ impl Program {
         }
         Self {
             instructions,
-            registers,
+            register_count,
         }
     }
 
@@ -169,20 +169,21 @@ impl Program {
         parameters: &[&[u8]; 2],
         memory: &mut (impl Memory + ?Sized),
     ) {
-        let mut registers = vec![0; self.registers];
+        let mut registers = vec![0; self.register_count];
         for (stripe, block) in
             (0..stripes).flat_map(|stripe| (0..blocks).map(move |block| (stripe, block)))
         {
             for thread in 0..THREADS {
-                (registers[BLOCK], registers[STRIPE]) = (u64::from(block), u64::from(stripe));
-                registers[THREAD] = u64::from(thread);
-                self.run(&mut registers, parameters, memory);
+                (registers[BLOCK_REGISTER], registers[STRIPE_REGISTER]) =
+                    (u64::from(block), u64::from(stripe));
+                registers[THREAD_REGISTER] = u64::from(thread);
+                self.run_thread(&mut registers, parameters, memory);
             }
         }
     }
 
     /// Runs one thread.
-    fn run(
+    fn run_thread(
         &self,
         registers: &mut [u64],
         parameters: &[&[u8]; 2],
@@ -199,12 +200,12 @@ impl Program {
             if guard.is_some_and(|predicate| registers[predicate] == 0) {
                 continue;
             }
-            let value = |number: usize| match operands[number] {
+            let value = |operand_index: usize| match operands[operand_index] {
                 Operand::Register(register) => registers[register],
                 Operand::Value(value) => value,
                 Operand::Memory(base, offset) => registers[base].wrapping_add_signed(offset),
             };
-            let word = |number: usize| value(number) as u32;
+            let word = |operand_index: usize| value(operand_index) as u32;
             let result = match *opcode {
                 "ret" => return,
                 "bra" => {
@@ -238,32 +239,34 @@ impl Program {
                 "selp.b32" | "selp.u32" => u64::from(if value(3) == 0 { word(2) } else { word(1) }),
                 "xor.pred" => value(1) ^ value(2),
                 "not.pred" => value(1) ^ 1,
-                "ld.param.u32" => u64::from(u32::from_le_bytes(parameter(parameters, value(1)))),
-                "ld.param.u64" => u64::from_le_bytes(parameter(parameters, value(1))),
+                "ld.param.u32" => {
+                    u64::from(u32::from_le_bytes(read_parameter(parameters, value(1))))
+                }
+                "ld.param.u64" => u64::from_le_bytes(read_parameter(parameters, value(1))),
                 "ld.global.cs.v4.u32" | "ld.global.v4.u32" => {
                     let vector = *memory.vector(value(4));
-                    for (target, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
-                        let Operand::Register(target) = *target else {
-                            panic!("loads into {target:?}")
+                    for (destination, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
+                        let Operand::Register(destination) = *destination else {
+                            panic!("loads into {destination:?}")
                         };
-                        registers[target] =
+                        registers[destination] =
                             u64::from(u32::from_le_bytes(bytes.try_into().unwrap()));
                     }
                     continue;
                 }
                 "st.global.cs.v4.u32" | "st.global.v4.u32" => {
                     let words: Vec<u8> = (1..=4)
-                        .flat_map(|number| word(number).to_le_bytes())
+                        .flat_map(|operand_index| word(operand_index).to_le_bytes())
                         .collect();
                     memory.vector(value(0)).copy_from_slice(&words);
                     continue;
                 }
                 other => panic!("unknown instruction {other}"),
             };
-            let Operand::Register(target) = operands[0] else {
+            let Operand::Register(destination) = operands[0] else {
                 panic!("{opcode} into {:?}", operands[0])
             };
-            registers[target] = result;
+            registers[destination] = result;
         }
         panic!("the kernel ended without ret");
     }
@@ -284,12 +287,12 @@ fn permute(low: u32, high: u32, selector: u32) -> u32 {
     }))
 }
 
-fn parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> [u8; BYTES] {
-    let (number, offset) = (
-        (address / SECOND_PARAMETER) as usize,
-        (address % SECOND_PARAMETER) as usize,
+fn read_parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> [u8; BYTES] {
+    let (parameter_index, offset) = (
+        (address / SECOND_PARAMETER_ADDRESS) as usize,
+        (address % SECOND_PARAMETER_ADDRESS) as usize,
     );
-    parameters[number][offset..offset + BYTES]
+    parameters[parameter_index][offset..offset + BYTES]
         .try_into()
         .unwrap()
 }
@@ -335,9 +338,9 @@ impl Device for PtxDevice {
     fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         jobs.iter_mut()
             .for_each(|job| job.slot.prepare(&job.work, job.shard_bytes));
-        for (work, stripes) in
-            group_by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESS_STRIDE)
-        {
+        for (work, stripes) in group_by_work(jobs, |job_index, _| {
+            (job_index as u64 + 1) * SLOT_ADDRESS_STRIDE
+        }) {
             let program = &self.0[work.kernel as usize];
             let plan: Vec<u8> = work
                 .plan_parameter()

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
 
-use super::{Shards, data, stripe};
+use super::{Shards, data_shards, random_stripe};
 use crate::codec::DeviceCodec;
 use crate::counters::Counters;
 use crate::device::{Device, DeviceError, Job};
 use crate::engine::{Engine, SLOTS};
-use crate::ffi::on_host::{HostDevice, HostSlot, compiled};
+use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::host_memory::Registrations;
 use crate::measure;
 use crate::selector::{CodecSelector, Cost, Costs, Operation, When};
@@ -56,7 +56,7 @@ impl FaultSwitch {
 struct FaultyDevice {
     device: HostDevice,
     switch: Arc<FaultSwitch>,
-    started: Instant,
+    launched_at: Instant,
 }
 
 impl Device for FaultyDevice {
@@ -75,12 +75,12 @@ impl Device for FaultyDevice {
     }
 
     fn launch(&mut self, lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
-        let failed = || DeviceError::Driver {
+        let launch_error = || DeviceError::Driver {
             call: "cuLaunchKernel",
             reason: "an error".to_owned(),
         };
         match self.switch.get() {
-            Fault::LaunchFails => return Err(failed()),
+            Fault::LaunchFails => return Err(launch_error()),
             Fault::Panics => std::panic::panic_any("no cuFoo"),
             Fault::LaunchHangs => {
                 let guard = self.switch.0.lock().unwrap();
@@ -90,12 +90,12 @@ impl Device for FaultyDevice {
                         .wait_while(guard, |fault| *fault == Fault::LaunchHangs)
                         .unwrap(),
                 );
-                return Err(failed());
+                return Err(launch_error());
             }
             _ => {}
         }
         self.device.launch(lane, jobs)?;
-        self.started = Instant::now();
+        self.launched_at = Instant::now();
         for job in jobs {
             match self.switch.get() {
                 Fault::WrongBit => *job.slot.outputs_mut().last_mut().unwrap() ^= 1,
@@ -115,7 +115,7 @@ impl Device for FaultyDevice {
             Fault::NeverDone => Ok(false),
             Fault::Slow => {
                 (0..20).for_each(|_| thread::sleep(Duration::from_millis(5)));
-                Ok(self.started.elapsed() > Duration::from_secs(1))
+                Ok(self.launched_at.elapsed() > Duration::from_secs(1))
             }
             _ => self.device.is_done(lane),
         }
@@ -127,14 +127,14 @@ fn faulty_codec(
     fault: Fault,
     timeout: Duration,
 ) -> Option<(DeviceCodec<FaultyDevice>, Arc<Counters>, Arc<FaultSwitch>)> {
-    let kernels = compiled()?;
+    let kernels = host_kernels()?;
     let switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
     let device_switch = switch.clone();
     let open = move || {
         Ok(FaultyDevice {
             device: HostDevice::new(kernels),
             switch: device_switch,
-            started: Instant::now(),
+            launched_at: Instant::now(),
         })
     };
     let counters = Arc::<Counters>::default();
@@ -150,7 +150,7 @@ fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut checksums = [const { BlockSums::new() }; 14];
     codec.encode(
-        &data(shards),
+        &data_shards(shards),
         &mut parity.each_mut().map(|shard| &mut shard[..]),
         Some(&mut checksums),
     )?;
@@ -203,9 +203,9 @@ fn healthy_device_is_used() {
         return;
     };
     for number in 1..=66 {
-        check_encode(&codec, &stripe(64 * number as usize, number)).unwrap();
+        check_encode(&codec, &random_stripe(64 * number as usize, number)).unwrap();
     }
-    let shards = stripe(40_000 / 64 * 64, 5);
+    let shards = random_stripe(40_000 / 64 * 64, 5);
     for lost in [
         &[3][..],
         &[13],
@@ -245,15 +245,15 @@ fn device_faults_are_invisible_to_callers() {
         (Fault::WrongBit, "kernel encode returned incorrect data"),
         (Fault::NoOutput, "kernel encode returned incorrect data"),
     ];
-    let shards = stripe(20_480, 7);
+    let shards = random_stripe(20_480, 7);
     for (fault, reason) in faults {
-        for healthy_first in [0, 3] {
+        for initial_successes in [0, 3] {
             let Some((codec, counters, switch)) =
                 faulty_codec(Fault::None, Duration::from_millis(300))
             else {
                 return;
             };
-            for _ in 0..healthy_first {
+            for _ in 0..initial_successes {
                 check_encode(&codec, &shards).unwrap();
             }
             switch.set(fault);
@@ -272,8 +272,11 @@ fn device_faults_are_invisible_to_callers() {
             switch.set(Fault::None);
             check_encode(&codec, &shards).unwrap();
             check_rebuild(&codec, &shards, &[0, 5]);
-            assert!(load(&counters.stripes) <= healthy_first + 3, "{fault:?}");
-            assert!(!codec.engine().has_free_slot() && load(&counters.declined) >= 2);
+            assert!(
+                load(&counters.stripes) <= initial_successes + 3,
+                "{fault:?}"
+            );
+            assert!(!codec.engine().has_free_slot() && load(&counters.declined_stripes) >= 2);
         }
     }
     drop(std::panic::take_hook());
@@ -287,12 +290,12 @@ fn batches_form_under_load_only() {
     else {
         return;
     };
-    let shards = stripe(4096, 9);
+    let shards = random_stripe(4096, 9);
     let (engine, lanes) = (codec.engine(), crate::device::LANES as u64);
     thread::scope(|scope| {
-        for started in 1..=lanes {
+        for batch_count in 1..=lanes {
             scope.spawn(|| check_encode(&codec, &shards).unwrap());
-            wait_until(|| engine.batches() == started);
+            wait_until(|| engine.batch_count() == batch_count);
         }
         for _ in lanes..SLOTS as u64 {
             scope.spawn(|| check_encode(&codec, &shards).unwrap());
@@ -300,13 +303,13 @@ fn batches_form_under_load_only() {
         wait_until(|| !engine.has_free_slot());
         // This runs on the CPU, since the device holds all slots.
         check_encode(&codec, &shards).unwrap();
-        assert_eq!(load(&counters.declined), 1);
+        assert_eq!(load(&counters.declined_stripes), 1);
         // Give the threads that hold slots time to submit their jobs.
         thread::sleep(Duration::from_millis(100));
         switch.set(Fault::None);
     });
     assert_eq!(
-        (engine.batches(), load(&counters.stripes)),
+        (engine.batch_count(), load(&counters.stripes)),
         (lanes + 1, SLOTS as u64)
     );
     assert_eq!(engine.failure(), None);
@@ -317,12 +320,12 @@ fn invalid_arguments_fail_as_on_the_cpu() {
     let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
-    let shards = stripe(128, 3);
+    let shards = random_stripe(128, 3);
     let mut parity = [[0; 128]; 4];
-    let mut short = data(&shards);
-    short[7] = &short[7][..64];
+    let mut truncated_shards = data_shards(&shards);
+    truncated_shards[7] = &truncated_shards[7][..64];
     let result = codec.encode(
-        &short,
+        &truncated_shards,
         &mut parity.each_mut().map(|shard| &mut shard[..]),
         None,
     );
@@ -336,13 +339,13 @@ fn invalid_arguments_fail_as_on_the_cpu() {
     );
     let present = std::array::from_fn(|shard| (shard != 4).then_some(&shards[shard][..]));
     let mut buffers = [[0; 128]; 2];
-    let [first, second] = &mut buffers;
+    let [first_buffer, second_buffer] = &mut buffers;
     let mut rebuild = |first_index: usize, second_index: usize| {
         codec.reconstruct(
             &present,
             &mut [
-                (first_index, &mut first[..]),
-                (second_index, &mut second[..]),
+                (first_index, &mut first_buffer[..]),
+                (second_index, &mut second_buffer[..]),
             ],
         )
     };
@@ -354,13 +357,13 @@ fn invalid_arguments_fail_as_on_the_cpu() {
         Err(CodecError::TooFewShards { present: 0 })
     );
     assert_eq!(codec.reconstruct(&present, &mut []), Ok(()));
-    let long = stripe((1 << 20) + 64, 4);
+    let oversized_shards = random_stripe((1 << 20) + 64, 4);
     let mut buffer = vec![0; (1 << 20) + 64];
-    let present = std::array::from_fn(|shard| (shard != 4).then_some(&long[shard][..]));
+    let present = std::array::from_fn(|shard| (shard != 4).then_some(&oversized_shards[shard][..]));
     codec
         .reconstruct(&present, &mut [(4, &mut buffer)])
         .unwrap();
-    assert!(buffer == long[4]);
+    assert!(buffer == oversized_shards[4]);
     assert_eq!(
         (load(&counters.stripes), codec.engine().failure()),
         (0, None)
@@ -373,7 +376,7 @@ fn selection_follows_measured_costs() {
         return;
     };
     let selector = CodecSelector::new(codec, When::Measured, 2, counters.clone());
-    let shards = stripe(8192, 6);
+    let shards = random_stripe(8192, 6);
     check_encode(&selector, &shards).unwrap();
     assert_eq!(
         (load(&counters.stripes), load(&counters.cpu_stripes)),
@@ -395,7 +398,7 @@ fn selection_follows_measured_costs() {
         "partial stripes would be too short for the device"
     );
     check_encode(&selector, &shards).unwrap();
-    check_encode(&selector, &stripe(4096, 6)).unwrap();
+    check_encode(&selector, &random_stripe(4096, 6)).unwrap();
     check_rebuild(&selector, &shards, &[2]);
     assert_eq!(
         (load(&counters.stripes), load(&counters.cpu_stripes)),
@@ -416,7 +419,7 @@ fn selection_follows_measured_costs() {
 
 #[test]
 fn machine_is_busy_when_all_cpus_encode() {
-    for (processors, on_device) in [(1, 1), (2, 0)] {
+    for (processors, expected_device_stripes) in [(1, 1), (2, 0)] {
         let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
             return;
         };
@@ -429,10 +432,10 @@ fn machine_is_busy_when_all_cpus_encode() {
             device: Duration::from_micros(10),
             device_busy: Duration::from_micros(8),
         }]));
-        check_encode(&selector, &stripe(8192, 6)).unwrap();
+        check_encode(&selector, &random_stripe(8192, 6)).unwrap();
         assert_eq!(
             load(&counters.stripes),
-            on_device,
+            expected_device_stripes,
             "{processors} processors"
         );
     }
@@ -440,23 +443,23 @@ fn machine_is_busy_when_all_cpus_encode() {
 
 #[test]
 #[ignore = "stops its process; run as a subprocess by the test below"]
-fn stopped_with_a_stripe_under_way() {
+fn stripe_in_flight_survives_sigstop() {
     // Long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);
     let Some((codec, counters, _switch)) = faulty_codec(Fault::Slow, timeout) else {
         return;
     };
     thread::scope(|scope| {
-        scope.spawn(|| check_encode(&codec, &stripe(4096, 2)).unwrap());
-        wait_until(|| codec.engine().batches() == 1);
+        scope.spawn(|| check_encode(&codec, &random_stripe(4096, 2)).unwrap());
+        wait_until(|| codec.engine().batch_count() == 1);
         // Suspend the process for longer than a caller waits for the device.
-        let stop = format!(
+        let suspend_script = format!(
             "kill -STOP $PPID; sleep {}; kill -CONT $PPID",
             3 * timeout.as_secs() + 1
         );
         assert!(
             Command::new("sh")
-                .args(["-c", &stop])
+                .args(["-c", &suspend_script])
                 .status()
                 .unwrap()
                 .success()
@@ -485,11 +488,12 @@ fn suspended_process_keeps_its_device() {
 }
 
 #[test]
-fn both_sides_are_measured() {
+fn cpu_and_device_are_both_measured() {
     let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
         return;
     };
-    let Costs(costs) = measure::costs(&codec, &mut vec![0x5a; measure::STRIPE_BYTES]).unwrap();
+    let Costs(costs) =
+        measure::measure_costs(&codec, &mut vec![0x5a; measure::STRIPE_BYTES]).unwrap();
     assert_eq!(costs.len(), 10);
     assert!(
         costs.iter().all(|cost| !cost.in_place

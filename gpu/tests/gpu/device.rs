@@ -4,31 +4,31 @@
 use crate::on_device;
 
 #[test]
-fn encode_at_many_lengths_from_many_threads() {
-    on_device::encode_at_many_lengths_from_many_threads();
+fn encodes_many_lengths_from_many_threads() {
+    on_device::encodes_many_lengths_from_many_threads();
 }
 
 #[test]
-fn every_loss_pattern() {
-    on_device::every_loss_pattern();
+fn rebuilds_every_loss_pattern() {
+    on_device::rebuilds_every_loss_pattern();
 }
 
 #[test]
-fn registered_memory_is_read_where_it_is() {
-    on_device::registered_memory_is_read_where_it_is();
+fn registered_memory_is_read_without_staging() {
+    on_device::registered_memory_is_read_without_staging();
 }
 
 #[test]
-fn memory_of_the_device() {
-    on_device::memory_of_the_device();
+fn device_memory_is_encoded_and_rebuilt_in_place() {
+    on_device::device_memory_is_encoded_and_rebuilt_in_place();
 }
 
 #[test]
-fn both_sides_are_measured() {
-    on_device::both_sides_are_measured();
+fn cpu_and_device_are_both_measured() {
+    on_device::cpu_and_device_are_both_measured();
 }
 
 #[test]
-fn rows_for_a_table() {
-    on_device::rows_for_a_table();
+fn benchmark_returns_rows() {
+    on_device::benchmark_returns_rows();
 }

@@ -9,32 +9,32 @@ use std::process::{Command, Output};
 mod without_a_gpu {
     #[test]
     #[ignore = "needs the driver that the test below provides"]
-    fn encode_at_many_lengths_from_many_threads() {
-        crate::on_device::encode_at_many_lengths_from_many_threads();
+    fn encodes_many_lengths_from_many_threads() {
+        crate::on_device::encodes_many_lengths_from_many_threads();
     }
 
     #[test]
     #[ignore = "needs the driver that the test below provides"]
-    fn every_loss_pattern() {
-        crate::on_device::every_loss_pattern();
+    fn rebuilds_every_loss_pattern() {
+        crate::on_device::rebuilds_every_loss_pattern();
     }
 
     #[test]
     #[ignore = "needs the driver that the test below provides"]
-    fn registered_memory_is_read_where_it_is() {
-        crate::on_device::registered_memory_is_read_where_it_is();
+    fn registered_memory_is_read_without_staging() {
+        crate::on_device::registered_memory_is_read_without_staging();
     }
 
     #[test]
     #[ignore = "needs the driver that the test below provides"]
-    fn memory_of_the_device() {
-        crate::on_device::memory_of_the_device();
+    fn device_memory_is_encoded_and_rebuilt_in_place() {
+        crate::on_device::device_memory_is_encoded_and_rebuilt_in_place();
     }
 
     #[test]
     #[ignore = "needs the driver that the test below provides"]
-    fn both_sides_are_measured() {
-        crate::on_device::both_sides_are_measured();
+    fn cpu_and_device_are_both_measured() {
+        crate::on_device::cpu_and_device_are_both_measured();
     }
 }
 
@@ -51,9 +51,9 @@ mod with_another_driver {
 
     /// Runs `call`, and fails the test if it hangs.
     fn must_return<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
-        let (sender, response) = channel();
+        let (sender, receiver) = channel();
         thread::spawn(move || sender.send(call()));
-        response
+        receiver
             .recv_timeout(Duration::from_secs(120))
             .expect("the call is blocked on the driver")
     }
@@ -77,8 +77,8 @@ mod with_another_driver {
     #[ignore = "needs the driver that the test below provides"]
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
-        for when in [When::Measured, When::Always] {
-            let OpenError { reason, .. } = must_return(move || Gpu::open(best(), when, 1))
+        for mode in [When::Measured, When::Always] {
+            let OpenError { reason, .. } = must_return(move || Gpu::open(best(), mode, 1))
                 .expect_err("a hung driver must not open");
             let is_reported = reason.starts_with("timed out after 6000 ms")
                 && reason.contains("nvidia-persistenced");
@@ -152,7 +152,7 @@ mod with_another_driver {
 }
 
 /// Compiles the mock driver, or returns `None` without a compiler.
-fn driver() -> Option<tempfile::TempDir> {
+fn compile_mock_driver() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");
     let cxx = std::env::var("CXX").ok();
@@ -189,10 +189,10 @@ fn driver() -> Option<tempfile::TempDir> {
     None
 }
 
-fn run(driver: &Path, tests: &str, (name, value): (&str, &str)) -> Output {
+fn run_with_driver(driver: &Path, test_filter: &str, (name, value): (&str, &str)) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--ignored", tests])
+        .args(["--ignored", test_filter])
         .env("LD_LIBRARY_PATH", driver)
         .env(name, value);
     command.output().unwrap()
@@ -200,9 +200,11 @@ fn run(driver: &Path, tests: &str, (name, value): (&str, &str)) -> Output {
 
 #[test]
 fn runs_against_mock_driver() {
-    let Some(dir) = driver() else { return };
+    let Some(dir) = compile_mock_driver() else {
+        return;
+    };
     let release_marker = dir.path().join("released");
-    for (tests, variable, passed) in [
+    for (test_filter, variable, expected_passes) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         (
             "old_driver_is_reported",
@@ -230,10 +232,10 @@ fn runs_against_mock_driver() {
             1,
         ),
     ] {
-        let output = run(dir.path(), tests, variable);
+        let output = run_with_driver(dir.path(), test_filter, variable);
         let stdout = String::from_utf8_lossy(&output.stdout);
-        let all_passed =
-            output.status.success() && stdout.contains(&format!("{passed} passed; 0 failed"));
+        let all_passed = output.status.success()
+            && stdout.contains(&format!("{expected_passes} passed; 0 failed"));
         assert!(
             all_passed,
             "{stdout}{}",

@@ -10,7 +10,7 @@ use tenfour_gpu::{Gpu, When};
 
 type Shards = [Vec<u8>; 14];
 
-fn gpu() -> Gpu {
+fn open_gpu() -> Gpu {
     Gpu::open(best(), When::Always, 1).expect("these tests need a GPU")
 }
 
@@ -22,11 +22,11 @@ fn counter(gpu: &Gpu, name: &str) -> u64 {
         .1
 }
 
-fn stripe(shard_bytes: usize, seed: u64) -> Shards {
-    let mut random = StdRng::seed_from_u64(seed);
+fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut shards: Shards = std::array::from_fn(|_| vec![0; shard_bytes]);
     let (data, parity) = shards.split_at_mut(10);
-    data.iter_mut().for_each(|shard| random.fill_bytes(shard));
+    data.iter_mut().for_each(|shard| rng.fill_bytes(shard));
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
     let mut parity = parity.iter_mut().map(|shard| &mut shard[..]);
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| parity.next().unwrap());
@@ -37,7 +37,7 @@ fn stripe(shard_bytes: usize, seed: u64) -> Shards {
     shards
 }
 
-fn encode(gpu: &Gpu, shards: &Shards) {
+fn check_encode(gpu: &Gpu, shards: &Shards) {
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &shards[shard][..]);
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut checksums = [const { BlockSums::new() }; 14];
@@ -58,19 +58,19 @@ fn encode(gpu: &Gpu, shards: &Shards) {
 }
 
 /// Encodes lengths around thread and block boundaries, with concurrent callers.
-pub fn encode_at_many_lengths_from_many_threads() {
-    let gpu = gpu();
+pub fn encodes_many_lengths_from_many_threads() {
+    let gpu = open_gpu();
     let lengths: Vec<usize> = (1..=70)
-        .map(|lines| lines * 64)
+        .map(|cache_lines| cache_lines * 64)
         .chain([4160, 16384, 16448, 65536 + 64, 1 << 18, 1 << 20])
         .collect();
     std::thread::scope(|scope| {
         for thread in 0..4 {
             let (gpu, lengths) = (&gpu, &lengths);
             scope.spawn(move || {
-                lengths
-                    .iter()
-                    .for_each(|bytes| encode(gpu, &stripe(*bytes, thread)));
+                lengths.iter().for_each(|shard_bytes| {
+                    check_encode(gpu, &random_stripe(*shard_bytes, thread));
+                });
             });
         }
     });
@@ -80,20 +80,22 @@ pub fn encode_at_many_lengths_from_many_threads() {
 }
 
 /// Reconstructs every set of up to four lost shards.
-pub fn every_loss_pattern() {
-    let gpu = gpu();
-    let shards = stripe(4096 + 64, 1);
-    for lost in (1..1_u32 << 14).filter(|lost| lost.count_ones() <= 4) {
-        let lost: Vec<usize> = (0..14).filter(|shard| lost >> shard & 1 == 1).collect();
+pub fn rebuilds_every_loss_pattern() {
+    let gpu = open_gpu();
+    let shards = random_stripe(4096 + 64, 1);
+    for lost_mask in (1..1_u32 << 14).filter(|lost| lost.count_ones() <= 4) {
+        let lost: Vec<usize> = (0..14)
+            .filter(|shard| lost_mask >> shard & 1 == 1)
+            .collect();
         let present =
             std::array::from_fn(|shard| (!lost.contains(&shard)).then_some(&shards[shard][..]));
         let mut buffers: Vec<Vec<u8>> = lost.iter().map(|_| vec![0; shards[0].len()]).collect();
-        let mut rebuild: Vec<(usize, &mut [u8])> = lost
+        let mut outputs: Vec<(usize, &mut [u8])> = lost
             .iter()
             .copied()
             .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
             .collect();
-        gpu.codec().reconstruct(&present, &mut rebuild).unwrap();
+        gpu.codec().reconstruct(&present, &mut outputs).unwrap();
         assert!(
             buffers
                 .iter()
@@ -107,8 +109,8 @@ pub fn every_loss_pattern() {
 }
 
 /// Encodes from registered memory, without a staging copy.
-pub fn registered_memory_is_read_where_it_is() {
-    let gpu = gpu();
+pub fn registered_memory_is_read_without_staging() {
+    let gpu = open_gpu();
     let pages = Arc::new(vec![7_u8; 16 << 20]);
     let start = pages.as_ptr().addr().next_multiple_of(4096);
     gpu.register(pages.clone(), start, 15 << 20).unwrap();
@@ -135,9 +137,9 @@ pub fn registered_memory_is_read_where_it_is() {
 }
 
 /// Encodes and reconstructs data that is already in device memory.
-pub fn memory_of_the_device() {
-    let gpu = gpu();
-    let stripes: Vec<Shards> = (0..30).map(|seed| stripe(1 << 16, seed)).collect();
+pub fn device_memory_is_encoded_and_rebuilt_in_place() {
+    let gpu = open_gpu();
+    let stripes: Vec<Shards> = (0..30).map(|seed| random_stripe(1 << 16, seed)).collect();
     let all_shards: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
     let mut memory = gpu.device_memory(all_shards.len()).unwrap();
     let with_shards_zeroed = |lost: &[usize]| {
@@ -176,21 +178,21 @@ pub fn memory_of_the_device() {
 }
 
 /// Measures costs as a gateway does at startup.
-pub fn both_sides_are_measured() {
-    let gpu = gpu();
+pub fn cpu_and_device_are_both_measured() {
+    let gpu = open_gpu();
     let costs = gpu.measure().unwrap();
     println!("{gpu}: {costs}");
     assert_eq!((costs.0.len(), gpu.lost()), (20, None));
 }
 
 /// Runs the benchmark behind `tenfour bench encode`.
-pub fn rows_for_a_table() {
-    let gpu = gpu();
+pub fn benchmark_returns_rows() {
+    let gpu = open_gpu();
     let rows = gpu.bench(&[64 << 10], Duration::from_millis(20)).unwrap();
     for row in &rows {
         println!("{row:?}");
         assert!(
-            row.gb_per_s > 0.0 && row.of_copy_bandwidth.is_none_or(|share| share > 0.0),
+            row.gb_per_s > 0.0 && row.of_copy_bandwidth.is_none_or(|fraction| fraction > 0.0),
             "{row:?}"
         );
     }

@@ -4,18 +4,19 @@ use tenfour_gpu::{LOOKED_FOR, probe};
 
 #[test]
 fn probe_is_repeatable_on_any_machine() {
-    let first = probe();
-    println!("{first}");
-    let text = first.to_string();
-    match &first.driver {
+    let first_probe = probe();
+    println!("{first_probe}");
+    let text = first_probe.to_string();
+    match &first_probe.driver {
         Ok((major, _)) => assert!(*major >= 11, "{text}"),
         Err(reason) => {
-            assert!(first.devices.is_empty());
+            assert!(first_probe.devices.is_empty());
             assert!(!reason.is_empty() && text.contains(reason.as_str()));
         }
     }
     assert!(
-        text.contains(LOOKED_FOR[1]) && text.contains(&format!("devices: {}", first.devices.len()))
+        text.contains(LOOKED_FOR[1])
+            && text.contains(&format!("devices: {}", first_probe.devices.len()))
     );
-    assert_eq!(probe(), first);
+    assert_eq!(probe(), first_probe);
 }

@@ -21,7 +21,7 @@ use time::macros::format_description;
 const DEFAULT_PROFILE: &str = "default";
 
 /// An AWS KMS-compatible endpoint.
-pub struct Aws {
+pub struct AwsKms {
     region: String,
     credentials: SecretFile,
     profile: Option<String>,
@@ -43,7 +43,7 @@ struct KmsResponse<'a> {
     ciphertext: Cow<'a, str>,
 }
 
-impl Aws {
+impl AwsKms {
     pub fn new(region: &str, credentials_file: &Path, profile: Option<String>) -> Self {
         Self {
             region: region.to_owned(),
@@ -56,15 +56,15 @@ impl Aws {
     pub async fn generate_data_key(
         &self,
         client: &Client,
-        key: &str,
+        key_id: &str,
         context: Option<&str>,
     ) -> Result<GeneratedKey, KeyError> {
-        let body = json!({ "KeyId": key, "KeySpec": "AES_256", "EncryptionContext": parse_context(context)? });
+        let body = json!({ "KeyId": key_id, "KeySpec": "AES_256", "EncryptionContext": parse_context(context)? });
         let response = self.call(client, "GenerateDataKey", &body).await?;
-        let parsed = parse_response(&response, key)?;
+        let kms_response = parse_response(&response, key_id)?;
         Ok(GeneratedKey {
-            key: parse_key(&decode_base64(&parsed.plaintext)?)?,
-            wrapped: decode_base64(&parsed.ciphertext)?.to_vec(),
+            key: parse_key(&decode_base64(&kms_response.plaintext)?)?,
+            wrapped_key: decode_base64(&kms_response.ciphertext)?.to_vec(),
         })
     }
 
@@ -73,14 +73,16 @@ impl Aws {
     pub async fn decrypt(
         &self,
         client: &Client,
-        key: &str,
-        wrapped: &[u8],
+        key_id: &str,
+        wrapped_key: &[u8],
         context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let blob = STANDARD.encode(wrapped);
+        let blob = STANDARD.encode(wrapped_key);
         let body = json!({ "CiphertextBlob": blob, "EncryptionContext": parse_context(context)? });
         let response = self.call(client, "Decrypt", &body).await?;
-        parse_key(&decode_base64(&parse_response(&response, key)?.plaintext)?)
+        parse_key(&decode_base64(
+            &parse_response(&response, key_id)?.plaintext,
+        )?)
     }
 
     async fn call(
@@ -93,7 +95,7 @@ impl Aws {
         let credentials = Credentials::parse(&text, self.profile.as_deref())
             .map_err(|error| KeyError::Unavailable(error.to_string()))?;
         let body = body.to_string();
-        let headers = self.headers(client.url(), &credentials, operation, &body);
+        let headers = self.signed_request_headers(client.url(), &credentials, operation, &body);
         let headers = headers.map_err(|error| KeyError::Unavailable(error.to_string()))?;
         client
             .send(&ServiceRequest {
@@ -104,7 +106,7 @@ impl Aws {
             .await
     }
 
-    fn headers(
+    fn signed_request_headers(
         &self,
         url: &str,
         credentials: &Credentials<'_>,
@@ -211,28 +213,28 @@ impl<'a> Credentials<'a> {
 
 /// Parses the client's encryption context, which must be a JSON object with string values.
 fn parse_context(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
-    let invalid = |_| {
+    let invalid_context_error = |_| {
         KeyError::Rejected(
             "the encryption context must be a JSON object with string values".to_owned(),
         )
     };
     context.map_or_else(
         || Ok(BTreeMap::new()),
-        |context| serde_json::from_str(context).map_err(invalid),
+        |context| serde_json::from_str(context).map_err(invalid_context_error),
     )
 }
 
 fn parse_response<'a>(
     response: &'a ServiceResponse,
-    key: &str,
+    key_id: &str,
 ) -> Result<KmsResponse<'a>, KeyError> {
     if response.status.is_success() {
-        let malformed = |_| {
+        let malformed_response_error = |_| {
             KeyError::Unavailable(
                 "the key service's response is not a valid AWS KMS response".to_owned(),
             )
         };
-        return serde_json::from_slice(&response.body).map_err(malformed);
+        return serde_json::from_slice(&response.body).map_err(malformed_response_error);
     }
     let error: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     // Implementations use either capitalisation, or both.
@@ -244,8 +246,8 @@ fn parse_response<'a>(
     // Some implementations prefix the error type with a service name.
     Err(match kind.rsplit('#').next().unwrap_or_default() {
         "AccessDeniedException" | "AccessDenied" => KeyError::Denied(message.to_owned()),
-        "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key.to_owned()),
-        "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key.to_owned()),
+        "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key_id.to_owned()),
+        "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key_id.to_owned()),
         "InvalidCiphertextException" | "IncorrectKeyException" => KeyError::Damaged,
         kind => KeyError::Unavailable(format!(
             "the key service responded with {} {kind}: {message}",
@@ -286,8 +288,8 @@ mod tests {
 
     #[test]
     fn profiles_are_not_mixed() {
-        let default = "[default]\naws_access_key_id = D\naws_secret_access_key = d\n";
-        let other = "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = \
+        let default_profile = "[default]\naws_access_key_id = D\naws_secret_access_key = d\n";
+        let kms_profile = "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = \
              t\n";
         let parse_profile = |text: &str, profile| {
             let credentials = Credentials::parse(text, profile).ok()?;
@@ -300,15 +302,21 @@ mod tests {
                 .concat(),
             )
         };
-        for text in [format!("{default}{other}"), format!("{other}{default}")] {
+        for text in [
+            format!("{default_profile}{kms_profile}"),
+            format!("{kms_profile}{default_profile}"),
+        ] {
             assert_eq!(parse_profile(&text, None).as_deref(), Some("Dd-"));
             assert_eq!(parse_profile(&text, Some("kms")).as_deref(), Some("Kkt"));
             assert_eq!(parse_profile(&text, Some("missing")), None);
         }
-        assert_eq!(parse_profile(other, None).as_deref(), Some("Kkt"));
+        assert_eq!(parse_profile(kms_profile, None).as_deref(), Some("Kkt"));
         assert_eq!(
             parse_profile(
-                &format!("{other}{}", default.replace("default", "second")),
+                &format!(
+                    "{kms_profile}{}",
+                    default_profile.replace("default", "second")
+                ),
                 None
             ),
             None

@@ -70,7 +70,7 @@ pub struct ServiceResponse {
 /// A client for one key service.
 pub struct Client {
     url: String,
-    pool: HttpClient,
+    http_client: HttpClient,
     attempt_timeout: Duration,
     permits: Semaphore,
     /// The time and reason of the last request whose attempts all failed.
@@ -90,13 +90,13 @@ impl Client {
         if !url.parse().is_ok_and(|uri| is_url(&uri)) {
             return Err(ClientError::Url(url));
         }
-        let pool = HttpClient::new(Options {
+        let http_client = HttpClient::new(Options {
             ca_file,
             ..Options::default()
         })?;
         Ok(Self {
             url,
-            pool,
+            http_client,
             attempt_timeout,
             permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
             last_failure: Mutex::default(),
@@ -121,7 +121,7 @@ impl Client {
         for attempt in 1..=ATTEMPTS_MAX {
             let attempt_future = timeout(self.attempt_timeout.scaled(), async {
                 let _permit = self.permits.acquire().await?;
-                self.attempt(service_request).await
+                self.send_once(service_request).await
             });
             match attempt_future.await {
                 Ok(Ok(response)) => {
@@ -149,7 +149,7 @@ impl Client {
         Err(KeyError::Unavailable(reason))
     }
 
-    async fn attempt(
+    async fn send_once(
         &self,
         service_request: &ServiceRequest,
     ) -> Result<ServiceResponse, AttemptError> {
@@ -158,7 +158,7 @@ impl Client {
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url.parse().map_err(|_| AttemptError::Url)?;
         *request.headers_mut() = service_request.headers.clone();
-        let response = self.pool.send(request).await?;
+        let response = self.http_client.send(request).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
             .collect()

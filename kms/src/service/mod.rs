@@ -14,7 +14,7 @@ mod ttl_cache;
 mod vault;
 
 use crate::KeyError;
-use aws::Aws;
+use aws::AwsKms;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use client::Client;
@@ -88,21 +88,21 @@ pub enum ServiceConfigError {
     #[error("kms: the key {0:?} is listed by two services")]
     DuplicateKey(String),
     #[error("kms: the `default_key` {0:?} is not among the `keys` of its service")]
-    UnlistedDefault(String),
+    UnlistedDefaultKey(String),
     #[error("kms: only one service may have a `default_key`")]
-    TwoDefaults,
+    MultipleDefaultKeys,
 }
 
 /// A key in plain and wrapped form.
 #[derive(Clone)]
 struct GeneratedKey {
     key: DataKey,
-    wrapped: Vec<u8>,
+    wrapped_key: Vec<u8>,
 }
 
 enum Engine {
     Vault(Vault),
-    Aws(Aws),
+    Aws(AwsKms),
 }
 
 struct Service {
@@ -135,19 +135,19 @@ impl Services {
             if config.keys.is_empty() {
                 return Err(ServiceConfigError::NoKeys(config.url.clone()));
             }
-            let is_known =
+            let is_already_listed =
                 |key: &&String| services.iter().any(|service| service.keys.contains(key));
-            if let Some(duplicate) = config.keys.iter().find(is_known) {
+            if let Some(duplicate) = config.keys.iter().find(is_already_listed) {
                 return Err(ServiceConfigError::DuplicateKey(duplicate.clone()));
             }
-            if let Some(default) = &config.default_key {
-                if !config.keys.contains(default)
+            if let Some(default_key) = &config.default_key {
+                if !config.keys.contains(default_key)
                     && !config.keys.iter().any(|key| key == WILDCARD_KEY)
                 {
-                    return Err(ServiceConfigError::UnlistedDefault(default.clone()));
+                    return Err(ServiceConfigError::UnlistedDefaultKey(default_key.clone()));
                 }
                 if services.iter().any(|service| service.default_key.is_some()) {
-                    return Err(ServiceConfigError::TwoDefaults);
+                    return Err(ServiceConfigError::MultipleDefaultKeys);
                 }
             }
             services.push(Service::new(config)?);
@@ -199,7 +199,7 @@ impl Services {
 
     /// Generates and unwraps a test key with each listed key of each service. Returns the duration
     /// or error for each, labelled by URL and key.
-    pub async fn check(&self) -> Vec<(String, Result<Duration, KeyError>)> {
+    pub async fn self_test(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut results = Vec::new();
         for service in &self.0 {
             let ids = service
@@ -210,24 +210,24 @@ impl Services {
             let ids: BTreeSet<&String> = ids.collect();
             for id in ids {
                 let (service_key, started) = (ServiceKey { id, service }, Instant::now());
-                let response = match service_key.generate(b"check", None).await {
-                    Ok(generated) => service_key
-                        .decrypt(&generated.wrapped, b"check", None)
+                let result = match service_key.generate(b"check", None).await {
+                    Ok(generated_key) => service_key
+                        .decrypt(&generated_key.wrapped_key, b"check", None)
                         .await
                         .map(|_| started.elapsed()),
                     Err(error) => Err(error),
                 };
-                results.push((format!("{}, key {id}", service.client.url()), response));
+                results.push((format!("{}, key {id}", service.client.url()), result));
             }
         }
         results
     }
 
     /// Clears expired keys from the caches.
-    pub fn sweep(&self) {
+    pub fn evict_expired(&self) {
         for service in &self.0 {
-            service.unwrapped_keys.sweep();
-            service.bucket_keys.sweep();
+            service.unwrapped_keys.evict_expired();
+            service.bucket_keys.evict_expired();
         }
     }
 }
@@ -249,7 +249,7 @@ impl Service {
                 region,
                 credentials_file,
                 profile,
-            } => Engine::Aws(Aws::new(region, credentials_file, profile.clone())),
+            } => Engine::Aws(AwsKms::new(region, credentials_file, profile.clone())),
         };
         Ok(Self {
             keys: config.keys.clone(),
@@ -270,29 +270,31 @@ impl ServiceKey<'_> {
         key: &DataKey,
         associated_data: &[u8],
         client_context: Option<&str>,
-        is_shared: bool,
+        uses_bucket_key: bool,
     ) -> Result<Vec<u8>, KeyError> {
         let cache_key = digest(&[self.id.as_bytes(), associated_data]);
-        let cached = is_shared
+        let cached_key = uses_bucket_key
             .then(|| self.service.bucket_keys.get(&cache_key))
             .flatten();
-        let generated = match cached {
-            Some(generated) => generated,
+        let generated_key = match cached_key {
+            Some(generated_key) => generated_key,
             None => {
-                let generated = self.generate(associated_data, client_context).await?;
+                let generated_key = self.generate(associated_data, client_context).await?;
                 self.service.unwrapped_keys.put(
-                    digest(&[&generated.wrapped, associated_data]),
-                    generated.key.clone(),
+                    digest(&[&generated_key.wrapped_key, associated_data]),
+                    generated_key.key.clone(),
                 );
-                if is_shared {
-                    self.service.bucket_keys.put(cache_key, generated.clone());
+                if uses_bucket_key {
+                    self.service
+                        .bucket_keys
+                        .put(cache_key, generated_key.clone());
                 }
-                generated
+                generated_key
             }
         };
         Ok([
-            WrappingKey::from_data_key(generated.key).wrap(key, associated_data),
-            generated.wrapped,
+            WrappingKey::from_data_key(generated_key.key).wrap(key, associated_data),
+            generated_key.wrapped_key,
         ]
         .concat())
     }
@@ -300,11 +302,11 @@ impl ServiceKey<'_> {
     /// Unwraps a data key that `wrap` produced.
     pub async fn unwrap(
         &self,
-        wrapped: &[u8],
+        payload: &[u8],
         associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let (wrapped, wrapped_service_key) = wrapped
+        let (wrapped_data_key, wrapped_service_key) = payload
             .split_at_checked(WRAPPED_BYTES)
             .ok_or(KeyError::Damaged)?;
         let cache_key = digest(&[wrapped_service_key, associated_data]);
@@ -319,7 +321,7 @@ impl ServiceKey<'_> {
             }
         };
         WrappingKey::from_data_key(key)
-            .unwrap(wrapped, associated_data)
+            .unwrap(wrapped_data_key, associated_data)
             .map_err(|_| KeyError::Damaged)
     }
 
@@ -362,18 +364,21 @@ impl ServiceKey<'_> {
 
 /// Decodes Base64 from a service's response.
 fn decode_base64(text: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let malformed =
+    let malformed_response_error =
         |_| KeyError::Unavailable("the key service's response is not valid Base64".to_owned());
-    STANDARD.decode(text).map(Zeroizing::new).map_err(malformed)
+    STANDARD
+        .decode(text)
+        .map(Zeroizing::new)
+        .map_err(malformed_response_error)
 }
 
 fn parse_key(bytes: &[u8]) -> Result<DataKey, KeyError> {
-    let malformed = |_| {
+    let malformed_response_error = |_| {
         KeyError::Unavailable(
             "the key service's response does not contain a 256-bit key".to_owned(),
         )
     };
     <[u8; KEY_BYTES]>::try_from(bytes)
         .map(DataKey::new)
-        .map_err(malformed)
+        .map_err(malformed_response_error)
 }

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 /// How long the file's contents are cached.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of the file.
-const BYTES_MAX: usize = 64 << 10;
+const FILE_BYTES_MAX: usize = 64 << 10;
 
 /// A secret's text. Never logged, and zeroised when the last reference is dropped.
 pub type SecretText = Arc<Zeroizing<String>>;
@@ -19,7 +19,7 @@ pub type SecretText = Arc<Zeroizing<String>>;
 /// A secret file and its cached contents.
 pub struct SecretFile {
     path: PathBuf,
-    cached: Mutex<Option<(Instant, SecretText)>>,
+    cache: Mutex<Option<(Instant, SecretText)>>,
 }
 
 impl SecretFile {
@@ -27,22 +27,22 @@ impl SecretFile {
     pub fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
-            cached: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
     /// Returns the file's contents, which may be a few seconds stale.
     pub async fn text(&self) -> Result<SecretText, KeyError> {
-        let cached = self.cached.lock().clone();
-        match cached {
+        let cache_entry = self.cache.lock().clone();
+        match cache_entry {
             Some((read_at, text)) if read_at.elapsed() < RELOAD_INTERVAL => Ok(text),
             _ => self.read().await,
         }
     }
 
     /// Re-reads the file, and returns its contents if they differ from the given text.
-    pub async fn reload_if_changed(&self, current: &SecretText) -> Option<SecretText> {
-        self.read().await.ok().filter(|text| text != current)
+    pub async fn reload_if_changed(&self, current_text: &SecretText) -> Option<SecretText> {
+        self.read().await.ok().filter(|text| text != current_text)
     }
 
     async fn read(&self) -> Result<SecretText, KeyError> {
@@ -52,7 +52,7 @@ impl SecretFile {
             tokio::task::spawn_blocking(move || std::fs::read_to_string(path).map(Zeroizing::new));
         let display_path = self.path.display();
         let text = match read_task.await {
-            Ok(Ok(text)) if text.len() <= BYTES_MAX => text,
+            Ok(Ok(text)) if text.len() <= FILE_BYTES_MAX => text,
             Ok(Ok(_)) => {
                 return Err(KeyError::Unavailable(format!(
                     "{display_path} is too large for a secret file"
@@ -66,7 +66,7 @@ impl SecretFile {
             Err(error) => return Err(KeyError::Unavailable(error.to_string())),
         };
         let text = Arc::new(text);
-        *self.cached.lock() = Some((Instant::now(), text.clone()));
+        *self.cache.lock() = Some((Instant::now(), text.clone()));
         Ok(text)
     }
 }

@@ -33,7 +33,7 @@ const REGION: &str = "eu-test-1";
 
 /// A mock of Vault and AWS KMS.
 struct MockKeyService {
-    wrapping: WrappingKey,
+    wrapping_key: WrappingKey,
     /// The valid Vault token. If `None`, Vault requests get a 503.
     token: Mutex<Option<String>>,
     requests: Mutex<Vec<String>>,
@@ -41,12 +41,12 @@ struct MockKeyService {
 
 impl MockKeyService {
     fn new(token: &str) -> Arc<Self> {
-        let (wrapping, token) = (
+        let (wrapping_key, token) = (
             WrappingKey::from_data_key(DataKey::random()),
             Mutex::new(Some(token.to_owned())),
         );
         Arc::new(Self {
-            wrapping,
+            wrapping_key,
             token,
             requests: Mutex::default(),
         })
@@ -55,10 +55,10 @@ impl MockKeyService {
     async fn listen(self: &Arc<Self>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let this = self.clone();
+        let mock = self.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(this.clone().serve(stream));
+                tokio::spawn(mock.clone().serve(stream));
             }
         });
         url
@@ -66,7 +66,7 @@ impl MockKeyService {
 
     async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(self: Arc<Self>, stream: S) {
         let service = service_fn(move |request: Request<Incoming>| {
-            let this = self.clone();
+            let mock = self.clone();
             async move {
                 let (head, body) = request.into_parts();
                 let body = body.collect().await.unwrap().to_bytes();
@@ -77,8 +77,8 @@ impl MockKeyService {
                 };
                 let body = serde_json::from_slice(&body).unwrap();
                 let (status, reply) = match header("x-amz-target").strip_prefix("TrentService.") {
-                    Some(operation) => this.handle_aws(operation, header("authorization"), &body),
-                    None => this.handle_vault(head.uri.path(), header("x-vault-token"), &body),
+                    Some(operation) => mock.handle_aws(operation, header("authorization"), &body),
+                    None => mock.handle_vault(head.uri.path(), header("x-vault-token"), &body),
                 };
                 let mut response = Response::new(Full::<Bytes>::from(reply.to_string()));
                 *response.status_mut() = status;
@@ -95,52 +95,52 @@ impl MockKeyService {
         let key = DataKey::random();
         (
             STANDARD.encode(key.bytes()),
-            self.wrapping.wrap(&key, context.as_bytes()),
+            self.wrapping_key.wrap(&key, context.as_bytes()),
         )
     }
 
-    fn unwrap_key(&self, wrapped: &str, context: &str) -> Option<String> {
+    fn unwrap_key(&self, wrapped_key: &str, context: &str) -> Option<String> {
         let key = self
-            .wrapping
-            .unwrap(&STANDARD.decode(wrapped).ok()?, context.as_bytes())
+            .wrapping_key
+            .unwrap(&STANDARD.decode(wrapped_key).ok()?, context.as_bytes())
             .ok()?;
         Some(STANDARD.encode(key.bytes()))
     }
 
     fn handle_vault(&self, path: &str, token: &str, body: &Value) -> (StatusCode, Value) {
         self.requests.lock().push(path.to_owned());
-        let error = |status, reason: &str| (status, json!({ "errors": [reason] }));
+        let error_response = |status, reason: &str| (status, json!({ "errors": [reason] }));
         match &*self.token.lock() {
-            None => return error(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
+            None => return error_response(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
             Some(valid_token) if valid_token != token => {
-                return error(StatusCode::FORBIDDEN, "permission denied");
+                return error_response(StatusCode::FORBIDDEN, "permission denied");
             }
             Some(_) => {}
         }
         let context = body["context"].as_str().unwrap();
         let data = match path.strip_prefix("/v1/transit/") {
             Some("datakey/plaintext/orders") => {
-                let (plaintext, wrapped) = self.generate(context);
-                json!({ "plaintext": plaintext, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped)) })
+                let (plaintext, wrapped_key) = self.generate(context);
+                json!({ "plaintext": plaintext, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped_key)) })
             }
             Some("decrypt/orders") => {
-                let wrapped = body["ciphertext"]
+                let wrapped_key = body["ciphertext"]
                     .as_str()
                     .unwrap()
                     .strip_prefix("vault:v1:")
                     .unwrap();
-                match self.unwrap_key(wrapped, context) {
+                match self.unwrap_key(wrapped_key, context) {
                     Some(plaintext) => json!({ "plaintext": plaintext }),
                     None => {
-                        return error(
+                        return error_response(
                             StatusCode::BAD_REQUEST,
                             "cipher: message authentication failed",
                         );
                     }
                 }
             }
-            Some(_) => return error(StatusCode::BAD_REQUEST, "encryption key not found"),
-            None => return error(StatusCode::NOT_FOUND, "no handler for route"),
+            Some(_) => return error_response(StatusCode::BAD_REQUEST, "encryption key not found"),
+            None => return error_response(StatusCode::NOT_FOUND, "no handler for route"),
         };
         (StatusCode::OK, json!({ "data": data }))
     }
@@ -160,7 +160,7 @@ impl MockKeyService {
             "{authorization}"
         );
         assert!(authorization.contains(&expected_scope), "{authorization}");
-        let error = |kind: &str| {
+        let error_response = |kind: &str| {
             (
                 StatusCode::BAD_REQUEST,
                 json!({ "__type": kind, "message": "no", "Message": "no" }),
@@ -168,12 +168,12 @@ impl MockKeyService {
         };
         let context = body["EncryptionContext"].to_string();
         let response = match (operation, body["KeyId"].as_str()) {
-            (_, Some("disabled")) => return error("DisabledException"),
-            (_, Some("foreign")) => return error("AccessDeniedException"),
-            (_, Some("missing")) => return error("com.amazonaws.kms#NotFoundException"),
+            (_, Some("disabled")) => return error_response("DisabledException"),
+            (_, Some("foreign")) => return error_response("AccessDeniedException"),
+            (_, Some("missing")) => return error_response("com.amazonaws.kms#NotFoundException"),
             ("GenerateDataKey", Some(_)) => {
-                let (plaintext, wrapped) = self.generate(&context);
-                json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped) })
+                let (plaintext, wrapped_key) = self.generate(&context);
+                json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped_key) })
             }
             (_, Some(_)) => {
                 panic!("Decrypt must not name a key, since an alias may have been reassigned")
@@ -181,7 +181,7 @@ impl MockKeyService {
             (_, None) => {
                 match self.unwrap_key(body["CiphertextBlob"].as_str().unwrap(), &context) {
                     Some(plaintext) => json!({ "Plaintext": plaintext }),
-                    None => return error("InvalidCiphertextException"),
+                    None => return error_response("InvalidCiphertextException"),
                 }
             }
         };
@@ -189,7 +189,7 @@ impl MockKeyService {
     }
 }
 
-fn vault(url: &str, token_file: &Path) -> ServiceConfig {
+fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
     let engine = EngineConfig::Vault {
         mount: "transit".into(),
         namespace: None,
@@ -207,7 +207,7 @@ fn vault(url: &str, token_file: &Path) -> ServiceConfig {
 }
 
 /// Creates a key manager with empty caches, like another gateway.
-fn gateway(config: &ServiceConfig) -> KeyManager {
+fn new_key_manager(config: &ServiceConfig) -> KeyManager {
     let services = Services::new(std::slice::from_ref(config)).unwrap();
     KeyManager {
         services,
@@ -224,24 +224,26 @@ fn kms_request(key: &str, context: Option<&str>, bucket_key: bool) -> Encryption
 }
 
 async fn generate_key(
-    keys: &KeyManager,
+    key_manager: &KeyManager,
     request: &EncryptionRequest,
 ) -> Result<([u8; KEY_BYTES], Encryption), KeyError> {
-    keys.generate_data_key(&Config::default(), request)
+    key_manager
+        .generate_data_key(&Config::default(), request)
         .await
         .map(|(key, encryption)| (*key.bytes(), encryption))
 }
 
 async fn unwrap_data_key(
-    keys: &KeyManager,
+    key_manager: &KeyManager,
     encryption: &Encryption,
 ) -> Result<[u8; KEY_BYTES], KeyError> {
-    keys.unwrap_data_key(&Config::default(), encryption, None)
+    key_manager
+        .unwrap_data_key(&Config::default(), encryption, None)
         .await
         .map(|key| *key.bytes())
 }
 
-fn token(dir: &Path, text: &str) -> PathBuf {
+fn write_secret_file(dir: &Path, text: &str) -> PathBuf {
     let file = dir.join("token");
     fs::write(&file, text).unwrap();
     file
@@ -250,19 +252,27 @@ fn token(dir: &Path, text: &str) -> PathBuf {
 #[tokio::test]
 async fn vault_wraps_keys_and_results_are_cached() {
     let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
-    let config = vault(&service.listen().await, &token(dir.path(), "t1\n"));
-    let keys = gateway(&config);
-    let (key, encryption) =
-        generate_key(&keys, &kms_request("orders", Some("{\"a\":\"b\"}"), false))
-            .await
-            .unwrap();
-    assert_eq!(unwrap_data_key(&keys, &encryption).await.unwrap(), key);
+    let config = vault_config(
+        &service.listen().await,
+        &write_secret_file(dir.path(), "t1\n"),
+    );
+    let key_manager = new_key_manager(&config);
+    let (key, encryption) = generate_key(
+        &key_manager,
+        &kms_request("orders", Some("{\"a\":\"b\"}"), false),
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        unwrap_data_key(&key_manager, &encryption).await.unwrap(),
+        key
+    );
     assert_eq!(
         service.requests.lock().len(),
         1,
         "a generated key should be cached"
     );
-    let other_gateway = gateway(&config);
+    let other_gateway = new_key_manager(&config);
     for _ in 0..3 {
         assert_eq!(
             unwrap_data_key(&other_gateway, &encryption).await.unwrap(),
@@ -276,24 +286,24 @@ async fn vault_wraps_keys_and_results_are_cached() {
             "/v1/transit/decrypt/orders"
         ]
     );
-    let without_context = Encryption {
+    let encryption_without_context = Encryption {
         context: None,
         ..encryption.clone()
     };
     assert_eq!(
-        unwrap_data_key(&other_gateway, &without_context).await,
+        unwrap_data_key(&other_gateway, &encryption_without_context).await,
         Err(KeyError::Damaged)
     );
     assert_eq!(
-        generate_key(&keys, &kms_request("none", None, false)).await,
+        generate_key(&key_manager, &kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
-    let foreign = Encryption {
+    let unlisted_key_encryption = Encryption {
         key_id: "elsewhere".into(),
         ..encryption
     };
     assert!(
-        unwrap_data_key(&keys, &foreign)
+        unwrap_data_key(&key_manager, &unlisted_key_encryption)
             .await
             .unwrap_err()
             .to_string()
@@ -304,21 +314,28 @@ async fn vault_wraps_keys_and_results_are_cached() {
 #[tokio::test]
 async fn bucket_key_needs_one_request_for_many_objects() {
     let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
-    let keys = gateway(&vault(&service.listen().await, &token(dir.path(), "t")));
-    let shared = kms_request("orders", None, true);
+    let key_manager = new_key_manager(&vault_config(
+        &service.listen().await,
+        &write_secret_file(dir.path(), "t"),
+    ));
+    let bucket_key_request = kms_request("orders", None, true);
     let (first, second) = (
-        generate_key(&keys, &shared).await.unwrap(),
-        generate_key(&keys, &shared).await.unwrap(),
+        generate_key(&key_manager, &bucket_key_request)
+            .await
+            .unwrap(),
+        generate_key(&key_manager, &bucket_key_request)
+            .await
+            .unwrap(),
     );
     assert_ne!(
         first.0, second.0,
         "each object should have its own data key"
     );
     assert_eq!(service.requests.lock().len(), 1);
-    generate_key(&keys, &kms_request("orders", None, false))
+    generate_key(&key_manager, &kms_request("orders", None, false))
         .await
         .unwrap();
-    generate_key(&keys, &kms_request("orders", None, false))
+    generate_key(&key_manager, &kms_request("orders", None, false))
         .await
         .unwrap();
     assert_eq!(service.requests.lock().len(), 3);
@@ -327,41 +344,47 @@ async fn bucket_key_needs_one_request_for_many_objects() {
 #[tokio::test]
 async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
-    let file = token(dir.path(), "t1");
-    let keys = gateway(&vault(&service.listen().await, &file));
+    let token_file = write_secret_file(dir.path(), "t1");
+    let key_manager = new_key_manager(&vault_config(&service.listen().await, &token_file));
     let request = kms_request("orders", None, false);
-    let (key, encryption) = generate_key(&keys, &request).await.unwrap();
+    let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
     *service.token.lock() = Some("t2".into());
-    let error_text = generate_key(&keys, &request).await.unwrap_err().to_string();
+    let error_text = generate_key(&key_manager, &request)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         error_text.contains("403") && error_text.contains("permission denied"),
         "{error_text}"
     );
-    fs::write(&file, "t2").unwrap();
-    generate_key(&keys, &request).await.unwrap();
+    fs::write(&token_file, "t2").unwrap();
+    generate_key(&key_manager, &request).await.unwrap();
 
     *service.token.lock() = None;
-    let before = service.requests.lock().len();
-    let error = generate_key(&keys, &request).await.unwrap_err();
+    let initial_requests = service.requests.lock().len();
+    let error = generate_key(&key_manager, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
         "{error}"
     );
-    assert_eq!(service.requests.lock().len(), before + 3);
-    assert_eq!(generate_key(&keys, &request).await.unwrap_err(), error);
+    assert_eq!(service.requests.lock().len(), initial_requests + 3);
+    assert_eq!(
+        generate_key(&key_manager, &request).await.unwrap_err(),
+        error
+    );
     assert_eq!(
         service.requests.lock().len(),
-        before + 3,
+        initial_requests + 3,
         "no request should be sent during the cooldown"
     );
     assert_eq!(
-        unwrap_data_key(&keys, &encryption).await.unwrap(),
+        unwrap_data_key(&key_manager, &encryption).await.unwrap(),
         key,
         "a cached key should not need the service"
     );
     *service.token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    generate_key(&keys, &request).await.unwrap();
+    generate_key(&key_manager, &request).await.unwrap();
 }
 
 #[tokio::test]
@@ -373,18 +396,22 @@ async fn unresponsive_service_times_out() {
     let url = format!("http://{}", silent_listener.local_addr().unwrap());
     let config = ServiceConfig {
         timeout: Duration::from_millis(50),
-        ..vault(&url, &token(dir.path(), "t"))
+        ..vault_config(&url, &write_secret_file(dir.path(), "t"))
     };
-    let error = generate_key(&gateway(&config), &kms_request("orders", None, false))
-        .await
-        .unwrap_err();
+    let error = generate_key(
+        &new_key_manager(&config),
+        &kms_request("orders", None, false),
+    )
+    .await
+    .unwrap_err();
     assert!(error.to_string().contains("no response within"), "{error}");
 }
 
 #[tokio::test]
 async fn aws_kms_requests_are_signed_and_errors_classified() {
     let (service, dir) = (MockKeyService::new(""), tempfile::tempdir().unwrap());
-    let credentials_file = token(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
+    let credentials_file =
+        write_secret_file(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
         engine: EngineConfig::Aws {
             region: REGION.into(),
@@ -392,37 +419,43 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
             profile: None,
         },
         keys: vec!["*".into()],
-        ..vault(&service.listen().await, Path::new(""))
+        ..vault_config(&service.listen().await, Path::new(""))
     };
-    let keys = gateway(&config);
+    let key_manager = new_key_manager(&config);
     let arn = "arn:aws:kms:eu-test-1:111122223333:key/1234";
-    let (key, encryption) = generate_key(&keys, &kms_request(arn, Some("{\"a\":\"b\"}"), false))
-        .await
-        .unwrap();
+    let (key, encryption) = generate_key(
+        &key_manager,
+        &kms_request(arn, Some("{\"a\":\"b\"}"), false),
+    )
+    .await
+    .unwrap();
     assert_eq!(encryption.key_id, arn);
     assert_eq!(
-        unwrap_data_key(&gateway(&config), &encryption)
+        unwrap_data_key(&new_key_manager(&config), &encryption)
             .await
             .unwrap(),
         key
     );
     assert_eq!(*service.requests.lock(), ["GenerateDataKey", "Decrypt"]);
-    let error = async |key: &str| {
-        generate_key(&keys, &kms_request(key, None, false))
+    let generation_error = async |key: &str| {
+        generate_key(&key_manager, &kms_request(key, None, false))
             .await
             .unwrap_err()
     };
     assert_eq!(
-        error("disabled").await,
+        generation_error("disabled").await,
         KeyError::Disabled("disabled".into())
     );
-    assert!(matches!(error("foreign").await, KeyError::Denied(_)));
+    assert!(matches!(
+        generation_error("foreign").await,
+        KeyError::Denied(_)
+    ));
     assert_eq!(
-        error("missing").await,
+        generation_error("missing").await,
         KeyError::NoSuchKey("missing".into())
     );
     assert!(matches!(
-        generate_key(&keys, &kms_request(arn, Some("[]"), false)).await,
+        generate_key(&key_manager, &kms_request(arn, Some("[]"), false)).await,
         Err(KeyError::Rejected(_))
     ));
 }
@@ -432,9 +465,9 @@ async fn default_key_is_used_when_none_is_named() {
     let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let config = ServiceConfig {
         default_key: Some("orders".into()),
-        ..vault(&service.listen().await, &token(dir.path(), "t"))
+        ..vault_config(&service.listen().await, &write_secret_file(dir.path(), "t"))
     };
-    let keys = gateway(&config);
+    let key_manager = new_key_manager(&config);
     for request in [
         EncryptionRequest::S3,
         EncryptionRequest::S3,
@@ -444,11 +477,11 @@ async fn default_key_is_used_when_none_is_named() {
             bucket_key: true,
         },
     ] {
-        let (key, encryption) = generate_key(&keys, &request).await.unwrap();
+        let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
         assert_eq!(
             (
                 encryption.key_id.as_str(),
-                unwrap_data_key(&keys, &encryption).await.unwrap()
+                unwrap_data_key(&key_manager, &encryption).await.unwrap()
             ),
             ("orders", key)
         );
@@ -484,9 +517,9 @@ async fn service_certificate_is_verified() {
             }
         }
     });
-    let config_without_ca = vault(&url, &token(dir.path(), "t"));
+    let config_without_ca = vault_config(&url, &write_secret_file(dir.path(), "t"));
     let error = generate_key(
-        &gateway(&config_without_ca),
+        &new_key_manager(&config_without_ca),
         &kms_request("orders", None, false),
     )
     .await
@@ -500,7 +533,7 @@ async fn service_certificate_is_verified() {
         ..config_without_ca
     };
     generate_key(
-        &gateway(&config_with_ca),
+        &new_key_manager(&config_with_ca),
         &kms_request("orders", None, false),
     )
     .await
@@ -508,9 +541,9 @@ async fn service_certificate_is_verified() {
 }
 
 /// A child process that is killed on drop.
-struct Server(Child);
+struct ServerProcess(Child);
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -535,8 +568,8 @@ async fn works_with_real_vault() {
     command
         .arg(format!("-dev-listen-address=127.0.0.1:{port}"))
         .env("HOME", dir.path());
-    let started = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-    let Ok(mut server) = started.map(Server) else {
+    let spawn_result = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+    let Ok(mut server) = spawn_result.map(ServerProcess) else {
         return eprintln!("SKIPPED: `vault` is not installed; only the mock was tested");
     };
     let lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
@@ -547,7 +580,7 @@ async fn works_with_real_vault() {
         "vault did not start"
     );
     let url = format!("http://127.0.0.1:{port}");
-    let file = token(dir.path(), "root");
+    let token_file = write_secret_file(dir.path(), "root");
     let client = client::Client::new(&url, None, Duration::from_secs(10)).unwrap();
     let vault_post = async |path: &str, body: Value| {
         let mut headers = hyper::HeaderMap::new();
@@ -570,27 +603,27 @@ async fn works_with_real_vault() {
     vault_post("sys/mounts/transit", json!({ "type": "transit" })).await;
     vault_post("transit/keys/orders", json!({ "derived": true })).await;
 
-    let config = vault(&url, &file);
-    let keys = gateway(&config);
+    let config = vault_config(&url, &token_file);
+    let key_manager = new_key_manager(&config);
     let request = kms_request("orders", Some("{\"a\":\"b\"}"), false);
-    let (key, encryption) = generate_key(&keys, &request).await.unwrap();
+    let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
     vault_post("transit/keys/orders/rotate", json!({})).await;
     assert_eq!(
-        unwrap_data_key(&gateway(&config), &encryption)
+        unwrap_data_key(&new_key_manager(&config), &encryption)
             .await
             .unwrap(),
         key
     );
-    let without_context = Encryption {
+    let encryption_without_context = Encryption {
         context: None,
         ..encryption.clone()
     };
     assert_eq!(
-        unwrap_data_key(&gateway(&config), &without_context).await,
+        unwrap_data_key(&new_key_manager(&config), &encryption_without_context).await,
         Err(KeyError::Damaged)
     );
     assert_eq!(
-        generate_key(&keys, &kms_request("none", None, false)).await,
+        generate_key(&key_manager, &kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
     vault_post(
@@ -599,14 +632,14 @@ async fn works_with_real_vault() {
     )
     .await;
     assert_eq!(
-        unwrap_data_key(&gateway(&config), &encryption).await,
+        unwrap_data_key(&new_key_manager(&config), &encryption).await,
         Err(KeyError::Disabled("orders".into()))
     );
-    let responses = Services::new(&[config]).unwrap().check().await;
+    let results = Services::new(&[config]).unwrap().self_test().await;
     assert_eq!(
-        responses
+        results
             .iter()
-            .map(|(_, response)| response.is_ok())
+            .map(|(_, result)| result.is_ok())
             .collect::<Vec<_>>(),
         [false, true]
     );

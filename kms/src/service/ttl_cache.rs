@@ -52,7 +52,7 @@ impl<V: Clone> TtlCache<V> {
     }
 
     /// Removes expired entries.
-    pub fn sweep(&self) {
+    pub fn evict_expired(&self) {
         let now = Instant::now();
         self.entries
             .lock()
@@ -86,12 +86,12 @@ mod tests {
             cache.get(&digest(&[&(ENTRIES_MAX + 4).to_le_bytes()])),
             Some(ENTRIES_MAX + 4)
         );
-        let short_lived = TtlCache::new(Duration::from_millis(1));
-        short_lived.put([0; 32], ());
+        let short_ttl_cache = TtlCache::new(Duration::from_millis(1));
+        short_ttl_cache.put([0; 32], ());
         std::thread::sleep(Duration::from_millis(5));
-        assert_eq!(short_lived.get(&[0; 32]), None);
-        short_lived.sweep();
-        assert!(short_lived.entries.lock().is_empty());
+        assert_eq!(short_ttl_cache.get(&[0; 32]), None);
+        short_ttl_cache.evict_expired();
+        assert!(short_ttl_cache.entries.lock().is_empty());
         let disabled_cache = TtlCache::new(Duration::ZERO);
         disabled_cache.put([0; 32], ());
         assert!(disabled_cache.entries.lock().is_empty());

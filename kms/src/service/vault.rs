@@ -58,17 +58,17 @@ impl Vault {
     pub async fn generate_data_key(
         &self,
         client: &Client,
-        key: &str,
+        key_name: &str,
         context: &[u8],
     ) -> Result<GeneratedKey, KeyError> {
         let body = json!({ "bits": 256, "context": STANDARD.encode(context) });
         let response = self
-            .call(client, "datakey/plaintext", key, &body.to_string())
+            .call(client, "datakey/plaintext", key_name, &body.to_string())
             .await?;
-        let data = self.parse_response(&response, key)?;
+        let data = self.parse_response(&response, key_name)?;
         Ok(GeneratedKey {
             key: parse_key(&decode_base64(&data.plaintext)?)?,
-            wrapped: data.ciphertext.as_bytes().to_vec(),
+            wrapped_key: data.ciphertext.as_bytes().to_vec(),
         })
     }
 
@@ -76,15 +76,17 @@ impl Vault {
     pub async fn decrypt(
         &self,
         client: &Client,
-        key: &str,
-        wrapped: &[u8],
+        key_name: &str,
+        wrapped_key: &[u8],
         context: &[u8],
     ) -> Result<DataKey, KeyError> {
-        let wrapped = std::str::from_utf8(wrapped).map_err(|_| KeyError::Damaged)?;
-        let body = json!({ "ciphertext": wrapped, "context": STANDARD.encode(context) });
-        let response = self.call(client, "decrypt", key, &body.to_string()).await?;
+        let ciphertext = std::str::from_utf8(wrapped_key).map_err(|_| KeyError::Damaged)?;
+        let body = json!({ "ciphertext": ciphertext, "context": STANDARD.encode(context) });
+        let response = self
+            .call(client, "decrypt", key_name, &body.to_string())
+            .await?;
         parse_key(&decode_base64(
-            &self.parse_response(&response, key)?.plaintext,
+            &self.parse_response(&response, key_name)?.plaintext,
         )?)
     }
 
@@ -93,15 +95,15 @@ impl Vault {
         &self,
         client: &Client,
         operation: &str,
-        key: &str,
+        key_name: &str,
         body: &str,
     ) -> Result<ServiceResponse, KeyError> {
         // Validate the key name, because it becomes part of the path.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if key.is_empty() || !key.bytes().all(is_allowed) || key.starts_with('.') {
-            return Err(KeyError::NoSuchKey(key.to_owned()));
+        if key_name.is_empty() || !key_name.bytes().all(is_allowed) || key_name.starts_with('.') {
+            return Err(KeyError::NoSuchKey(key_name.to_owned()));
         }
-        let path = format!("/v1/{}/{operation}/{key}", self.mount);
+        let path = format!("/v1/{}/{operation}/{key_name}", self.mount);
         let build_request = |token: &SecretText| {
             Ok(ServiceRequest {
                 path: path.clone(),
@@ -140,34 +142,39 @@ impl Vault {
     fn parse_response<'a>(
         &self,
         response: &'a ServiceResponse,
-        key: &str,
+        key_name: &str,
     ) -> Result<TransitData<'a>, KeyError> {
-        let data: Option<VaultResponse<'_>> = serde_json::from_slice(&response.body).ok();
+        let vault_response: Option<VaultResponse<'_>> = serde_json::from_slice(&response.body).ok();
         if response.status.is_success() {
-            let malformed = || {
+            let malformed_response_error = || {
                 KeyError::Unavailable(
                     "the key service's response is not a valid transit engine response".to_owned(),
                 )
             };
-            return data.map(|data| data.data).ok_or_else(malformed);
+            return vault_response
+                .map(|vault_response| vault_response.data)
+                .ok_or_else(malformed_response_error);
         }
-        let errors = data.map(|data| data.errors.join("; ")).unwrap_or_default();
-        let mentions = |words: &str| errors.contains(words);
+        let errors = vault_response
+            .map(|vault_response| vault_response.errors.join("; "))
+            .unwrap_or_default();
+        let errors_contain = |phrase: &str| errors.contains(phrase);
         Err(match response.status {
-            StatusCode::BAD_REQUEST if mentions("key not found") => {
-                KeyError::NoSuchKey(key.to_owned())
+            StatusCode::BAD_REQUEST if errors_contain("key not found") => {
+                KeyError::NoSuchKey(key_name.to_owned())
             }
-            StatusCode::BAD_REQUEST if mentions("disallowed by policy") => {
-                KeyError::Disabled(key.to_owned())
+            StatusCode::BAD_REQUEST if errors_contain("disallowed by policy") => {
+                KeyError::Disabled(key_name.to_owned())
             }
             StatusCode::BAD_REQUEST
-                if mentions("authentication failed") || mentions("invalid ciphertext") =>
+                if errors_contain("authentication failed")
+                    || errors_contain("invalid ciphertext") =>
             {
                 KeyError::Damaged
             }
             // An expired token is the gateway's problem and clears on renewal, so it is reported as
             // unavailable rather than denied.
-            StatusCode::FORBIDDEN if !mentions("invalid token") => {
+            StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
                 KeyError::Denied(format!("{}: {}", response.status, errors.trim()))
             }
             StatusCode::NOT_FOUND => {

@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// Adds a directory's path to an error.
-pub fn with_path(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
+pub fn add_path_context(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
     let path = dir.display().to_string();
     move |error| io::Error::new(error.kind(), format!("{path}: {error}"))
 }
@@ -20,19 +20,19 @@ pub fn with_path(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
 /// Existing ancestors are synced too, up to the root of the file system, because their creator may
 /// have crashed before syncing them.
 pub fn create(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir).map_err(with_path(dir))?;
-    let mut child = dir.canonicalize().map_err(with_path(dir))?;
-    let device = child.metadata().map_err(with_path(&child))?.dev();
+    fs::create_dir_all(dir).map_err(add_path_context(dir))?;
+    let mut child = dir.canonicalize().map_err(add_path_context(dir))?;
+    let device = child.metadata().map_err(add_path_context(&child))?.dev();
     while let Some(parent) = child.parent().map(Path::to_owned) {
-        if parent.metadata().map_err(with_path(&parent))?.dev() != device {
+        if parent.metadata().map_err(add_path_context(&parent))?.dev() != device {
             break;
         }
         match File::open(&parent) {
-            Ok(file) => file.sync_all().map_err(with_path(&parent))?,
+            Ok(file) => file.sync_all().map_err(add_path_context(&parent))?,
             // An unreadable parent belongs to another user, so this process cannot have created its
             // entries.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
-            Err(error) => return Err(with_path(&parent)(error)),
+            Err(error) => return Err(add_path_context(&parent)(error)),
         }
         child = parent;
     }
@@ -42,11 +42,11 @@ pub fn create(dir: &Path) -> io::Result<()> {
 /// Creates a directory with mode 0700, or restricts an existing one. Fails if it belongs to another
 /// user and its parent is world-writable.
 pub fn create_private(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir).map_err(with_path(dir))?;
+    fs::create_dir_all(dir).map_err(add_path_context(dir))?;
     // Check a symlink itself rather than its target, which the link's owner can change.
-    let owner = dir.symlink_metadata().map_err(with_path(dir))?.uid();
+    let owner = dir.symlink_metadata().map_err(add_path_context(dir))?.uid();
     if owner != rustix::process::geteuid().as_raw()
-        && is_in_world_writable_dir(dir).map_err(with_path(dir))?
+        && is_in_world_writable_dir(dir).map_err(add_path_context(dir))?
     {
         let text = format!(
             "{} is owned by another user (uid {owner}): remove it, or choose another directory",
@@ -54,10 +54,10 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
         );
         return Err(io::Error::new(ErrorKind::PermissionDenied, text));
     }
-    let private = Permissions::from_mode(0o700);
+    let permissions = Permissions::from_mode(0o700);
     File::open(dir)
-        .and_then(|file| file.set_permissions(private))
-        .map_err(with_path(dir))
+        .and_then(|file| file.set_permissions(permissions))
+        .map_err(add_path_context(dir))
 }
 
 /// Whether the parent of `dir` is world-writable.

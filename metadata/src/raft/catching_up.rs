@@ -38,11 +38,11 @@ struct CatchUpProgress {
 }
 
 impl CatchUpTracker {
-    pub(super) fn begin(&self, replica: u64, snapshot: u64) {
+    pub(super) fn start_tracking(&self, replica: u64, snapshot_index: u64) {
         self.0.lock().insert(
             replica,
             CatchUpProgress {
-                snapshot_index: snapshot,
+                snapshot_index,
                 matched: (0, Instant::now()),
                 interrupted_at: None,
             },
@@ -69,10 +69,10 @@ impl CatchUpTracker {
     ) -> Option<u64> {
         let mut replicas = self.0.lock();
         replicas.retain(|replica, progress| {
-            let Some(matching) = matching.get(replica) else {
+            let Some(matched_log_id) = matching.get(replica) else {
                 return false;
             };
-            let index = matching.map_or(0, |id| id.index);
+            let index = matched_log_id.map_or(0, |id| id.index);
             if index != progress.matched.0 {
                 progress.matched = (index, now);
             }
@@ -111,16 +111,20 @@ pub(super) struct LogRetention {
 
 impl LogRetention {
     /// Records the current end of the log.
-    pub(super) fn record(&mut self, last_index: u64, appended: u64) {
-        self.checkpoints.push_back((last_index, appended));
+    pub(super) fn record(&mut self, last_index: u64, appended_bytes: u64) {
+        self.checkpoints.push_back((last_index, appended_bytes));
     }
 
     /// Returns the oldest index to retain. The retained log is limited to `free_disk_bytes`, so
     /// that it never takes more space than remains for everything else.
-    pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
-        let bytes_max = free_disk.min(RETAINED_BYTES_MAX);
+    pub(super) fn oldest_retained_index(
+        &mut self,
+        appended_bytes: u64,
+        free_disk_bytes: u64,
+    ) -> u64 {
+        let bytes_max = free_disk_bytes.min(RETAINED_BYTES_MAX);
         while let Some((last_index, appended_at_checkpoint)) = self.checkpoints.front()
-            && appended - appended_at_checkpoint > bytes_max
+            && appended_bytes - appended_at_checkpoint > bytes_max
         {
             self.oldest_index = *last_index;
             self.checkpoints.pop_front();
@@ -144,13 +148,18 @@ mod tests {
 
     #[test]
     fn log_is_retained_until_replica_catches_up() {
-        let replicas = CatchUpTracker::default();
-        let min_matched =
-            |index, last| replicas.min_matched(&matching(&[(3, index)]), last, 0, Instant::now());
+        let tracker = CatchUpTracker::default();
+        let min_matched = |index, last_index| {
+            tracker.min_matched(&matching(&[(3, index)]), last_index, 0, Instant::now())
+        };
         assert_eq!(min_matched(10, 5_000), None);
-        replicas.begin(3, 5_000);
+        tracker.start_tracking(3, 5_000);
         assert_eq!(min_matched(10, 5_000), Some(5_000), "snapshot in transfer");
-        assert_eq!(min_matched(5_000, 90_000), Some(5_000), "the snapshot has arrived");
+        assert_eq!(
+            min_matched(5_000, 90_000),
+            Some(5_000),
+            "the snapshot has arrived"
+        );
         assert_eq!(min_matched(70_000, 90_000), Some(70_000));
         assert_eq!(min_matched(90_000, 90_001), None);
         assert_eq!(
@@ -158,11 +167,11 @@ mod tests {
             None,
             "a caught-up replica is no longer tracked"
         );
-        replicas.begin(3, 200_000);
-        replicas.begin(3, 300_000);
+        tracker.start_tracking(3, 200_000);
+        tracker.start_tracking(3, 300_000);
         assert_eq!(min_matched(90_000, 300_000), Some(300_000));
         assert_eq!(
-            replicas.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()),
+            tracker.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()),
             None,
             "another replica is the leader"
         );
@@ -171,15 +180,15 @@ mod tests {
 
     #[test]
     fn log_is_not_retained_for_stalled_or_far_behind_replica() {
-        let replicas = CatchUpTracker::default();
+        let tracker = CatchUpTracker::default();
         let start = Instant::now();
         let hour = Duration::from_secs(3600);
-        replicas.begin(3, 5_000);
-        replicas.begin(4, 6_000);
-        replicas.begin(5, 7_000);
+        tracker.start_tracking(3, 5_000);
+        tracker.start_tracking(4, 6_000);
+        tracker.start_tracking(5, 7_000);
         let min_matched = |indexes: [u64; 3], retained_from, now| {
-            let members = matching(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
-            replicas.min_matched(&members, 90_000, retained_from, now)
+            let progress = matching(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
+            tracker.min_matched(&progress, 90_000, retained_from, now)
         };
         assert_eq!(
             min_matched([10, 10, 10], 0, start + hour),
@@ -204,19 +213,19 @@ mod tests {
 
     #[test]
     fn log_is_retained_briefly_after_interrupted_snapshot() {
-        let (replicas, start) = (CatchUpTracker::default(), Instant::now());
-        let min_matched = |now| replicas.min_matched(&matching(&[(3, 10)]), 90_000, 0, now);
-        replicas.begin(3, 5_000);
-        replicas.mark_interrupted(3, start);
-        replicas.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
+        let (tracker, start) = (CatchUpTracker::default(), Instant::now());
+        let min_matched = |now| tracker.min_matched(&matching(&[(3, 10)]), 90_000, 0, now);
+        tracker.start_tracking(3, 5_000);
+        tracker.mark_interrupted(3, start);
+        tracker.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
         assert_eq!(min_matched(start + RESUME_TIMEOUT.scaled()), Some(5_000));
-        replicas.begin(3, 5_000);
+        tracker.start_tracking(3, 5_000);
         assert_eq!(
             min_matched(start + 2 * RESUME_TIMEOUT.scaled()),
             Some(5_000),
             "the transfer has resumed"
         );
-        replicas.mark_interrupted(3, start);
+        tracker.mark_interrupted(3, start);
         assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), None);
     }
 
@@ -224,22 +233,22 @@ mod tests {
     fn log_retention_is_limited_by_free_space() {
         let mut retention = LogRetention::default();
         (1..=10).for_each(|checkpoint| retention.record(checkpoint * 100, checkpoint * 1_000));
-        assert_eq!(retention.retained_from(10_000, 20_000), 0);
+        assert_eq!(retention.oldest_retained_index(10_000, 20_000), 0);
         assert_eq!(
-            retention.retained_from(10_000, 4_000),
+            retention.oldest_retained_index(10_000, 4_000),
             500,
             "the retained entries must fit in the free space"
         );
-        assert_eq!(retention.retained_from(12_500, 4_000), 800);
+        assert_eq!(retention.oldest_retained_index(12_500, 4_000), 800);
         assert_eq!(
-            retention.retained_from(12_500, 0),
+            retention.oldest_retained_index(12_500, 0),
             1_000,
             "a replica that has the last checkpoint needs no older entries"
         );
         retention.record(1_100, 12_500 + RETAINED_BYTES_MAX);
         retention.record(1_200, 12_501 + RETAINED_BYTES_MAX);
         assert_eq!(
-            retention.retained_from(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX),
+            retention.oldest_retained_index(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX),
             1_100
         );
     }

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 /// Returns the current leader. Ignores a former leader that has left the group but still reports
 /// itself.
-pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
+pub(super) fn current_leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
     metrics
         .current_leader
         .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
@@ -27,13 +27,13 @@ pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
 /// Whether a replica that left the group at log index `leave_index` has rejoined. Such a replica
 /// has discarded all state except its vote. It must not vote or campaign until its log contains the
 /// entry that re-added it, and thus every entry that it had acknowledged.
-pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
+pub(super) fn has_rejoined(raft: &Raft, leave_index: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
     let is_after_leaving = metrics
         .membership_config
         .log_id()
-        .is_some_and(|entry| entry.index > left_at);
+        .is_some_and(|entry| entry.index > leave_index);
     is_after_leaving
         && metrics
             .membership_config
@@ -47,24 +47,27 @@ pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
 pub(super) async fn run_elections(
     raft: Raft,
     timing: RaftTiming,
-    outvoted: Arc<Notify>,
+    election_blocked: Arc<Notify>,
     liveness: Arc<GroupLiveness>,
-    left_at: Option<u64>,
+    leave_index: Option<u64>,
 ) {
-    let (heartbeat, timeout) = (timing.heartbeat.scaled(), timing.election_max.scaled());
+    let (heartbeat_interval, election_timeout) = (
+        timing.heartbeat_interval.scaled(),
+        timing.election_max.scaled(),
+    );
     loop {
-        let was_outvoted = tokio::time::timeout(heartbeat, outvoted.notified())
+        let was_blocked = tokio::time::timeout(heartbeat_interval, election_blocked.notified())
             .await
             .is_ok();
-        if was_outvoted {
+        if was_blocked {
             // Either candidate may have been elected meanwhile, so wait briefly for its heartbeat.
-            tokio::time::sleep(heartbeat / 2).await;
+            tokio::time::sleep(heartbeat_interval / 2).await;
         }
         if liveness.failure().is_some() {
             continue;
         }
-        if let Some(left_at) = left_at {
-            let may_campaign = has_rejoined(&raft, left_at);
+        if let Some(leave_index) = leave_index {
+            let may_campaign = has_rejoined(&raft, leave_index);
             raft.runtime_config().elect(may_campaign);
             if !may_campaign {
                 continue;
@@ -79,12 +82,12 @@ pub(super) async fn run_elections(
             continue;
         }
         let leader_silence = liveness.leader_silence();
-        if leader_silence.is_some_and(|silence| !liveness.is_overdue(silence)) {
+        if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
         // Combined heartbeats do not update openraft's own timer; only the leader's other messages
         // do.
-        liveness.reset();
+        liveness.resume_openraft_timers();
         let Ok(last_heard) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;
         };
@@ -92,9 +95,9 @@ pub(super) async fn run_elections(
             .map(|last_heard| last_heard.elapsed())
             .unwrap_or_default();
         let is_due = match leader_silence {
-            Some(_) => liveness.is_overdue(silence),
-            None if has_leader => silence > 2 * timeout,
-            None => was_outvoted || silence > timeout,
+            Some(_) => liveness.is_election_due(silence),
+            None if has_leader => silence > 2 * election_timeout,
+            None => was_blocked || silence > election_timeout,
         };
         if is_due && raft.trigger().elect().await.is_err() {
             return;

@@ -6,14 +6,14 @@
 //! rejected at once. Replies are written directly to the requesting connection.
 
 use crate::raft::catching_up::{CAUGHT_UP_LAG_MAX, LogRetention};
-use crate::raft::election::{self, has_rejoined, leader};
-use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, survey};
+use crate::raft::election::{self, current_leader, has_rejoined};
+use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, survey_peer_logs};
 use crate::raft::proposer::Proposer;
 use crate::raft::reader::Reader;
 use crate::raft::reply::respond_and_flush;
 use crate::raft::timing::RaftTiming;
 use crate::raft::{
-    ClusterQueryHandler, Outcome, PeerLinks, ReadQuery, ReadReply, ReplyTo, RequestError,
+    ClusterQueryHandler, CommandOutcome, PeerLinks, ReadQuery, ReadReplyTo, ReplyTo, RequestError,
     StateMachine,
 };
 use crate::raft_types::{ENVELOPE_BYTES_MAX, LogId, Raft, Replica, TypeConfig, Vote};
@@ -67,7 +67,7 @@ pub(crate) struct GroupConfig {
     /// Size limit of the log archive, shared by all groups of the process.
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
-    pub(crate) machine: StateMachine,
+    pub(crate) state_machine: StateMachine,
     pub(crate) links: Arc<PeerLinks>,
     pub(crate) cluster_query_handler: ClusterQueryHandler,
 }
@@ -75,14 +75,14 @@ pub(crate) struct GroupConfig {
 pub(crate) struct Group {
     pub(crate) id: MetaGroupId,
     pub(crate) raft: Raft,
-    pub(crate) machine: StateMachine,
+    pub(crate) state_machine: StateMachine,
     log: LogStore,
     log_retained_entries: u64,
     archive: GroupArchive,
     network: Arc<GroupNetwork>,
     liveness: Arc<GroupLiveness>,
     commands: mpsc::Sender<(Bytes, ReplyTo)>,
-    reads: mpsc::Sender<(ReadQuery, ReadReply)>,
+    reads: mpsc::Sender<(ReadQuery, ReadReplyTo)>,
     commit_latency: Arc<Histogram>,
     tasks: Vec<JoinHandle<()>>,
     /// A leader without a quorum acknowledgement for this long may have been replaced.
@@ -101,22 +101,22 @@ impl Group {
             log_retained_entries,
             log_archive_bytes,
             log,
-            machine,
+            state_machine,
             links,
             cluster_query_handler,
         } = config;
         let archive = log.archive(log_archive_bytes);
-        let machine = machine.with_archive(archive.clone());
+        let state_machine = state_machine.with_archive(archive.clone());
         let factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
-        let network = factory.shared();
-        let left_at = log.left_at();
-        let raft_config = raft_config(group, timing, left_at.is_none())?;
+        let network = factory.group_network();
+        let leave_index = log.left_at_index();
+        let raft_config = raft_config(group, timing, leave_index.is_none())?;
         let start_future = Box::pin(Raft::new(
             replica,
             Arc::new(raft_config),
             factory,
             log.clone(),
-            machine.clone(),
+            state_machine.clone(),
         ));
         let raft = network
             .supervisor
@@ -127,7 +127,7 @@ impl Group {
         let liveness = GroupLiveness::start(
             raft.clone(),
             Arc::clone(&network),
-            machine.applied(),
+            state_machine.subscribe_applied(),
             timing,
         );
         let (commands, command_receiver) = mpsc::channel(QUEUE_MAX);
@@ -142,26 +142,31 @@ impl Group {
             group,
             raft: raft.clone(),
             liveness: Arc::clone(&liveness),
-            machine: machine.clone(),
+            machine: state_machine.clone(),
             cluster_query_handler,
         };
         let tasks = vec![
             tokio::spawn(proposer.run(command_receiver)),
             tokio::spawn(reader.run(read_receiver)),
-            tokio::spawn(survey(raft.clone(), Arc::clone(&network), replica, timing)),
+            tokio::spawn(survey_peer_logs(
+                raft.clone(),
+                Arc::clone(&network),
+                replica,
+                timing,
+            )),
             tokio::spawn(election::run_elections(
                 raft.clone(),
                 timing,
-                Arc::clone(&network.outvoted),
+                Arc::clone(&network.election_blocked),
                 Arc::clone(&liveness),
-                left_at,
+                leave_index,
             )),
         ];
         let quorum_timeout = 2 * timing.election_max.scaled();
         Ok(Self {
             id: group,
             raft,
-            machine,
+            state_machine,
             log,
             log_retained_entries,
             archive,
@@ -179,7 +184,7 @@ impl Group {
 
     /// Queues an encoded envelope without waiting. The outcome is sent to `reply`.
     pub(crate) fn commit(&self, envelope: Bytes, reply: ReplyTo) {
-        let rejected = if envelope.len() > ENVELOPE_BYTES_MAX {
+        let rejection = if envelope.len() > ENVELOPE_BYTES_MAX {
             Some((
                 reply,
                 RequestError::Rejected(format!(
@@ -193,22 +198,22 @@ impl Group {
                 .err()
                 .map(|error| (error.into_inner().1, RequestError::Busy))
         };
-        if let Some((reply, failure)) = rejected {
+        if let Some((reply, failure)) = rejection {
             respond_and_flush(self.id.0, reply, Err(failure));
         }
     }
 
     /// Like [`Group::commit`], but returns the outcome.
-    pub(crate) async fn commit_local(&self, envelope: Bytes) -> Outcome {
+    pub(crate) async fn commit_local(&self, envelope: Bytes) -> CommandOutcome {
         let (sender, outcome) = oneshot::channel();
         self.commit(envelope, ReplyTo::Local(sender));
         outcome.await.unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 
     /// Queues a linearizable read without waiting. The response is sent to `reply`.
-    pub(crate) fn read(&self, query: ReadQuery, reply: ReadReply) {
+    pub(crate) fn read(&self, query: ReadQuery, reply: ReadReplyTo) {
         if let Err(error) = self.reads.try_send((query, reply)) {
-            let ReadReply { outbox, id, .. } = error.into_inner().1;
+            let ReadReplyTo { outbox, id, .. } = error.into_inner().1;
             outbox.enqueue(|out| RequestError::Busy.write(out, id, self.id.0));
             outbox.schedule_flush();
         }
@@ -216,7 +221,7 @@ impl Group {
 
     /// Returns the leader known to this replica.
     pub(crate) fn leader(&self) -> Option<u64> {
-        leader(&self.raft.server_metrics().borrow())
+        current_leader(&self.raft.server_metrics().borrow())
     }
 
     /// Returns the member with this id, from this replica's view of the membership.
@@ -292,12 +297,12 @@ impl Group {
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Option<LogId> {
         let applied = self.raft.data_metrics().borrow().last_applied?;
-        let mut ids = request
+        let mut log_ids = request
             .prev_log_id
             .into_iter()
             .chain(request.entries.iter().map(|entry| entry.log_id));
-        let contradicts = ids.any(|id| id.index <= applied.index && id > applied);
-        (contradicts && request.vote >= self.stored_vote()).then_some(applied)
+        let has_conflict = log_ids.any(|id| id.index <= applied.index && id > applied);
+        (has_conflict && request.vote >= self.stored_vote()).then_some(applied)
     }
 
     fn stored_vote(&self) -> Vote {
@@ -308,8 +313,8 @@ impl Group {
     /// acknowledged before it left.
     pub(crate) fn may_vote(&self) -> bool {
         self.log
-            .left_at()
-            .is_none_or(|left_at| has_rejoined(&self.raft, left_at))
+            .left_at_index()
+            .is_none_or(|leave_index| has_rejoined(&self.raft, leave_index))
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -371,7 +376,7 @@ impl Group {
     /// Entries after `needed_index` are kept.
     pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
         let mut checkpoint = self.last_checkpoint.lock().await;
-        let (applied, last_checkpoint) = {
+        let (applied, checkpoint_index) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             (
@@ -379,49 +384,58 @@ impl Group {
                 metrics.snapshot.map_or(0, |id| id.index),
             )
         };
-        let bytes = self.log.appended_bytes();
-        let is_due = applied.saturating_sub(last_checkpoint.max(checkpoint.applied))
+        let appended_bytes = self.log.appended_bytes();
+        let is_due = applied.saturating_sub(checkpoint_index.max(checkpoint.applied_index))
             >= CHECKPOINT_ENTRIES
-            || (bytes - checkpoint.bytes >= CHECKPOINT_BYTES && applied > last_checkpoint);
+            || (appended_bytes - checkpoint.appended_bytes >= CHECKPOINT_BYTES
+                && applied > checkpoint_index);
         if is_due && self.raft.trigger().snapshot().await.is_ok() {
-            (checkpoint.applied, checkpoint.bytes) = (applied, bytes);
-            checkpoint.retention.record(applied, bytes);
+            (checkpoint.applied_index, checkpoint.appended_bytes) = (applied, appended_bytes);
+            checkpoint.retention.record(applied, appended_bytes);
         }
-        self.purge(bytes, &mut checkpoint, needed_index).await;
+        self.purge(appended_bytes, &mut checkpoint, needed_index)
+            .await;
     }
 
     /// Purges the log below the last checkpoint, except for the newest entries and those that
     /// catching-up replicas need.
-    async fn purge(&self, bytes: u64, checkpoint: &mut LastCheckpoint, needed_index: Option<u64>) {
-        let (purged, purge_index, min_matched) = {
+    async fn purge(
+        &self,
+        appended_bytes: u64,
+        checkpoint: &mut LastCheckpoint,
+        needed_index: Option<u64>,
+    ) {
+        let (purged_index, purge_index, min_matched) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
-            let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-            let empty = BTreeMap::new();
-            let members = metrics.replication.as_ref().unwrap_or(&empty);
-            let last = metrics.last_log_index.unwrap_or(0);
+            let index_or_zero = |id: Option<LogId>| id.map_or(0, |id| id.index);
+            let no_progress = BTreeMap::new();
+            let replication_progress = metrics.replication.as_ref().unwrap_or(&no_progress);
+            let last_index = metrics.last_log_index.unwrap_or(0);
             let retained_from = checkpoint
                 .retention
-                .retained_from(bytes, self.log.free_disk_bytes());
-            let min_matched =
-                self.network
-                    .catching_up
-                    .min_matched(members, last, retained_from, Instant::now());
+                .oldest_retained_index(appended_bytes, self.log.free_disk_bytes());
+            let min_matched = self.network.catch_up_tracker.min_matched(
+                replication_progress,
+                last_index,
+                retained_from,
+                Instant::now(),
+            );
             self.archive.pin_from(min_matched);
             // Do not retain the log for replicas that the archive can serve, because sled's file
             // never shrinks. The archive must also contain the replica's last entry, which is sent
             // as `prev_log_id`.
             let min_matched = min_matched.filter(|min_matched| !self.archive.covers(*min_matched));
             (
-                index(metrics.purged),
-                index(metrics.snapshot).saturating_sub(self.log_retained_entries),
+                index_or_zero(metrics.purged),
+                index_or_zero(metrics.snapshot).saturating_sub(self.log_retained_entries),
                 min_matched,
             )
         };
         let purge_index = purge_index
             .min(min_matched.unwrap_or(u64::MAX))
             .min(needed_index.unwrap_or(u64::MAX));
-        if purge_index > purged {
+        if purge_index > purged_index {
             let _ = self.raft.trigger().purge_log(purge_index).await;
         }
     }
@@ -451,8 +465,8 @@ impl Drop for Group {
 /// Log position of the last checkpoint.
 #[derive(Default)]
 struct LastCheckpoint {
-    applied: u64,
-    bytes: u64,
+    applied_index: u64,
+    appended_bytes: u64,
     retention: LogRetention,
 }
 
@@ -461,12 +475,12 @@ fn raft_config(
     timing: RaftTiming,
     may_campaign: bool,
 ) -> Result<Config, Box<ConfigError>> {
-    let ms = |duration: Duration| duration.as_millis() as u64;
+    let to_millis = |duration: Duration| duration.as_millis() as u64;
     Config {
         cluster_name: format!("group {}", group.0),
-        heartbeat_interval: ms(timing.heartbeat.scaled()),
-        election_timeout_min: ms(timing.election_min.scaled()),
-        election_timeout_max: ms(timing.election_max.scaled()),
+        heartbeat_interval: to_millis(timing.heartbeat_interval.scaled()),
+        election_timeout_min: to_millis(timing.election_min.scaled()),
+        election_timeout_max: to_millis(timing.election_max.scaled()),
         install_snapshot_timeout: 10_000,
         enable_elect: may_campaign,
         max_payload_entries: ENTRIES_PER_MESSAGE,

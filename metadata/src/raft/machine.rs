@@ -56,11 +56,11 @@ impl StateMachine {
         tables.read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY))?;
         let applied = tables.read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
         let applied = watch::Sender::new(applied.map_or(0, |log_id| log_id.index));
-        let incoming = dir.join(format!("incoming-{}.snapshot", group.0));
+        let incoming_snapshot_path = dir.join(format!("incoming-{}.snapshot", group.0));
         Ok(Self {
             group,
             tables: Arc::new(tables),
-            incoming_snapshot_path: incoming,
+            incoming_snapshot_path,
             applied: Arc::new(applied),
             archive: None,
         })
@@ -106,7 +106,7 @@ impl StateMachine {
     }
 
     /// Subscribes to the index of the last applied entry.
-    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe_applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
@@ -121,7 +121,9 @@ impl StateMachine {
         let membership = self
             .tables
             .read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY));
-        membership.is_ok_and(|stored| stored.is_some_and(|stored| stored.voter_ids().count() > 1))
+        membership.is_ok_and(|stored_membership| {
+            stored_membership.is_some_and(|stored| stored.voter_ids().count() > 1)
+        })
     }
 
     /// Creates the file for an incoming snapshot. Blocks.
@@ -147,11 +149,11 @@ impl StateMachine {
         let last_log_id: Option<LogId> = read_raft_row(&*table, APPLIED_KEY)?;
         let last_membership: StoredMembership =
             read_raft_row(&*table, MEMBERSHIP_KEY)?.unwrap_or_default();
-        let last = last_log_id.map_or_else(String::new, |last| last.to_string());
+        let last_id_text = last_log_id.map_or_else(String::new, |last| last.to_string());
         let meta = SnapshotMeta {
             last_log_id,
             last_membership,
-            snapshot_id: format!("{}-{last}", self.group.0),
+            snapshot_id: format!("{}-{last_id_text}", self.group.0),
         };
         Ok(Snapshot {
             meta,

@@ -22,7 +22,9 @@ pub(crate) use network::{
     GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, send_heartbeats,
 };
 pub(crate) use reader::{ClusterQueryHandler, ReadQuery};
-pub(crate) use reply::{CommandReply, Outcome, ReadReply, ReplyTo, RequestError, enqueue_response};
-pub use tables::index_groups;
-pub(crate) use tables::{Tables, applied, change_members, members, tables_dir};
+pub(crate) use reply::{
+    CommandOutcome, CommandReply, ReadReplyTo, ReplyTo, RequestError, enqueue_response,
+};
+pub use tables::count_index_groups;
+pub(crate) use tables::{Tables, last_applied_id, members, replace_membership, tables_dir};
 pub use timing::RaftTiming;

@@ -12,12 +12,12 @@ mod transfers;
 mod vote_guard;
 
 pub(crate) use heartbeats::{GroupHeartbeat, GroupLiveness, send_heartbeats};
-pub(super) use vote_guard::survey;
+pub(super) use vote_guard::survey_peer_logs;
 
 use crate::raft::CatchUpTracker;
 use crate::raft_types::{LogId, Replica, SnapshotMeta, Supervisor, TypeConfig, Vote};
 use crate::store::{GroupArchive, LogStore};
-use append::{InFlight, SizeLimit};
+use append::{InFlightAppend, SizeLimit};
 use heartbeats::LivenessRegistry;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -58,11 +58,11 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(address: HostPort, identity: &Identity, expected: ExpectedPeer) -> Arc<Self> {
-        let link = || Link::new(address.clone(), identity.clone(), expected);
+    fn new(address: HostPort, identity: &Identity, expected_peer: ExpectedPeer) -> Arc<Self> {
+        let new_link = || Link::new(address.clone(), identity.clone(), expected_peer);
         Arc::new(Self {
-            link: Arc::new(link()),
-            bulk_link: link(),
+            link: Arc::new(new_link()),
+            bulk_link: new_link(),
             size_limit: SizeLimit::default(),
         })
     }
@@ -71,14 +71,14 @@ impl Peer {
 /// The connections to the other replicas.
 pub(crate) struct PeerLinks {
     identity: Identity,
-    configured: BTreeMap<u64, HostPort>,
+    configured_addresses: BTreeMap<u64, HostPort>,
     peers: Mutex<PeerMap>,
     transfers: Arc<Transfers>,
     liveness: LivenessRegistry,
 }
 
 impl PeerLinks {
-    pub(crate) fn new(identity: Identity, configured: BTreeMap<u64, HostPort>) -> Self {
+    pub(crate) fn new(identity: Identity, configured_addresses: BTreeMap<u64, HostPort>) -> Self {
         let (peers, transfers, liveness) = (
             Mutex::default(),
             Arc::default(),
@@ -86,7 +86,7 @@ impl PeerLinks {
         );
         Self {
             identity,
-            configured,
+            configured_addresses,
             peers,
             transfers,
             liveness,
@@ -101,7 +101,7 @@ impl PeerLinks {
     fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, InvalidAddress> {
         // Groups may temporarily record different addresses. A configured address lets one
         // connection serve them all.
-        let address: HostPort = match self.configured.get(&id) {
+        let address: HostPort = match self.configured_addresses.get(&id) {
             Some(address) => address.clone(),
             None => replica
                 .address
@@ -110,8 +110,8 @@ impl PeerLinks {
         };
         let incarnation = replica.incarnation;
         let mut peers = self.peers.lock();
-        if let Some((known_incarnation, peer)) = peers.get(&(id, address.clone()))
-            && *known_incarnation == incarnation
+        if let Some((cached_incarnation, peer)) = peers.get(&(id, address.clone()))
+            && *cached_incarnation == incarnation
         {
             return Ok(Arc::clone(peer));
         }
@@ -137,9 +137,9 @@ pub(super) struct GroupNetwork {
     links: Arc<PeerLinks>,
     /// Notified when a candidate with a shorter log has blocked this replica's election, so that it
     /// should campaign again.
-    pub(super) outvoted: Arc<Notify>,
+    pub(super) election_blocked: Arc<Notify>,
     /// Tracks the replicas that were sent a snapshot.
-    pub(super) catching_up: CatchUpTracker,
+    pub(super) catch_up_tracker: CatchUpTracker,
     pub(super) supervisor: Supervisor,
     pub(super) vote_guard: VoteGuard,
     /// This replica's persisted vote.
@@ -156,13 +156,14 @@ impl NetworkFactory {
         log: LogStore,
         archive: GroupArchive,
     ) -> Self {
-        let (outvoted, catching_up, vote) = (Arc::default(), CatchUpTracker::default(), log.vote());
+        let (election_blocked, catch_up_tracker, vote) =
+            (Arc::default(), CatchUpTracker::default(), log.vote());
         let (supervisor, vote_guard) = (Supervisor::default(), VoteGuard::default());
         Self(Arc::new(GroupNetwork {
             group,
             links,
-            outvoted,
-            catching_up,
+            election_blocked,
+            catch_up_tracker,
             supervisor,
             vote_guard,
             vote,
@@ -171,7 +172,7 @@ impl NetworkFactory {
         }))
     }
 
-    pub(super) fn shared(&self) -> Arc<GroupNetwork> {
+    pub(super) fn group_network(&self) -> Arc<GroupNetwork> {
         Arc::clone(&self.0)
     }
 }
@@ -180,7 +181,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &Replica) -> Client {
-        Client::new(target, self.0.links.peer(target, node), self.shared())
+        Client::new(
+            target,
+            self.0.links.peer(target, node),
+            self.group_network(),
+        )
     }
 }
 
@@ -189,9 +194,9 @@ pub(crate) struct Client {
     peer: u64,
     connections: Result<Arc<Peer>, InvalidAddress>,
     shared: Arc<GroupNetwork>,
-    in_flight: Option<InFlight>,
+    in_flight: Option<InFlightAppend>,
     /// The last entry that the peer acknowledged.
-    acknowledged: Option<LogId>,
+    last_acknowledged: Option<LogId>,
 }
 
 /// The first message of a snapshot transfer.
@@ -231,7 +236,7 @@ impl Client {
             connections,
             shared,
             in_flight: None,
-            acknowledged: None,
+            last_acknowledged: None,
         }
     }
 
@@ -249,22 +254,26 @@ impl Client {
     /// on the same response, and replicates to it again.
     fn detect_rollback(
         &mut self,
-        prev: Option<LogId>,
-        last: Option<LogId>,
+        prev_log_id: Option<LogId>,
+        last_log_id: Option<LogId>,
         response: &AppendEntriesResponse<u64>,
     ) {
         match response {
-            AppendEntriesResponse::Success => self.acknowledged = self.acknowledged.max(last),
-            AppendEntriesResponse::PartialSuccess(matched) => {
-                self.acknowledged = self.acknowledged.max(*matched);
+            AppendEntriesResponse::Success => {
+                self.last_acknowledged = self.last_acknowledged.max(last_log_id);
             }
-            AppendEntriesResponse::Conflict if prev <= self.acknowledged => tracing::warn!(
-                group = self.shared.group,
-                replica = self.peer,
-                acknowledged = self.acknowledged.take().map(|entry| entry.index),
-                "a metadata replica has lost log entries that it acknowledged; replicating them \
+            AppendEntriesResponse::PartialSuccess(matched) => {
+                self.last_acknowledged = self.last_acknowledged.max(*matched);
+            }
+            AppendEntriesResponse::Conflict if prev_log_id <= self.last_acknowledged => {
+                tracing::warn!(
+                    group = self.shared.group,
+                    replica = self.peer,
+                    acknowledged = self.last_acknowledged.take().map(|entry| entry.index),
+                    "a metadata replica has lost log entries that it acknowledged; replicating them \
                  again. Was its directory restored from a snapshot?"
-            ),
+                );
+            }
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {}
         }
     }
@@ -272,7 +281,11 @@ impl Client {
     /// Fails if this replica has been deposed. openraft would otherwise keep sending entries from a
     /// log that the new leader may have overwritten.
     fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
-        let is_replaced = self.shared.vote.lock().is_some_and(|newer| newer > vote);
+        let is_replaced = self
+            .shared
+            .vote
+            .lock()
+            .is_some_and(|stored_vote| stored_vote > vote);
         if is_replaced {
             Err(CallError::Deposed)
         } else {
@@ -301,7 +314,7 @@ impl Client {
         kind: Kind,
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
-        response(
+        decode_response(
             &connection
                 .request_with_timeout(timeout, kind, self.shared.group, encode)
                 .await?,
@@ -309,10 +322,10 @@ impl Client {
     }
 }
 
-fn response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallError> {
+fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallError> {
     match frame.kind {
         Kind::Done => frame.decode().ok_or(CallError::Malformed),
-        _ => Err(CallError::Rejected(refusal(frame))),
+        _ => Err(CallError::Rejected(rejection_reason(frame))),
     }
 }
 
@@ -344,7 +357,7 @@ impl Drop for TimeoutLogger {
     }
 }
 
-fn refusal(response: &Frame) -> String {
+fn rejection_reason(response: &Frame) -> String {
     response
         .decode()
         .unwrap_or_else(|| format!("{:?}", response.kind))
@@ -359,7 +372,7 @@ fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()
 }
 
 /// Whether a candidate was rejected only because of the vote of a replica with a shorter log.
-fn is_outvoted(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
+fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed
         && response.vote > request.vote
@@ -386,15 +399,15 @@ impl RaftNetwork<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
         self.ensure_leader(rpc.vote).map_err(rpc_error)?;
-        let (prev, timeout) = (rpc.prev_log_id, option.hard_ttl());
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+        let (prev_log_id, timeout) = (rpc.prev_log_id, option.hard_ttl());
+        let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         let response = if rpc.entries.is_empty() {
             self.call(timeout, Kind::Append, encode(&rpc)).await
         } else {
             self.replicate(rpc, timeout).await
         };
         let response = response.map_err(rpc_error)?;
-        self.detect_rollback(prev, last, &response);
+        self.detect_rollback(prev_log_id, last_log_id, &response);
         Ok(response)
     }
 
@@ -424,8 +437,8 @@ impl RaftNetwork<TypeConfig> for Client {
             .call(option.hard_ttl(), Kind::Vote, encode(&rpc))
             .await
             .map_err(rpc_error)?;
-        if is_outvoted(&rpc, &response) {
-            self.shared.outvoted.notify_one();
+        if is_blocked_by_stale_candidate(&rpc, &response) {
+            self.shared.election_blocked.notify_one();
         }
         Ok(response)
     }
@@ -446,7 +459,7 @@ impl RaftNetwork<TypeConfig> for Client {
             let GroupNetwork {
                 group,
                 links,
-                catching_up,
+                catch_up_tracker: catching_up,
                 ..
             } = &*self.shared;
             catching_up.mark_interrupted(self.peer, Instant::now());
@@ -493,7 +506,7 @@ mod tests {
     }
 
     /// Returns the network of group 1, with an empty log.
-    fn shared(dir: &Path) -> Arc<GroupNetwork> {
+    fn test_network(dir: &Path) -> Arc<GroupNetwork> {
         let database = Arc::new(Database::open(&dir.join("log")).unwrap());
         let loaded = database.load().unwrap().remove(&1).unwrap_or_default();
         let writer = Writer::start(Arc::clone(&database)).unwrap();
@@ -505,7 +518,7 @@ mod tests {
             log,
             archive,
         )
-        .shared()
+        .group_network()
     }
 
     fn status(applied_index: u64) -> ReplicaStatus {
@@ -528,7 +541,7 @@ mod tests {
     /// The part of a snapshot that the mock has received.
     #[derive(Default)]
     struct ReceivedSnapshot {
-        started: usize,
+        begin_count: usize,
         bytes: Vec<u8>,
         has_disconnected: bool,
         is_installed: bool,
@@ -561,7 +574,7 @@ mod tests {
                                 Frame::write(&mut out, id, done, group, &status(applied)).unwrap();
                             }
                             Kind::SnapshotBegin => {
-                                received.started += 1;
+                                received.begin_count += 1;
                                 Frame::write(&mut out, id, done, group, &7u64).unwrap();
                             }
                             Kind::SnapshotChunk => {
@@ -603,12 +616,12 @@ mod tests {
         let received = Arc::<Mutex<ReceivedSnapshot>>::default();
         let replica = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
         let dir = tempfile::tempdir().unwrap();
-        let mut client = Client::new(2, Ok(peer), shared(dir.path()));
-        let mut send = async |number: u8| {
+        let mut client = Client::new(2, Ok(peer), test_network(dir.path()));
+        let mut send_snapshot = async |first_byte: u8| {
             let (chunks, chunk_receiver) = tokio::sync::mpsc::channel(3);
-            for part in 0..3 {
+            for chunk_number in 0..3 {
                 chunks
-                    .send(Ok(Bytes::from(vec![number + part; 10])))
+                    .send(Ok(Bytes::from(vec![first_byte + chunk_number; 10])))
                     .await
                     .unwrap();
             }
@@ -627,11 +640,14 @@ mod tests {
                 .await
                 .is_ok()
         };
-        assert!(!send(1).await, "the interrupted transfer must fail");
-        assert!(send(100).await);
+        assert!(
+            !send_snapshot(1).await,
+            "the interrupted transfer must fail"
+        );
+        assert!(send_snapshot(100).await);
         let received = received.lock();
         assert_eq!(
-            (received.started, &received.bytes),
+            (received.begin_count, &received.bytes),
             (1, &[[1; 10], [2; 10], [3; 10]].concat())
         );
         replica.abort();
@@ -640,16 +656,16 @@ mod tests {
     /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after its
     /// third connection.
     async fn mock_unresponsive_installer(listener: TcpListener, identity: Identity) {
-        let connections = Arc::new(watch::Sender::new(0));
+        let connection_count = Arc::new(watch::Sender::new(0));
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let (identity, connections) = (identity.clone(), Arc::clone(&connections));
+            let (identity, connection_count) = (identity.clone(), Arc::clone(&connection_count));
             tokio::spawn(async move {
                 let hello = identity.hello.to_bytes();
                 handshake::accept(&mut stream, &identity.key, &hello)
                     .await
                     .unwrap();
-                connections.send_modify(|count| *count += 1);
+                connection_count.send_modify(|count| *count += 1);
                 let (read, mut write) = stream.into_split();
                 let mut frames = FrameReader::new(read, None);
                 while let Ok(Some(Frame {
@@ -665,7 +681,7 @@ mod tests {
                             Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap();
                         }
                         Kind::SnapshotEnd => {
-                            connections
+                            connection_count
                                 .subscribe()
                                 .wait_for(|count| *count >= 3)
                                 .await
@@ -688,7 +704,7 @@ mod tests {
         let replica = tokio::spawn(mock_unresponsive_installer(listener, identity()));
         let peer = Peer::new(address.into(), &identity(), ExpectedPeer::AnyReplica);
         let dir = tempfile::tempdir().unwrap();
-        let shared = shared(dir.path());
+        let shared = test_network(dir.path());
         let client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&shared));
         peer.link.connection().await.unwrap();
         let heartbeats = async {
@@ -700,8 +716,11 @@ mod tests {
                     entries,
                     leader_commit: None,
                 };
-                let wait = RPCOption::new(Duration::from_millis(100));
-                client().append_entries(heartbeat, wait).await.unwrap_err();
+                let option = RPCOption::new(Duration::from_millis(100));
+                client()
+                    .append_entries(heartbeat, option)
+                    .await
+                    .unwrap_err();
             }
         };
         let stream = SnapshotStream::incoming(&dir.path().join("snapshot")).unwrap();
@@ -710,10 +729,10 @@ mod tests {
             snapshot: Box::new(stream),
         };
         let (sender, mut copy) = (client(), None);
-        let sent = sender.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
+        let transfer = sender.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
         tokio::select! {
             () = heartbeats => {}
-            sent = timeout(TIMEOUT, sent) => assert_eq!(sent.unwrap().unwrap(), Vote::new(1, 1)),
+            sent = timeout(TIMEOUT, transfer) => assert_eq!(sent.unwrap().unwrap(), Vote::new(1, 1)),
         }
         replica.abort();
     }
@@ -728,20 +747,21 @@ mod tests {
             };
             links.link(3, &replica).unwrap()
         };
-        let (first_link, other) = (link_to_port(1), link_to_port(2));
-        assert!(!Arc::ptr_eq(&first_link, &other));
+        let (first_link, second_link) = (link_to_port(1), link_to_port(2));
+        assert!(!Arc::ptr_eq(&first_link, &second_link));
         assert!(
-            Arc::ptr_eq(&first_link, &link_to_port(1)) && Arc::ptr_eq(&other, &link_to_port(2))
+            Arc::ptr_eq(&first_link, &link_to_port(1))
+                && Arc::ptr_eq(&second_link, &link_to_port(2))
         );
     }
 
     #[tokio::test]
     async fn deposed_leader_stops_sending() {
         let dir = tempfile::tempdir().unwrap();
-        let shared = shared(dir.path());
+        let shared = test_network(dir.path());
         *shared.vote.lock() = Some(Vote::new(2, 3));
         let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), shared);
-        let mut attempts_send = async |vote| {
+        let mut tries_to_send = async |vote| {
             let rpc = AppendEntriesRequest {
                 vote,
                 prev_log_id: None,
@@ -754,7 +774,7 @@ mod tests {
                 .unwrap_err();
             !error.to_string().contains("another leader")
         };
-        assert!(!attempts_send(Vote::new_committed(1, 1)).await);
-        assert!(attempts_send(Vote::new_committed(2, 3)).await);
+        assert!(!tries_to_send(Vote::new_committed(1, 1)).await);
+        assert!(tries_to_send(Vote::new_committed(2, 3)).await);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Commands are opaque here, except that undecodable commands are never proposed.
 
-use crate::raft::election::leader;
+use crate::raft::election::current_leader;
 use crate::raft::reply::{fail_all, respond, respond_and_flush};
 use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
@@ -45,23 +45,23 @@ impl Proposer {
                 }
             }
             let mut batch = BatchBuilder::new();
-            let mut senders = Vec::with_capacity(pending.len());
+            let mut reply_targets = Vec::with_capacity(pending.len());
             let mut deferred = Vec::new();
-            for (envelope, reply) in pending.drain(..) {
+            for (envelope, reply_to) in pending.drain(..) {
                 if !deferred.is_empty() {
-                    deferred.push((envelope, reply));
+                    deferred.push((envelope, reply_to));
                 } else if !self.is_decodable(&envelope) {
-                    let failure = RequestError::Rejected("failed to decode the command".to_owned());
-                    respond_and_flush(self.group.0, reply, Err(failure));
+                    let error = RequestError::Rejected("failed to decode the command".to_owned());
+                    respond_and_flush(self.group.0, reply_to, Err(error));
                 } else if batch.push(&envelope) {
-                    senders.push(reply);
+                    reply_targets.push(reply_to);
                 } else {
-                    deferred.push((envelope, reply));
+                    deferred.push((envelope, reply_to));
                 }
             }
             pending = deferred;
-            if !senders.is_empty() {
-                self.propose(batch, senders).await;
+            if !reply_targets.is_empty() {
+                self.propose(batch, reply_targets).await;
             }
         }
     }
@@ -81,16 +81,16 @@ impl Proposer {
         }
     }
 
-    async fn propose(&self, batch: BatchBuilder, senders: Vec<ReplyTo>) {
-        let mut to_flush = Vec::new();
+    async fn propose(&self, batch: BatchBuilder, reply_targets: Vec<ReplyTo>) {
+        let mut dirty_outboxes = Vec::new();
         let mut metrics = self.raft.server_metrics();
         let (vote, redirect) = {
-            let current = metrics.borrow();
-            (current.vote, not_leader_error(&current))
+            let current_metrics = metrics.borrow();
+            (current_metrics.vote, not_leader_error(&current_metrics))
         };
         if let Some(redirect) = redirect {
-            fail_all(self.group.0, senders, &redirect, &mut to_flush);
-            for outbox in to_flush {
+            fail_all(self.group.0, reply_targets, &redirect, &mut dirty_outboxes);
+            for outbox in dirty_outboxes {
                 outbox.schedule_flush();
             }
             return;
@@ -101,29 +101,29 @@ impl Proposer {
             write_result = self.raft.client_write(batch.build()) => write_result.ok(),
             // openraft may never respond after a leader change: a snapshot may replace the entry,
             // or this replica may have left the group.
-            _ = metrics.wait_for(|current| current.vote != vote || current.state != ServerState::Leader) => None,
+            _ = metrics.wait_for(|current_metrics| current_metrics.vote != vote || current_metrics.state != ServerState::Leader) => None,
         };
         if write_result.is_some() {
             self.commit_latency.record(started.elapsed());
         }
         match write_result.map(|write_result| write_result.data) {
             Some(Replies::Index(replies)) => {
-                for (sender, reply) in senders.into_iter().zip(replies) {
+                for (reply_to, reply) in reply_targets.into_iter().zip(replies) {
                     respond(
                         self.group.0,
-                        sender,
+                        reply_to,
                         Ok(CommandReply::Index(reply)),
-                        &mut to_flush,
+                        &mut dirty_outboxes,
                     );
                 }
             }
             Some(Replies::Cluster(replies)) => {
-                for (sender, (reply, fence)) in senders.into_iter().zip(replies) {
+                for (reply_to, (reply, fence)) in reply_targets.into_iter().zip(replies) {
                     respond(
                         self.group.0,
-                        sender,
+                        reply_to,
                         Ok(CommandReply::Cluster(reply, fence)),
-                        &mut to_flush,
+                        &mut dirty_outboxes,
                     );
                 }
             }
@@ -131,12 +131,12 @@ impl Proposer {
             // from this log may survive in another, and be committed later.
             Some(Replies::None) | None => fail_all(
                 self.group.0,
-                senders,
+                reply_targets,
                 &RequestError::OutcomeUnknown,
-                &mut to_flush,
+                &mut dirty_outboxes,
             ),
         }
-        for outbox in to_flush {
+        for outbox in dirty_outboxes {
             outbox.try_flush();
         }
     }
@@ -144,16 +144,18 @@ impl Proposer {
 
 /// Returns a redirect if this replica is not the leader. Valid only before proposing.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
-    let leader = leader(metrics);
+    let leader = current_leader(metrics);
     if leader == Some(metrics.id) {
         return None;
     }
     let membership = metrics.membership_config.membership();
-    let address = |id: u64| {
+    let address_of = |id: u64| {
         membership
             .get_node(&id)
             .map(|node| node.address.clone())
             .unwrap_or_default()
     };
-    Some(RequestError::NotLeader(leader.map(|id| (id, address(id)))))
+    Some(RequestError::NotLeader(
+        leader.map(|id| (id, address_of(id))),
+    ))
 }

@@ -7,14 +7,14 @@
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_read_response, enqueue_response, mark_for_flush};
-use crate::raft::{ReadReply, RequestError, StateMachine};
+use crate::raft::{ReadReplyTo, RequestError, StateMachine};
 use crate::raft_types::{Raft, Replica};
 use crate::state::query_index;
 use crate::table::{Table, TableError};
 use openraft::error::{CheckIsLeaderError, ForwardToLeader, RaftError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::index::IndexResponseAt;
+use tenfour_metadata_client::api::index::VersionedIndexResponse;
 use tenfour_metadata_client::api::{AtLevel, ClusterQuery, ClusterResponse, IndexQuery};
 use tenfour_metadata_client::net::{ATTEMPT_TIMEOUT, Outbox};
 use tenfour_types::MetaGroupId;
@@ -58,7 +58,7 @@ impl ReadQuery {
     }
 }
 
-type PendingRead = (ReadQuery, ReadReply);
+type PendingRead = (ReadQuery, ReadReplyTo);
 /// A background read and the time at which it was queued.
 type QueuedRead = (Instant, PendingRead);
 
@@ -84,14 +84,14 @@ impl Reader {
             machine,
             cluster_query_handler,
         } = self;
-        let (background, background_receiver) = mpsc::channel(BACKGROUND_QUEUE_MAX);
+        let (background_sender, background_receiver) = mpsc::channel(BACKGROUND_QUEUE_MAX);
         let executor = ReadExecutor {
             group: group.0,
             machine,
             cluster_query_handler,
         };
         tokio::select! {
-            () = confirm_and_dispatch((&raft, &liveness), queue, &executor, &background) => {}
+            () = confirm_and_dispatch((&raft, &liveness), queue, &executor, &background_sender) => {}
             () = executor.serve_background(background_receiver) => {}
         }
     }
@@ -102,13 +102,13 @@ async fn confirm_and_dispatch(
     (raft, liveness): (&Raft, &GroupLiveness),
     mut queue: mpsc::Receiver<PendingRead>,
     executor: &ReadExecutor,
-    background: &mpsc::Sender<QueuedRead>,
+    background_sender: &mpsc::Sender<QueuedRead>,
 ) {
     let mut pending = Vec::new();
     while queue.recv_many(&mut pending, READS_PER_ROUND_MAX).await > 0 {
-        let round = std::mem::take(&mut pending);
+        let reads = std::mem::take(&mut pending);
         if is_planted(Bug::FollowerRead) {
-            executor.dispatch(round, background);
+            executor.dispatch(reads, background_sender);
             continue;
         }
         let confirmation = async {
@@ -119,12 +119,12 @@ async fn confirm_and_dispatch(
             }
         };
         match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirmation).await {
-            Ok(Ok(())) => executor.dispatch(round, background),
+            Ok(Ok(())) => executor.dispatch(reads, background_sender),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
-                executor.reject(round, &not_leader(forward));
+                executor.reject(reads, &redirect_error(forward));
             }
             // No majority confirmed the leadership in time, so another replica may be the leader.
-            _ => executor.reject(round, &RequestError::NotLeader(None)),
+            _ => executor.reject(reads, &RequestError::NotLeader(None)),
         }
     }
 }
@@ -139,24 +139,31 @@ struct ReadExecutor {
 
 impl ReadExecutor {
     /// Executes client reads at once, and queues the rest for [`ReadExecutor::serve_background`].
-    fn dispatch(&self, mut round: Vec<PendingRead>, background: &mpsc::Sender<QueuedRead>) {
+    fn dispatch(&self, mut reads: Vec<PendingRead>, background_sender: &mpsc::Sender<QueuedRead>) {
         let now = Instant::now();
-        let background_reads = round.extract_if(.., |(query, _)| query.is_background());
-        let overflow = background_reads
-            .filter_map(|read| Some(background.try_send((now, read)).err()?.into_inner().1));
-        self.reject(overflow.collect(), &RequestError::Busy);
-        if !round.is_empty() {
+        let background_reads = reads.extract_if(.., |(query, _)| query.is_background());
+        let overflowed_reads = background_reads.filter_map(|read| {
+            Some(
+                background_sender
+                    .try_send((now, read))
+                    .err()?
+                    .into_inner()
+                    .1,
+            )
+        });
+        self.reject(overflowed_reads.collect(), &RequestError::Busy);
+        if !reads.is_empty() {
             let this = self.clone();
-            tokio::task::spawn_blocking(move || this.respond(round));
+            tokio::task::spawn_blocking(move || this.respond(reads));
         }
     }
 
     /// Executes each read separately, so that no response waits for another. Reads whose callers
     /// have timed out are rejected, since they will be retried.
     async fn serve_background(&self, mut receiver: mpsc::Receiver<QueuedRead>) {
-        let threads = Arc::new(Semaphore::new(BACKGROUND_THREADS));
+        let thread_permits = Arc::new(Semaphore::new(BACKGROUND_THREADS));
         while let Some((queued_at, read)) = receiver.recv().await {
-            let Ok(permit) = Arc::clone(&threads).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&thread_permits).acquire_owned().await else {
                 return;
             };
             if queued_at.elapsed() > ATTEMPT_TIMEOUT.scaled() {
@@ -172,16 +179,16 @@ impl ReadExecutor {
     }
 
     /// Executes the reads and sends their responses. Blocks.
-    fn respond(&self, round: Vec<PendingRead>) {
-        let mut to_flush: Vec<Arc<Outbox>> = Vec::new();
+    fn respond(&self, reads: Vec<PendingRead>) {
+        let mut dirty_outboxes: Vec<Arc<Outbox>> = Vec::new();
         for (
             query,
-            ReadReply {
+            ReadReplyTo {
                 outbox,
                 id,
-                max_level,
+                max_feature_level: max_level,
             },
-        ) in round
+        ) in reads
         {
             match self.read(query) {
                 Ok(ReadResponse::Index(response)) => {
@@ -213,9 +220,9 @@ impl ReadExecutor {
                     });
                 }
             }
-            mark_for_flush(&mut to_flush, outbox);
+            mark_for_flush(&mut dirty_outboxes, outbox);
         }
-        for outbox in to_flush {
+        for outbox in dirty_outboxes {
             outbox.try_flush();
         }
     }
@@ -229,8 +236,8 @@ impl ReadExecutor {
         })
     }
 
-    fn reject(&self, round: Vec<PendingRead>, failure: &RequestError) {
-        for (_, ReadReply { outbox, id, .. }) in round {
+    fn reject(&self, reads: Vec<PendingRead>, failure: &RequestError) {
+        for (_, ReadReplyTo { outbox, id, .. }) in reads {
             outbox.enqueue(|out| failure.write(out, id, self.group));
             outbox.schedule_flush();
         }
@@ -238,11 +245,11 @@ impl ReadExecutor {
 }
 
 enum ReadResponse {
-    Index(IndexResponseAt),
+    Index(VersionedIndexResponse),
     Cluster(ClusterResponse),
 }
 
-fn not_leader(forward: ForwardToLeader<u64, Replica>) -> RequestError {
+fn redirect_error(forward: ForwardToLeader<u64, Replica>) -> RequestError {
     let address = forward
         .leader_node
         .map(|node| node.address)
@@ -284,26 +291,26 @@ mod tests {
             cluster_query_handler,
         };
 
-        let read = |id, query| {
-            let reply = ReadReply {
+        let pending_read = |id, query| {
+            let reply = ReadReplyTo {
                 outbox: Arc::clone(&outbox),
                 id,
-                max_level: Level::NEWEST,
+                max_feature_level: Level::NEWEST,
             };
             (ReadQuery::Index(query), reply)
         };
         let background_read = |id| {
-            read(
+            pending_read(
                 id,
                 IndexQuery::StripeStates {
                     stripes: Vec::new(),
                 },
             )
         };
-        let (background, waiting) = mpsc::channel(1);
-        let round = vec![
+        let (background_sender, background_receiver) = mpsc::channel(1);
+        let reads = vec![
             background_read(1),
-            read(
+            pending_read(
                 2,
                 IndexQuery::IsEmpty {
                     bucket: BucketId(1),
@@ -311,8 +318,8 @@ mod tests {
             ),
             background_read(3),
         ];
-        executor.dispatch(round, &background);
-        let mut next = async || {
+        executor.dispatch(reads, &background_sender);
+        let mut next_response = async || {
             frames
                 .next()
                 .await
@@ -320,36 +327,36 @@ mod tests {
                 .map(|frame| (frame.id, frame.kind))
                 .unwrap()
         };
-        let mut first = [next().await, next().await];
-        first.sort_by_key(|(id, _)| *id);
+        let mut first_responses = [next_response().await, next_response().await];
+        first_responses.sort_by_key(|(id, _)| *id);
         assert_eq!(
-            first,
+            first_responses,
             [(2, Kind::Done), (3, Kind::Busy)],
             "the second background read must overflow the queue"
         );
-        drop(background);
-        executor.serve_background(waiting).await;
-        assert_eq!(next().await, (1, Kind::Done));
+        drop(background_sender);
+        executor.serve_background(background_receiver).await;
+        assert_eq!(next_response().await, (1, Kind::Done));
 
-        let (background, waiting) = mpsc::channel(2);
+        let (background_sender, background_receiver) = mpsc::channel(2);
         let expired_at = Instant::now()
             .checked_sub(2 * ATTEMPT_TIMEOUT.scaled())
             .unwrap();
-        background
+        background_sender
             .try_send((expired_at, background_read(4)))
             .map_err(drop)
             .unwrap();
-        background
+        background_sender
             .try_send((Instant::now(), background_read(5)))
             .map_err(drop)
             .unwrap();
-        drop(background);
-        executor.serve_background(waiting).await;
+        drop(background_sender);
+        executor.serve_background(background_receiver).await;
         assert_eq!(
-            next().await,
+            next_response().await,
             (4, Kind::Busy),
             "an expired read must be rejected"
         );
-        assert_eq!(next().await, (5, Kind::Done));
+        assert_eq!(next_response().await, (5, Kind::Done));
     }
 }

@@ -41,7 +41,7 @@ impl RequestError {
     }
 }
 
-pub(crate) type Outcome = Result<CommandReply, RequestError>;
+pub(crate) type CommandOutcome = Result<CommandReply, RequestError>;
 
 /// The reply to a command.
 pub(crate) enum CommandReply {
@@ -53,15 +53,15 @@ pub(crate) enum CommandReply {
 /// Destination of a command's outcome.
 pub(crate) enum ReplyTo {
     Connection { outbox: Arc<Outbox>, id: u64 },
-    Local(oneshot::Sender<Outcome>),
+    Local(oneshot::Sender<CommandOutcome>),
 }
 
 /// Destination of a read's response.
-pub(crate) struct ReadReply {
+pub(crate) struct ReadReplyTo {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) id: u64,
     /// The highest cluster feature level that the client supports.
-    pub(crate) max_level: Level,
+    pub(crate) max_feature_level: Level,
 }
 
 /// Queues a response, or `oversize_error` if the response does not fit in a message, so that the
@@ -71,10 +71,10 @@ pub(crate) fn enqueue_response<T: Serialize>(
     id: u64,
     group: u16,
     value: &T,
-    too_large: &RequestError,
+    oversize_error: &RequestError,
 ) {
     if !outbox.enqueue(|out| Frame::write(out, id, Kind::Done, group, value)) {
-        outbox.enqueue(|out| too_large.write(out, id, group));
+        outbox.enqueue(|out| oversize_error.write(out, id, group));
     }
 }
 
@@ -96,19 +96,19 @@ pub(crate) fn enqueue_read_response<T: Serialize>(
 
 pub(super) fn fail_all(
     group: u16,
-    senders: Vec<ReplyTo>,
+    reply_targets: Vec<ReplyTo>,
     failure: &RequestError,
-    to_flush: &mut Vec<Arc<Outbox>>,
+    dirty_outboxes: &mut Vec<Arc<Outbox>>,
 ) {
-    for sender in senders {
-        respond(group, sender, Err(failure.clone()), to_flush);
+    for reply_to in reply_targets {
+        respond(group, reply_to, Err(failure.clone()), dirty_outboxes);
     }
 }
 
-pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
-    let mut to_flush = Vec::new();
-    respond(group, reply, outcome, &mut to_flush);
-    for outbox in to_flush {
+pub(super) fn respond_and_flush(group: u16, reply_to: ReplyTo, outcome: CommandOutcome) {
+    let mut dirty_outboxes = Vec::new();
+    respond(group, reply_to, outcome, &mut dirty_outboxes);
+    for outbox in dirty_outboxes {
         outbox.schedule_flush();
     }
 }
@@ -117,11 +117,11 @@ pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
 /// `dirty_outboxes` for the caller to flush.
 pub(super) fn respond(
     group: u16,
-    reply: ReplyTo,
-    outcome: Outcome,
-    to_flush: &mut Vec<Arc<Outbox>>,
+    reply_to: ReplyTo,
+    outcome: CommandOutcome,
+    dirty_outboxes: &mut Vec<Arc<Outbox>>,
 ) {
-    match reply {
+    match reply_to {
         ReplyTo::Local(sender) => {
             let _ = sender.send(outcome);
         }
@@ -137,14 +137,17 @@ pub(super) fn respond(
                     outbox.enqueue(|out| failure.write(out, id, group));
                 }
             }
-            mark_for_flush(to_flush, outbox);
+            mark_for_flush(dirty_outboxes, outbox);
         }
     }
 }
 
-pub(super) fn mark_for_flush(to_flush: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
-    if !to_flush.iter().any(|other| Arc::ptr_eq(other, &outbox)) {
-        to_flush.push(outbox);
+pub(super) fn mark_for_flush(dirty_outboxes: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
+    if !dirty_outboxes
+        .iter()
+        .any(|other| Arc::ptr_eq(other, &outbox))
+    {
+        dirty_outboxes.push(outbox);
     }
 }
 
@@ -172,7 +175,7 @@ mod tests {
         enqueue_response(&outbox, 2, 0, &7u8, &RequestError::too_large());
         outbox.try_flush();
         let mut frames = FrameReader::new(client.into_split().0, None);
-        let mut next = async || {
+        let mut next_response = async || {
             frames
                 .next()
                 .await
@@ -180,8 +183,8 @@ mod tests {
                 .map(|frame| (frame.id, frame.kind))
                 .unwrap()
         };
-        assert_eq!(next().await, (1, Kind::Rejected));
-        assert_eq!(next().await, (2, Kind::Done));
+        assert_eq!(next_response().await, (1, Kind::Rejected));
+        assert_eq!(next_response().await, (2, Kind::Done));
     }
 
     #[tokio::test]

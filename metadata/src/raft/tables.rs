@@ -84,20 +84,20 @@ impl Tables {
     /// Applies log entries in order.
     pub(crate) fn apply(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
         let mut replies = Vec::with_capacity(entries.len());
-        let mut last = None;
+        let mut last_log_id = None;
         let mut entries = entries.into_iter().peekable();
-        while let Some(first) = entries.peek().map(|entry| entry.log_id.index) {
+        while let Some(first_index) = entries.peek().map(|entry| entry.log_id.index) {
             let changes = self.read(|table| {
                 let mut overlay = Overlay::new(table);
                 for entry in entries.by_ref().take(ENTRIES_PER_COMMIT) {
                     replies.push(self.apply_entry(&mut overlay, &entry)?);
-                    last = Some(entry.log_id);
+                    last_log_id = Some(entry.log_id);
                 }
-                overlay.put(Space::Raft, APPLIED_KEY.to_vec(), encode(&last)?);
+                overlay.put(Space::Raft, APPLIED_KEY.to_vec(), encode(&last_log_id)?);
                 Ok(overlay.into_changes())
             })?;
-            let last = last.map_or(first, |last| last.index);
-            self.commit_entries(&(first..=last), changes)?;
+            let last_index = last_log_id.map_or(first_index, |last| last.index);
+            self.commit_entries(&(first_index..=last_index), changes)?;
         }
         Ok(replies)
     }
@@ -121,8 +121,13 @@ impl Tables {
         match &entry.payload {
             EntryPayload::Blank => Ok(Replies::None),
             EntryPayload::Membership(membership) => {
-                let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
-                table.put(Space::Raft, MEMBERSHIP_KEY.to_vec(), encode(&Some(stored))?);
+                let stored_membership =
+                    StoredMembership::new(Some(entry.log_id), membership.clone());
+                table.put(
+                    Space::Raft,
+                    MEMBERSHIP_KEY.to_vec(),
+                    encode(&Some(stored_membership))?,
+                );
                 Ok(Replies::None)
             }
             EntryPayload::Normal(batch) => match *self {
@@ -131,8 +136,8 @@ impl Tables {
                 })
                 .map(Replies::Index),
                 Tables::Cluster(_) => apply_each(batch, |envelope: ClusterEnvelope| {
-                    let applied = apply_cluster(table, envelope.id, &envelope.command)?;
-                    Ok((applied.reply, applied.fence))
+                    let result = apply_cluster(table, envelope.id, &envelope.command)?;
+                    Ok((result.reply, result.awaited_fence))
                 })
                 .map(Replies::Cluster),
             },
@@ -174,21 +179,21 @@ impl Tables {
     pub(crate) fn flush_wait(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
-            Self::Index(store) => store.flush_wait(now),
+            Self::Index(store) => store.flush_stall_duration(now),
         }
     }
 }
 
 /// Returns the directory of a metadata group's tables within a replica's directory.
-pub(crate) fn tables_dir(replica: &Path, group: u16) -> PathBuf {
-    replica.join(format!("group-{group}"))
+pub(crate) fn tables_dir(replica_dir: &Path, group: u16) -> PathBuf {
+    replica_dir.join(format!("group-{group}"))
 }
 
 /// Returns the number of metadata groups, other than group 0, that have tables in a replica's
 /// directory, including those created by splits.
-pub fn index_groups(replica: &Path) -> usize {
-    let entries = fs::read_dir(replica).into_iter().flatten().flatten();
-    let number = |entry: fs::DirEntry| {
+pub fn count_index_groups(replica_dir: &Path) -> usize {
+    let entries = fs::read_dir(replica_dir).into_iter().flatten().flatten();
+    let group_number = |entry: fs::DirEntry| {
         entry
             .file_name()
             .to_str()?
@@ -196,14 +201,14 @@ pub fn index_groups(replica: &Path) -> usize {
             .parse::<u16>()
             .ok()
     };
-    entries.filter_map(number).count()
+    entries.filter_map(group_number).count()
 }
 
 fn apply_each<C: DeserializeOwned, R>(
     batch: &Batch,
     mut apply: impl FnMut(C) -> Result<R, TableError>,
 ) -> Result<Vec<R>, TableError> {
-    let corrupt = |_| TableError::Corrupt(MalformedBatch.to_string());
+    let corruption_error = |_| TableError::Corrupt(MalformedBatch.to_string());
     batch
         .envelopes()
         .map(|envelope| {
@@ -211,21 +216,22 @@ fn apply_each<C: DeserializeOwned, R>(
                 postcard::from_bytes(
                     &envelope.map_err(|error| TableError::Corrupt(error.to_string()))?,
                 )
-                .map_err(corrupt)?,
+                .map_err(corruption_error)?,
             )
         })
         .collect()
 }
 
 /// Returns the id of the last entry applied to the tables.
-pub(crate) fn applied(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, TableError> {
+pub(crate) fn last_applied_id(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, TableError> {
     read_raft_row(table, APPLIED_KEY)
 }
 
 /// Returns the members and their addresses, as of the last applied entry.
 pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
-    let stored = read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY)?.unwrap_or_default();
-    Ok(stored
+    let stored_membership =
+        read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY)?.unwrap_or_default();
+    Ok(stored_membership
         .membership()
         .nodes()
         .map(|(id, replica)| (*id, replica.address.clone()))
@@ -234,7 +240,7 @@ pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, Str
 
 /// Replaces the membership in restored tables, as of their last applied entry, and returns that
 /// entry's id. Members not in `voters` are learners.
-pub(crate) fn change_members(
+pub(crate) fn replace_membership(
     table: &mut impl TableMut,
     voters: BTreeSet<u64>,
     members: &BTreeMap<u64, Replica>,
@@ -243,8 +249,12 @@ pub(crate) fn change_members(
     let applied = applied
         .ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
     let membership = Membership::new(vec![voters], members.clone());
-    let stored = StoredMembership::new(Some(applied), membership);
-    table.put(Space::Raft, MEMBERSHIP_KEY.to_vec(), encode(&Some(stored))?);
+    let stored_membership = StoredMembership::new(Some(applied), membership);
+    table.put(
+        Space::Raft,
+        MEMBERSHIP_KEY.to_vec(),
+        encode(&Some(stored_membership))?,
+    );
     Ok(applied)
 }
 
@@ -270,12 +280,12 @@ mod tests {
 
     #[test]
     fn groups_are_counted_from_table_directories() {
-        let replica = tempfile::tempdir().unwrap();
-        assert_eq!(index_groups(&replica.path().join("none")), 0);
-        for dir in [1, 2, 11].map(|group| tables_dir(replica.path(), group)) {
+        let replica_dir = tempfile::tempdir().unwrap();
+        assert_eq!(count_index_groups(&replica_dir.path().join("none")), 0);
+        for dir in [1, 2, 11].map(|group| tables_dir(replica_dir.path(), group)) {
             fs::create_dir(dir).unwrap();
         }
-        fs::create_dir(replica.path().join("log")).unwrap();
-        assert_eq!(index_groups(replica.path()), 3);
+        fs::create_dir(replica_dir.path().join("log")).unwrap();
+        assert_eq!(count_index_groups(replica_dir.path()), 3);
     }
 }

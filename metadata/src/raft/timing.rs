@@ -5,7 +5,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// The heartbeat interval. The actual gap can be up to 1.5 times as long.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// A follower campaigns after `election_max` without hearing from the leader, plus a random
     /// time between `election_min` and `election_max`.
     pub election_min: Duration,
@@ -17,7 +17,7 @@ impl Default for RaftTiming {
     /// A killed leader is replaced within 1.6 to 2.4 seconds.
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_millis(250),
+            heartbeat_interval: Duration::from_millis(250),
             election_min: Duration::from_millis(600),
             election_max: Duration::from_millis(1000),
         }

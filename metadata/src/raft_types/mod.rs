@@ -65,7 +65,7 @@ pub struct Batch(Bytes);
 
 impl Batch {
     /// Returns the encoded length.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn encoded_len(&self) -> usize {
         self.0.len()
     }
 
@@ -75,9 +75,9 @@ impl Batch {
             Some((&FORMAT_VERSION, _)) => Some(self.0.slice(FORMAT_BYTES..)),
             _ => None,
         };
-        let mut failed = rest.is_none();
+        let mut is_malformed = rest.is_none();
         std::iter::from_fn(move || {
-            if std::mem::take(&mut failed) {
+            if std::mem::take(&mut is_malformed) {
                 return Some(Err(MalformedBatch));
             }
             let remaining = rest.as_mut().filter(|remaining| !remaining.is_empty())?;
@@ -173,20 +173,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn batches_survive(envelopes in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 0..20)) {
+        fn batch_round_trips(envelopes in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 0..20)) {
             let mut builder = BatchBuilder::new();
             for envelope in &envelopes {
                 prop_assert!(builder.push(envelope));
             }
             let batch = builder.build();
             let bytes = postcard::to_stdvec(&batch).unwrap();
-            let read: Batch = postcard::from_bytes(&bytes).unwrap();
-            let read: Result<Vec<Bytes>, _> = read.envelopes().collect();
-            prop_assert_eq!(read.unwrap(), envelopes);
+            let decoded_batch: Batch = postcard::from_bytes(&bytes).unwrap();
+            let decoded_envelopes: Result<Vec<Bytes>, _> = decoded_batch.envelopes().collect();
+            prop_assert_eq!(decoded_envelopes.unwrap(), envelopes);
         }
 
         #[test]
-        fn no_bytes_make_a_batch_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn batch_parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = Batch(Bytes::from(bytes)).envelopes().count();
         }
     }
@@ -196,6 +196,6 @@ mod tests {
         let mut builder = BatchBuilder::new();
         assert!(builder.push(&vec![0; ENVELOPE_BYTES_MAX]));
         assert!(!builder.push(&[]));
-        assert!(builder.build().bytes() < RAFT_ENTRY_BYTES_MAX);
+        assert!(builder.build().encoded_len() < RAFT_ENTRY_BYTES_MAX);
     }
 }

@@ -27,8 +27,8 @@ impl Supervisor {
             .scope(self.clone(), AssertUnwindSafe(future).catch_unwind())
             .await;
         outcome.unwrap_or_else(|panic| {
-            let formatted = panic.downcast_ref::<String>().map(String::as_str);
-            let message = formatted.or_else(|| panic.downcast_ref::<&str>().copied());
+            let formatted_message = panic.downcast_ref::<String>().map(String::as_str);
+            let message = formatted_message.or_else(|| panic.downcast_ref::<&str>().copied());
             self.fail(format!(
                 "a task panicked: {}",
                 message.unwrap_or("no message")

@@ -78,7 +78,7 @@ impl SnapshotStream {
     /// Returns the next chunk to send, or `None` at the end. The table is read on the blocking
     /// pool.
     pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        self.start();
+        self.start_streaming();
         match &mut self.0 {
             Inner::Streaming(chunks) => chunks.recv().await.transpose(),
             _ => Ok(None),
@@ -87,7 +87,7 @@ impl SnapshotStream {
 
     /// Returns a blocking reader of the whole snapshot, for installing it.
     pub(crate) fn into_reader(mut self) -> io::Result<Box<dyn Read + Send>> {
-        self.start();
+        self.start_streaming();
         Ok(match self.0 {
             Inner::Streaming(chunks) => Box::new(ChunkReader {
                 chunks,
@@ -101,7 +101,7 @@ impl SnapshotStream {
         })
     }
 
-    fn start(&mut self) {
+    fn start_streaming(&mut self) {
         if let Inner::Frozen(_) = self.0
             && let Inner::Frozen(write) = std::mem::replace(&mut self.0, Inner::Empty)
         {
@@ -173,9 +173,9 @@ impl Read for ChunkReader {
                 None => return Ok(0),
             }
         }
-        let taken = self.current.split_to(out.len().min(self.current.len()));
-        out[..taken.len()].copy_from_slice(&taken);
-        Ok(taken.len())
+        let bytes = self.current.split_to(out.len().min(self.current.len()));
+        out[..bytes.len()].copy_from_slice(&bytes);
+        Ok(bytes.len())
     }
 }
 

@@ -6,8 +6,8 @@
 
 use super::{RestoreError, group_error};
 use crate::raft::Tables;
-use crate::state::{may_hold_stripes_of, relocate, was_decided};
-use crate::table::{Overlay, Scan, Space, TableError};
+use crate::state::{is_garbage, may_hold_stripes_of, relocate};
+use crate::table::{Overlay, ScanControl, Space, TableError};
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::backup::StoredShard;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
-use tenfour_types::{MetaGroupId, Override, ShardIndex, StripeId, StripeRow, TargetId, Wire};
+use tenfour_types::{DiskId, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, Wire};
 
 /// Number of rows read and corrected per batch.
 const BATCH_ROWS: usize = 1024;
 
 /// Totals from comparing the disks with the restored table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Comparison {
+pub struct ComparisonTotals {
     /// Number of stripes in the table.
-    pub stripes: u64,
+    pub stripe_count: u64,
     /// Number of stripes that cannot be read from these disks.
-    pub unreadable: u64,
+    pub unreadable_stripes: u64,
     /// Number of shards found at a location other than the one recorded in the table.
     pub moved_shards: u64,
     /// Number of stripes written during or after the backup.
-    pub newer: u64,
+    pub newer_stripes: u64,
     /// Upper bound on the data in the newer stripes, in bytes.
     pub newer_bytes: u64,
     /// The restored buckets and users.
@@ -42,7 +42,7 @@ pub enum Mismatch {
     /// The stripe is in the table, but fewer than ten of its shards were found.
     Unreadable(StripeId),
     /// The stripe is on the disks, but not in the table.
-    Newer(StripeId),
+    NewerThanBackup(StripeId),
 }
 
 /// The shards of all disks, in stripe order.
@@ -52,33 +52,33 @@ pub type Inventory<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
 struct RowCursor<'a> {
     group: MetaGroupId,
     tables: &'a Tables,
-    buffered: VecDeque<StripeRow>,
+    buffered_rows: VecDeque<StripeRow>,
     after: Option<StripeId>,
     is_done: bool,
     /// Rows of the current page that need new overrides.
-    corrected: Vec<(StripeRow, Vec<Override>)>,
+    corrections: Vec<(StripeRow, Vec<Override>)>,
 }
 
 impl RowCursor<'_> {
     /// Returns the next row's stripe id. Writes pending corrections before it reads a new page.
     fn peek(&mut self) -> Result<Option<StripeId>, TableError> {
-        if self.buffered.is_empty() && !self.is_done {
+        if self.buffered_rows.is_empty() && !self.is_done {
             self.write_corrections()?;
-            self.buffered = self
+            self.buffered_rows = self
                 .tables
                 .read(|table| read_page(table, self.after))?
                 .into();
-            self.after = self.buffered.back().map(|last| last.id);
-            self.is_done = self.buffered.is_empty();
+            self.after = self.buffered_rows.back().map(|last| last.id);
+            self.is_done = self.buffered_rows.is_empty();
         }
-        Ok(self.buffered.front().map(|row| row.id))
+        Ok(self.buffered_rows.front().map(|row| row.id))
     }
 
     fn write_corrections(&mut self) -> Result<(), TableError> {
-        let corrected = std::mem::take(&mut self.corrected);
+        let corrections = std::mem::take(&mut self.corrections);
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
-            for (row, overrides) in corrected {
+            for (row, overrides) in corrections {
                 relocate(&mut overlay, &row, overrides)?;
             }
             Ok(overlay.into_changes())
@@ -93,17 +93,18 @@ pub(super) fn compare(
     map: &ClusterMap,
     inventory: &mut Inventory<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
-    totals: &mut Comparison,
+    totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
-    let cursor = |(group, tables)| RowCursor {
+    let new_cursor = |(group, tables)| RowCursor {
         group,
         tables,
-        buffered: VecDeque::new(),
+        buffered_rows: VecDeque::new(),
         after: None,
         is_done: false,
-        corrected: Vec::new(),
+        corrections: Vec::new(),
     };
-    let mut cursors: Vec<RowCursor<'_>> = (1..).map(MetaGroupId).zip(groups).map(cursor).collect();
+    let mut cursors: Vec<RowCursor<'_>> =
+        (1..).map(MetaGroupId).zip(groups).map(new_cursor).collect();
     loop {
         let mut next_stripe: Option<StripeId> = None;
         for cursor in &mut cursors {
@@ -122,24 +123,24 @@ pub(super) fn compare(
         }
         let mut is_counted = false;
         for cursor in &mut cursors {
-            let Some(row) = cursor.buffered.pop_front_if(|row| row.id == stripe) else {
+            let Some(row) = cursor.buffered_rows.pop_front_if(|row| row.id == stripe) else {
                 continue;
             };
-            let mut discarded = Comparison::default();
+            let mut ignored_counts = ComparisonTotals::default();
             let counts = if is_counted {
-                &mut discarded
+                &mut ignored_counts
             } else {
                 &mut *totals
             };
-            let (overrides, readable) = locate_shards(map, &row, &shards, counts);
-            counts.stripes += 1;
-            if readable < DATA_SHARDS && !is_counted {
-                counts.unreadable += 1;
+            let (overrides, readable_shards) = locate_shards(map, &row, &shards, counts);
+            counts.stripe_count += 1;
+            if readable_shards < DATA_SHARDS && !is_counted {
+                counts.unreadable_stripes += 1;
                 on_mismatch(Mismatch::Unreadable(stripe));
             }
             is_counted = true;
             if overrides != row.overrides {
-                cursor.corrected.push((row, overrides));
+                cursor.corrections.push((row, overrides));
             }
         }
     }
@@ -151,25 +152,25 @@ fn locate_shards(
     map: &ClusterMap,
     row: &StripeRow,
     shards: &[StoredShard],
-    totals: &mut Comparison,
+    totals: &mut ComparisonTotals,
 ) -> (Vec<Override>, usize) {
-    let (mut overrides, mut readable) = (Vec::new(), 0);
+    let (mut overrides, mut readable_shards) = (Vec::new(), 0);
     for index in ShardIndex::all() {
-        let holds_shard = |target: TargetId| {
+        let holds_shard = |disk: DiskId| {
             let digest = row.digests.get(index.get());
             shards.iter().any(|shard| {
-                (shard.index, shard.target) == (index, target) && Some(&shard.digest) == digest
+                (shard.index, shard.disk) == (index, disk) && Some(&shard.digest) == digest
             })
         };
         let found_disk = shards
             .iter()
-            .map(|shard| shard.target)
-            .find(|target| holds_shard(*target));
-        readable += usize::from(found_disk.is_some());
-        let recorded = row.override_for(index);
-        let target = match found_disk {
-            None => recorded,
-            Some(_) if map.holders(row, index).any(holds_shard) => recorded,
+            .map(|shard| shard.disk)
+            .find(|disk| holds_shard(*disk));
+        readable_shards += usize::from(found_disk.is_some());
+        let recorded_disk = row.override_for(index);
+        let disk = match found_disk {
+            None => recorded_disk,
+            Some(_) if map.holders(row, index).any(holds_shard) => recorded_disk,
             Some(found_disk) => {
                 totals.moved_shards += 1;
                 let home = map.home(row, index).filter(|home| holds_shard(*home));
@@ -180,42 +181,43 @@ fn locate_shards(
                 }
             }
         };
-        overrides.extend(target.map(|target| Override { index, target }));
+        overrides.extend(disk.map(|disk| Override { index, disk }));
     }
-    (overrides, readable)
+    (overrides, readable_shards)
 }
 
 /// Reports the stripes that are in no table, up to but excluding `end_stripe`, or all remaining
 /// ones if it is `None`.
 fn report_unknown_stripes(
     groups: &[Tables],
-    limit: Option<StripeId>,
+    end_stripe: Option<StripeId>,
     inventory: &mut Inventory<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
-    totals: &mut Comparison,
+    totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
-    while let Some(first) =
-        inventory.next_if(|shard| limit.is_none_or(|limit| shard.stripe < limit))
+    while let Some(first_shard) =
+        inventory.next_if(|shard| end_stripe.is_none_or(|limit| shard.stripe < limit))
     {
         while inventory
-            .next_if(|shard| shard.stripe == first.stripe)
+            .next_if(|shard| shard.stripe == first_shard.stripe)
             .is_some()
         {}
-        let origin_group = first.stripe.meta_group;
+        let origin_group = first_shard.stripe.meta_group;
         // Stripes of metadata backups are in no table.
         let is_from_index_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
         let mut is_decided = true;
         for (group, tables) in (1..).zip(groups).filter(|_| is_from_index_group) {
-            let decided = tables.read(|table| {
-                Ok(!may_hold_stripes_of(table, origin_group)? || was_decided(table, first.stripe)?)
+            let result = tables.read(|table| {
+                Ok(!may_hold_stripes_of(table, origin_group)?
+                    || is_garbage(table, first_shard.stripe)?)
             });
-            is_decided &= decided.map_err(|error| group_error(group, error))?;
+            is_decided &= result.map_err(|error| group_error(group, error))?;
         }
         if !is_decided {
-            totals.newer += 1;
+            totals.newer_stripes += 1;
             totals.newer_bytes +=
-                DATA_SHARDS as u64 * u64::from(first.bytes.min(SHARD_BYTES_MAX as u32));
-            on_mismatch(Mismatch::Newer(first.stripe));
+                DATA_SHARDS as u64 * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
+            on_mismatch(Mismatch::NewerThanBackup(first_shard.stripe));
         }
     }
     Ok(())
@@ -237,9 +239,9 @@ fn read_page(
             StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?,
         );
         Ok(if rows.len() == BATCH_ROWS {
-            Scan::Stop
+            ScanControl::Stop
         } else {
-            Scan::Continue
+            ScanControl::Continue
         })
     })?;
     Ok(rows)
@@ -251,12 +253,12 @@ mod tests {
     use tenfour_placement::{PlacementGroup, Slot};
     use tenfour_types::Digest;
     use tenfour_types::limits::TOTAL_SHARDS;
-    use tenfour_types::{Epoch, GroupId, LeaseId};
+    use tenfour_types::{Epoch, LeaseId, PlacementGroupId};
 
     #[test]
     fn row_overrides_are_updated_to_actual_shard_locations() {
         let slot = |id: usize| Slot {
-            target: TargetId(id as u32),
+            disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         let map = ClusterMap {
@@ -266,9 +268,9 @@ mod tests {
             ..ClusterMap::default()
         };
         let shard_index = |index| ShardIndex::new(index).unwrap();
-        let override_at = |index, target| Override {
+        let override_at = |index, disk| Override {
             index: shard_index(index),
-            target: TargetId(target),
+            disk: DiskId(disk),
         };
         let row = StripeRow {
             id: StripeId {
@@ -276,18 +278,18 @@ mod tests {
                 lease: LeaseId(1),
                 counter: 1,
             },
-            group: GroupId(0),
+            group: PlacementGroupId(0),
             epoch: Epoch(1),
             data_bytes: 1,
             live_bytes: 1,
             digests: std::array::from_fn(|index| Digest([index as u8; 16])),
             overrides: vec![override_at(4, 40), override_at(5, 50), override_at(6, 60)],
         };
-        let stored_shard = |index: usize, target, digest: usize| StoredShard {
+        let stored_shard = |index: usize, disk, digest_byte: usize| StoredShard {
             stripe: row.id,
             index: shard_index(index),
-            digest: Digest([digest as u8; 16]),
-            target: TargetId(target),
+            digest: Digest([digest_byte as u8; 16]),
+            disk: DiskId(disk),
             bytes: 64,
         };
         let mut shards: Vec<StoredShard> = (0..TOTAL_SHARDS)
@@ -300,12 +302,15 @@ mod tests {
         shards[3] = stored_shard(3, 3, 77);
         shards[4] = stored_shard(4, 40, 4);
         shards.remove(6);
-        let mut totals = Comparison::default();
-        let (overrides, readable) = locate_shards(&map, &row, &shards, &mut totals);
+        let mut totals = ComparisonTotals::default();
+        let (overrides, readable_shards) = locate_shards(&map, &row, &shards, &mut totals);
         assert_eq!(
             overrides,
             [override_at(1, 91), override_at(4, 40), override_at(6, 60)]
         );
-        assert_eq!((readable, totals.moved_shards), (TOTAL_SHARDS - 3, 2));
+        assert_eq!(
+            (readable_shards, totals.moved_shards),
+            (TOTAL_SHARDS - 3, 2)
+        );
     }
 }

@@ -32,11 +32,11 @@ pub(super) struct ReplicaDir<'a> {
 impl<'a> ReplicaDir<'a> {
     pub(super) fn new(dir: &'a Path) -> Self {
         let stat = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
-        let is_root =
+        let is_mount_root =
             |attributes: StatxAttributes| attributes.contains(StatxAttributes::MOUNT_ROOT);
         Self {
             dir,
-            is_mount_point: stat.is_ok_and(|stat| is_root(stat.stx_attributes)),
+            is_mount_point: stat.is_ok_and(|stat| is_mount_root(stat.stx_attributes)),
         }
     }
 
@@ -71,13 +71,13 @@ impl<'a> ReplicaDir<'a> {
             return Ok(!entries.is_empty());
         }
         // Entries that were already moved up are no longer in the staging directory.
-        let staged = list_names(&self.staging_dir())?;
-        Ok(entries.iter().any(|name| staged.contains(name)))
+        let staged_names = list_names(&self.staging_dir())?;
+        Ok(entries.iter().any(|name| staged_names.contains(name)))
     }
 
     /// Moves the existing contents aside, and returns their new path.
-    pub(super) fn move_aside(&self, seconds: u64) -> Result<PathBuf, RestoreError> {
-        let name = format!("{MOVED_ASIDE_PREFIX}{seconds}");
+    pub(super) fn move_aside(&self, timestamp_s: u64) -> Result<PathBuf, RestoreError> {
+        let name = format!("{MOVED_ASIDE_PREFIX}{timestamp_s}");
         if !self.is_mount_point {
             let aside_path = self.dir.with_extension(name);
             fs::rename(self.dir, &aside_path).map_err(|error| dir_error(self.dir, error))?;
@@ -167,10 +167,10 @@ mod tests {
     use super::*;
 
     /// Creates placeholder files named like a replica's.
-    fn fill(dir: &Path, owner: &str) {
+    fn create_replica_files(dir: &Path, contents: &str) {
         fs::create_dir_all(dir.join("log")).unwrap();
         for file in ["identity", "log/db"] {
-            fs::write(dir.join(file), owner).unwrap();
+            fs::write(dir.join(file), contents).unwrap();
         }
     }
 
@@ -183,12 +183,12 @@ mod tests {
                 dir: &dir,
                 is_mount_point,
             };
-            fill(&dir, "old");
+            create_replica_files(&dir, "old");
             fs::write(dir.join("configured-id"), "2").unwrap();
             if is_mount_point {
                 fs::create_dir(dir.join(LOST_AND_FOUND)).unwrap();
             }
-            fill(&replica_dir.staging_dir(), "new");
+            create_replica_files(&replica_dir.staging_dir(), "new");
             write_marker(&replica_dir.staging_dir(), "all are whole").unwrap();
             assert!(!replica_dir.is_vacant().unwrap() && replica_dir.is_occupied().unwrap());
             assert!(matches!(

@@ -6,13 +6,13 @@
 //! child starts once the split is applied (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
-use super::{Comparison, Mismatch, ReplicaLocation, RestoreError, RestoreFrom, Survivor};
+use super::{ComparisonTotals, Mismatch, ReplicaLocation, RestoreError, RestoreSource, Survivor};
 use super::{compare, dir_error, group_error, load};
-use crate::raft::{Tables, applied, change_members};
+use crate::raft::{Tables, last_applied_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
-    cluster_config, cluster_map, last_fence, pending_fences, prepare_restored_state, query_cluster,
-    restore_series, resume_fences,
+    cluster_config, cluster_map, cluster_overview, last_fence, pending_fences,
+    prepare_restored_state, restore_series, resume_fences,
 };
 use crate::store::{Database, Identity};
 use crate::table::{Overlay, TableError, TableMut};
@@ -39,15 +39,15 @@ impl StagedReplica {
         dir: &Path,
         id: u64,
         members: &BTreeMap<u64, Replica>,
-        state: &RestoreFrom<'_>,
+        source: &RestoreSource<'_>,
     ) -> Result<Self, RestoreError> {
         fs::create_dir_all(dir).map_err(|error| dir_error(dir, error))?;
         let database = Arc::new(Database::open(&dir.join("log"))?);
         let identity = Identity {
-            cluster: state.cluster(),
+            cluster: source.cluster(),
             replica: id,
             incarnation: members.get(&id).map_or(0, |replica| replica.incarnation),
-            index_groups: state.index_groups(),
+            index_groups: source.index_group_count(),
         };
         identity.create(dir, &database)?;
         let (dir, groups, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
@@ -57,12 +57,12 @@ impl StagedReplica {
             groups,
             pending_splits,
         };
-        staged.open_up_to(identity.index_groups)?;
+        staged.open_groups_up_to(identity.index_groups)?;
         Ok(staged)
     }
 
-    fn open_up_to(&mut self, last: u16) -> Result<(), RestoreError> {
-        for group in self.groups.len() as u16..=last {
+    fn open_groups_up_to(&mut self, last_group: u16) -> Result<(), RestoreError> {
+        for group in self.groups.len() as u16..=last_group {
             let tables = Tables::open(group, &self.database, &self.dir);
             self.groups
                 .push(tables.map_err(|error| group_error(group, error))?);
@@ -71,18 +71,21 @@ impl StagedReplica {
     }
 
     /// Loads the tables from the backup or the survivor.
-    pub(super) fn load(&mut self, state: &mut RestoreFrom<'_>) -> Result<(), RestoreError> {
+    pub(super) fn load(&mut self, source: &mut RestoreSource<'_>) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.groups) {
-            match state {
-                RestoreFrom::Backup { chain, open } => {
-                    load::load_tables(MetaGroupId(group), tables, chain, &mut **open)?;
+            match source {
+                RestoreSource::Backup {
+                    chain,
+                    open_snapshot,
+                } => {
+                    load::load_tables(MetaGroupId(group), tables, chain, &mut **open_snapshot)?;
                 }
-                RestoreFrom::Replica(survivor) => survivor.copy_to(group, tables)?,
+                RestoreSource::Replica(survivor) => survivor.copy_to(group, tables)?,
             }
         }
-        match state {
-            RestoreFrom::Backup { .. } => Ok(()),
-            RestoreFrom::Replica(survivor) => self.load_split_groups(survivor),
+        match source {
+            RestoreSource::Backup { .. } => Ok(()),
+            RestoreSource::Replica(survivor) => self.load_split_groups(survivor),
         }
     }
 
@@ -98,12 +101,12 @@ impl StagedReplica {
             if usize::from(child.0) < self.groups.len() {
                 continue;
             }
-            self.open_up_to(child.0)?;
+            self.open_groups_up_to(child.0)?;
             let tables_of = |group: &MetaGroupId| self.groups.get(usize::from(group.0));
             let (Some(parent_tables), Some(tables)) = (tables_of(parent), tables_of(child)) else {
-                return Err(RestoreError::Behind(*child));
+                return Err(RestoreError::SurvivorLagging(*child));
             };
-            if !survivor.split_to(*child, (*parent, parent_tables), tables)? {
+            if !survivor.copy_split_child_to(*child, (*parent, parent_tables), tables)? {
                 self.pending_splits.insert(child.0, *parent);
             }
         }
@@ -112,7 +115,7 @@ impl StagedReplica {
 
     /// Copies the tables from another staged replica.
     pub(super) fn copy_from(&mut self, source: &Self) -> Result<(), RestoreError> {
-        self.open_up_to(source.groups.len().saturating_sub(1) as u16)?;
+        self.open_groups_up_to(source.groups.len().saturating_sub(1) as u16)?;
         self.pending_splits.clone_from(&source.pending_splits);
         for ((group, tables), source) in (0..).zip(&self.groups).zip(&source.groups) {
             copy_tables(source, tables).map_err(|error| group_error(group, error))?;
@@ -123,25 +126,25 @@ impl StagedReplica {
     /// Prepares the loaded tables for restart, with the rebuilt replicas as voters.
     pub(super) fn prepare_state(
         &self,
-        state: &RestoreFrom<'_>,
-        in_use: &UsedIds,
-        rebuilt: &BTreeMap<u64, ReplicaLocation>,
+        source: &RestoreSource<'_>,
+        used_ids: &UsedIds,
+        rebuilt_locations: &BTreeMap<u64, ReplicaLocation>,
         members: &BTreeMap<u64, Replica>,
     ) -> Result<(), RestoreError> {
-        let (backup, earlier_backups) = match state {
-            RestoreFrom::Backup { chain, .. } => (
+        let (backup, earlier_backups) = match source {
+            RestoreSource::Backup { chain, .. } => (
                 Some(backup_info(chain.newest())),
                 chain.earlier().iter().map(backup_info).collect(),
             ),
-            RestoreFrom::Replica(_) => (None, Vec::new()),
+            RestoreSource::Replica(_) => (None, Vec::new()),
         };
         // A backup's groups are all at the same fence, but a survivor's may not be.
         let mut last_fences = Vec::new();
-        let started = (0..)
+        let started_groups = (0..)
             .zip(&self.groups)
             .skip(1)
             .filter(|(group, _)| !self.pending_splits.contains_key(group));
-        for (group, tables) in started.filter(|_| backup.is_none()) {
+        for (group, tables) in started_groups.filter(|_| backup.is_none()) {
             let number = tables
                 .read(|table| last_fence(table))
                 .map_err(|error| group_error(group, error))?;
@@ -154,9 +157,13 @@ impl StagedReplica {
         for (group, tables) in (0..).zip(&self.groups) {
             let changes_result = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
-                change_members(&mut overlay, rebuilt.keys().copied().collect(), members)?;
+                replace_membership(
+                    &mut overlay,
+                    rebuilt_locations.keys().copied().collect(),
+                    members,
+                )?;
                 if group == 0 {
-                    let index_groups = query_cluster(&overlay)?.index_groups;
+                    let index_groups = cluster_overview(&overlay)?.index_groups;
                     if index_groups.len() + 1 != self.groups.len() {
                         lagging_group = index_groups.last().copied();
                         return Ok(overlay.into_changes());
@@ -165,18 +172,18 @@ impl StagedReplica {
                         None => self.resume_splits(&mut overlay)?,
                         lagging_group => lagging_group,
                     };
-                    prepare_restored_state(&mut overlay, in_use, backup.clone(), now_s)?;
+                    prepare_restored_state(&mut overlay, used_ids, backup.clone(), now_s)?;
                     restore_series(&mut overlay, &earlier_backups)?;
                 }
                 Ok(overlay.into_changes())
             });
             if let Some(group) = lagging_group {
-                return Err(RestoreError::Behind(group));
+                return Err(RestoreError::SurvivorLagging(group));
             }
-            let committed = changes_result
+            let result = changes_result
                 .and_then(|changes| tables.commit(changes))
                 .and_then(|()| tables.checkpoint());
-            committed.map_err(|error| group_error(group, error))?;
+            result.map_err(|error| group_error(group, error))?;
         }
         Ok(())
     }
@@ -189,9 +196,9 @@ impl StagedReplica {
     ) -> Result<Option<MetaGroupId>, TableError> {
         for (child, parent) in &self.pending_splits {
             let child = MetaGroupId(*child);
-            let pending = pending_fences(cluster_tables, *parent, usize::MAX)?;
+            let fences = pending_fences(cluster_tables, *parent, usize::MAX)?;
             let is_split_fence = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
-            let Some((number, _)) = pending.iter().find(|(_, fence)| is_split_fence(fence)) else {
+            let Some((number, _)) = fences.iter().find(|(_, fence)| is_split_fence(fence)) else {
                 return Ok(Some(child));
             };
             if let Some(lagging_group) = resume_fences(cluster_tables, &[(child, *number)])? {
@@ -206,8 +213,8 @@ impl StagedReplica {
         &self,
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,
         on_mismatch: &mut dyn FnMut(Mismatch),
-    ) -> Result<Comparison, RestoreError> {
-        let mut comparison = Comparison::default();
+    ) -> Result<ComparisonTotals, RestoreError> {
+        let mut comparison = ComparisonTotals::default();
         let Some((cluster_tables, index_groups)) = self.groups.split_first() else {
             return Ok(comparison);
         };
@@ -242,7 +249,7 @@ impl StagedReplica {
                 continue;
             }
             let last_applied = tables
-                .read(|table| applied(table))
+                .read(|table| last_applied_id(table))
                 .map_err(|error| group_error(group, error))?;
             let empty_error = || TableError::Corrupt("no log entry was ever applied".into());
             let applied = last_applied.ok_or_else(|| group_error(group, empty_error()))?;
@@ -261,12 +268,12 @@ fn backup_info(backup: &Backup) -> BackupInfo {
     let catalogue = &backup.catalogue;
     BackupInfo {
         number: catalogue.number,
-        taken_ms: catalogue.taken_ms,
+        taken_ms: catalogue.created_ms,
         bytes: catalogue.bytes(),
         applied: catalogue
-            .parts
+            .snapshots
             .iter()
-            .map(|part| (part.group, part.applied))
+            .map(|snapshot| (snapshot.group, snapshot.applied))
             .collect(),
     }
 }

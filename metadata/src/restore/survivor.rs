@@ -5,9 +5,9 @@
 //! are lost. The survivor's directory is changed no more than by a normal start.
 
 use super::RestoreError;
-use crate::raft::{Tables, applied, members, tables_dir};
+use crate::raft::{Tables, last_applied_id, members, tables_dir};
 use crate::raft_types::{Entry, LogId, SnapshotStream};
-use crate::state::{backups, group_of_tables, split_at, split_off};
+use crate::state::{backups, group_of_tables, split_log_index, split_off};
 use crate::store::{Database, Identity, LoadedLog};
 use crate::table::{Overlay, TableError};
 use std::collections::BTreeMap;
@@ -44,11 +44,11 @@ struct SurvivingGroup {
 impl Survivor {
     /// Opens the stopped replica of `cluster` in `dir`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, RestoreError> {
-        let log = dir.join("log");
-        let identity = Identity::peek(dir).filter(|found| found.cluster == cluster);
-        let identity = identity.filter(|_| log.join("db").exists());
+        let log_dir = dir.join("log");
+        let identity = Identity::read_unchecked(dir).filter(|identity| identity.cluster == cluster);
+        let identity = identity.filter(|_| log_dir.join("db").exists());
         let identity = identity.ok_or_else(|| RestoreError::NoReplica(dir.to_owned()))?;
-        let database = Arc::new(Database::open(&log)?);
+        let database = Arc::new(Database::open(&log_dir)?);
         identity.check_store(dir, &database)?;
         let logs = database.load()?;
         let has_vote = |group: &&u16| logs.get(*group).is_some_and(|log| log.vote.is_some());
@@ -61,8 +61,9 @@ impl Survivor {
         for group in (0..=identity.index_groups).chain(split_groups) {
             let to_error = |error| RestoreError::Survivor { group, error };
             // A group need not be hosted on every replica.
-            let has_moved_away =
-                |log: &LoadedLog| log.departure.is_some() && log.last.or(log.purged).is_none();
+            let has_moved_away = |log: &LoadedLog| {
+                log.departure.is_some() && log.last_log_id.or(log.last_purged).is_none()
+            };
             if logs.get(&group).is_some_and(has_moved_away) {
                 return Err(to_error(TableError::Store(
                     "the group was hosted only on other replicas".to_owned(),
@@ -72,26 +73,28 @@ impl Survivor {
             if let Some(reason) = tables.damage() {
                 return Err(to_error(TableError::Damaged(reason)));
             }
-            let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
-            let (last, purged) = logs
+            let last_applied = tables
+                .read(|table| last_applied_id(table))
+                .map_err(to_error)?;
+            let (last_log_id, purged_log_id) = logs
                 .get(&group)
-                .map_or((None, None), |log| (log.last, log.purged));
-            if last_applied.map(|id| id.index) < purged.map(|id| id.index) {
+                .map_or((None, None), |log| (log.last_log_id, log.last_purged));
+            if last_applied.map(|id| id.index) < purged_log_id.map(|id| id.index) {
                 return Err(to_error(TableError::Damaged(
                     "the tables are older than the start of the retained log".to_owned(),
                 )));
             }
-            match last.max(last_applied) {
-                Some(last) => drop(groups.insert(
+            match last_log_id.max(last_applied) {
+                Some(last_log_id) => drop(groups.insert(
                     group,
                     SurvivingGroup {
                         tables,
-                        last_log_id: last,
+                        last_log_id,
                     },
                 )),
                 // The replica had not yet received this group from the others.
                 None if group <= identity.index_groups => {
-                    return Err(RestoreError::Behind(MetaGroupId(group)));
+                    return Err(RestoreError::SurvivorLagging(MetaGroupId(group)));
                 }
                 None => {}
             }
@@ -105,7 +108,7 @@ impl Survivor {
     }
 
     /// Returns the last log index of each group.
-    pub fn log_ends(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
+    pub fn last_log_indexes(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
         self.groups.iter().map(|(group, surviving_group)| {
             (MetaGroupId(*group), surviving_group.last_log_id.index)
         })
@@ -118,14 +121,16 @@ impl Survivor {
         let Some(tables) = self.tables(0) else {
             return Ok(Backups::default());
         };
-        let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
-        let mut unapplied = Vec::new();
+        let last_applied = tables
+            .read(|table| last_applied_id(table))
+            .map_err(to_error)?;
+        let mut unapplied_entries = Vec::new();
         self.for_each_unapplied_batch(0, last_applied, u64::MAX, &mut |entries| {
-            unapplied.extend(entries);
+            unapplied_entries.extend(entries);
             Ok(())
         })?;
         tables
-            .read_with_entries(&unapplied, |table| backups(table))
+            .read_with_entries(&unapplied_entries, |table| backups(table))
             .map_err(to_error)
     }
 
@@ -140,8 +145,8 @@ impl Survivor {
             .map_err(to_error)?
             .unwrap_or_default()
             .into_iter();
-        let others = all_members.filter(|(id, _)| *id != self.identity.replica);
-        Ok(others
+        let other_members = all_members.filter(|(id, _)| *id != self.identity.replica);
+        Ok(other_members
             .filter_map(|(id, address)| Some((id, address.parse().ok()?)))
             .collect())
     }
@@ -174,7 +179,7 @@ impl Survivor {
     /// replica, it is derived from the parent's tables and log; `parent_tables` holds the parent's
     /// fully replayed state. Returns `false` if that state is before the split point; `tables` is
     /// then a copy of the parent, to which the parent's later entries can be applied. Blocks.
-    pub(super) fn split_to(
+    pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,
         (parent, parent_tables): (MetaGroupId, &Tables),
@@ -188,10 +193,10 @@ impl Survivor {
             error,
         };
         let (group, split_index) = parent_tables
-            .read(|table| Ok((group_of_tables(table)?, split_at(table, child)?)))
+            .read(|table| Ok((group_of_tables(table)?, split_log_index(table, child)?)))
             .map_err(to_error)?;
         if group != parent {
-            return Err(RestoreError::Behind(child));
+            return Err(RestoreError::SurvivorLagging(child));
         }
         let Some(split_index) = split_index else {
             return copy_tables(parent_tables, tables)
@@ -199,7 +204,8 @@ impl Survivor {
                 .map_err(to_error);
         };
         let is_before_split = |source: &&Tables| {
-            let last_applied = source.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
+            let last_applied =
+                source.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)));
             last_applied.is_ok_and(|(group, last_applied)| {
                 [parent, child].contains(&group)
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
@@ -215,7 +221,9 @@ impl Survivor {
         {
             copy_tables(source, tables).map_err(to_error)?;
             self.replay(parent.0, tables, split_index)?;
-            let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
+            let last_applied = tables
+                .read(|table| last_applied_id(table))
+                .map_err(to_error)?;
             if last_applied.is_some_and(|last_applied| last_applied.index == split_index) {
                 let changes = tables.read(|table| {
                     let mut overlay = Overlay::new(table);
@@ -228,7 +236,7 @@ impl Survivor {
                     .map_err(to_error);
             }
         }
-        Err(RestoreError::Behind(child))
+        Err(RestoreError::SurvivorLagging(child))
     }
 
     /// Opens the usable table copy, if any, that a split left for a child that has not started.
@@ -238,15 +246,17 @@ impl Survivor {
         }
         match Tables::open(child.0, &self.database, &self.dir) {
             Err(TableError::Damaged(_) | TableError::Corrupt(_)) => Ok(None),
-            opened => opened.map(|tables| Some(tables).filter(|tables| tables.damage().is_none())),
+            result => result.map(|tables| Some(tables).filter(|tables| tables.damage().is_none())),
         }
     }
 
     /// Applies the rest of a group's log, up to and including `last_index`.
-    fn replay(&self, group: u16, tables: &Tables, limit: u64) -> Result<(), RestoreError> {
+    fn replay(&self, group: u16, tables: &Tables, last_index: u64) -> Result<(), RestoreError> {
         let to_error = |error| RestoreError::Survivor { group, error };
-        let last_applied = tables.read(|table| applied(table)).map_err(to_error)?;
-        self.for_each_unapplied_batch(group, last_applied, limit, &mut |entries| {
+        let last_applied = tables
+            .read(|table| last_applied_id(table))
+            .map_err(to_error)?;
+        self.for_each_unapplied_batch(group, last_applied, last_index, &mut |entries| {
             tables.apply(entries).map(drop).map_err(to_error)
         })
     }
@@ -256,13 +266,15 @@ impl Survivor {
         &self,
         group: u16,
         applied: Option<LogId>,
-        limit: u64,
+        last_index: u64,
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
-        let mut next = applied.map_or(0, |applied| applied.index);
+        let mut next_index = applied.map_or(0, |applied| applied.index);
         // Tables received from another replica may supersede a divergent log. Then none of the log
         // applies.
-        let entries_at_applied = self.database.read_entries(group, next, next + 1)?;
+        let entries_at_applied = self
+            .database
+            .read_entries(group, next_index, next_index + 1)?;
         if entries_at_applied
             .first()
             .is_some_and(|(entry, _)| Some(entry.log_id) != applied)
@@ -270,20 +282,21 @@ impl Survivor {
         {
             return Ok(());
         }
-        next += u64::from(applied.is_some());
-        while next <= limit {
-            let end = next
+        next_index += u64::from(applied.is_some());
+        while next_index <= last_index {
+            let end = next_index
                 .saturating_add(BATCH_ENTRIES)
-                .min(limit.saturating_add(1));
-            let entries = self.database.read_entries(group, next, end)?;
-            let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
+                .min(last_index.saturating_add(1));
+            let entries = self.database.read_entries(group, next_index, end)?;
+            let (Some((first_entry, _)), Some((last_entry, _))) = (entries.first(), entries.last())
+            else {
                 return Ok(());
             };
             // A copy may be older than the retained log.
-            if applied.is_some() && first.log_id.index != next {
+            if applied.is_some() && first_entry.log_id.index != next_index {
                 return Ok(());
             }
-            next = last.log_id.index + 1;
+            next_index = last_entry.log_id.index + 1;
             visit(entries.into_iter().map(|(entry, _)| entry).collect())?;
         }
         Ok(())

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 use survivor::copy_tables;
-use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitPhase};
 use tenfour_metadata_client::api::index::{IndexCommand, IndexResponse};
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterResponse, Envelope, IndexQuery,
@@ -59,9 +59,9 @@ fn key(number: u8) -> ObjectKey {
 
 /// Stores an empty object under each key, with the key's number as its ETag.
 async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
-    let lease = metadata.lease("test").await.unwrap();
+    let lease = metadata.acquire_lease("test").await.unwrap();
     for number in 0..KEY_COUNT {
-        let ticket = lease.command();
+        let ticket = lease.allocate_command();
         let manifest = Manifest {
             version: ticket.id(),
             size: 0,
@@ -129,22 +129,22 @@ impl StoppedReplica {
 
     fn append<T: serde::Serialize>(&self, group: MetaGroupId, envelopes: &[T]) -> Vec<Entry> {
         let log = self.database.load().unwrap().remove(&group.0).unwrap();
-        let mut last = log.last.max(log.purged).unwrap();
-        let entry = |envelope: &T| {
-            last = LogId::new(last.leader_id, last.index + 1);
+        let mut last_log_id = log.last_log_id.max(log.last_purged).unwrap();
+        let append_entry = |envelope: &T| {
+            last_log_id = LogId::new(last_log_id.leader_id, last_log_id.index + 1);
             let mut batch = BatchBuilder::new();
             assert!(batch.push(&postcard::to_stdvec(envelope).unwrap()));
             let entry = Entry {
-                log_id: last,
+                log_id: last_log_id,
                 payload: EntryPayload::Normal(batch.build()),
             };
             let bytes = postcard::to_stdvec(&entry).unwrap();
             self.database
-                .put_entry(group.0, last.index, &bytes)
+                .put_entry(group.0, last_log_id.index, &bytes)
                 .unwrap();
             entry
         };
-        envelopes.iter().map(entry).collect()
+        envelopes.iter().map(append_entry).collect()
     }
 
     /// Simulates a split of `PARENT`, up to `progress`.
@@ -169,7 +169,7 @@ impl StoppedReplica {
         let fences = cluster_tables
             .read(|table| pending_fences(table, PARENT, 100))
             .unwrap();
-        let fence = |(number, fence)| Envelope {
+        let to_envelope = |(number, fence)| Envelope {
             id: CommandId {
                 lease: LeaseId(0),
                 sequence: number,
@@ -177,7 +177,7 @@ impl StoppedReplica {
             config: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence { number, fence },
         };
-        let fences: Vec<_> = fences.into_iter().map(fence).collect();
+        let fences: Vec<_> = fences.into_iter().map(to_envelope).collect();
         assert!(
             fences.len() >= 2,
             "expected fences for the start of the split and for the division of keys"
@@ -185,15 +185,15 @@ impl StoppedReplica {
         if progress == SplitProgress::NotReceived {
             return self.database.persist().unwrap();
         }
-        let (parent, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
+        let (parent_tables, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
         if progress == SplitProgress::AppliedWithCopy {
             let child_tables = self.tables(CHILD);
-            copy_tables(&parent, &child_tables).unwrap();
+            copy_tables(&parent_tables, &child_tables).unwrap();
             child_tables.checkpoint().unwrap();
         }
         if progress != SplitProgress::InLog {
-            parent.apply(entries).unwrap();
-            parent.checkpoint().unwrap();
+            parent_tables.apply(entries).unwrap();
+            parent_tables.checkpoint().unwrap();
         }
         self.database.persist().unwrap();
     }
@@ -209,14 +209,14 @@ fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<
             dir: to.to_owned(),
         },
     )]);
-    let source = RestoreInput {
-        state: RestoreFrom::Replica(&survivor),
-        others: &BTreeMap::new(),
-        in_use: &UsedIds::default(),
+    let input = RestoreInput {
+        source: RestoreSource::Replica(&survivor),
+        other_replicas: &BTreeMap::new(),
+        used_ids: &UsedIds::default(),
         shards: Some(&mut std::iter::empty()),
         on_mismatch: &mut |_| panic!("there are no stripes"),
     };
-    restore(&locations, source)?.0.publish()
+    restore(&locations, input)?.0.install()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -228,9 +228,9 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         SplitProgress::Applied,
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
         let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, &old).await;
+        let server = start(1, &peers, &old_dir).await;
         let metadata = connect(peers[&1]).await;
         let name = BucketName::new("bucket").unwrap();
         let command = ClusterCommand::CreateBucket {
@@ -238,7 +238,8 @@ async fn unstarted_split_group_is_restored_from_survivor() {
             owner: "root".to_owned(),
             created_ms: 1,
         };
-        let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(command).await.unwrap() else {
+        let Ok(ClusterSuccess::Bucket(bucket)) = metadata.cluster_command(command).await.unwrap()
+        else {
             panic!("no bucket")
         };
         metadata.refresh_config().await.unwrap();
@@ -248,8 +249,8 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         server.shutdown().await;
 
         let address = peers[&1];
-        let (from, to) = (old.join("1"), new.join("1"));
-        let restored = tokio::task::spawn_blocking(move || {
+        let (from, to) = (old_dir.join("1"), new_dir.join("1"));
+        let restore_task = tokio::task::spawn_blocking(move || {
             let database = Arc::new(Database::open(&from.join("log")).unwrap());
             StoppedReplica {
                 dir: from.clone(),
@@ -262,17 +263,17 @@ async fn unstarted_split_group_is_restored_from_survivor() {
             );
             restore_from_survivor(&from, &to, address)
         });
-        let restored = restored.await.unwrap();
+        let result = restore_task.await.unwrap();
         if progress == SplitProgress::Applied {
             assert!(
-                matches!(restored, Err(RestoreError::Behind(CHILD))),
-                "{restored:?}"
+                matches!(result, Err(RestoreError::SurvivorLagging(CHILD))),
+                "{result:?}"
             );
             continue;
         }
-        restored.unwrap_or_else(|error| panic!("{progress:?}: {error}"));
+        result.unwrap_or_else(|error| panic!("{progress:?}: {error}"));
 
-        let server = start(1, &peers, &new).await;
+        let server = start(1, &peers, &new_dir).await;
         let metadata = connect(address).await;
         let started = Instant::now();
         // Wait until the split has completed.
@@ -301,21 +302,23 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
     let server = start(1, &peers, dir.path()).await;
     drop(connect(peers[&1]).await);
     server.shutdown().await;
-    let location = dir.path().join("1");
+    let replica_dir = dir.path().join("1");
     let backups = tokio::task::spawn_blocking(move || {
-        let database = Arc::new(Database::open(&location.join("log")).unwrap());
-        let stopped = StoppedReplica {
-            dir: location.clone(),
+        let database = Arc::new(Database::open(&replica_dir.join("log")).unwrap());
+        let replica = StoppedReplica {
+            dir: replica_dir.clone(),
             database,
         };
-        let begin = |after| ClusterEnvelope {
+        let start_backup = |after| ClusterEnvelope {
             id: None,
-            command: ClusterCommand::BeginBackup { after },
+            command: ClusterCommand::StartBackup {
+                last_known_number: after,
+            },
         };
-        stopped.append(MetaGroupId(0), &[begin(0), begin(1)]);
-        stopped.database.persist().unwrap();
-        drop(stopped);
-        Survivor::open(&location, CLUSTER)
+        replica.append(MetaGroupId(0), &[start_backup(0), start_backup(1)]);
+        replica.database.persist().unwrap();
+        drop(replica);
+        Survivor::open(&replica_dir, CLUSTER)
             .unwrap()
             .backups()
             .unwrap()
@@ -324,25 +327,27 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
 }
 
 #[test]
-fn publish_fails_if_staging_directory_is_missing() {
+fn install_fails_if_staging_directory_is_missing() {
     let parent = tempfile::tempdir().unwrap();
-    let (dir, hidden) = (parent.path().join("meta"), parent.path().join("hidden"));
+    let (dir, hidden_dir) = (parent.path().join("meta"), parent.path().join("hidden"));
     let location = ReplicaLocation {
         address: free_address().into(),
         dir: dir.clone(),
     };
-    let restored = || Restored {
+    let staged_restore = || StagedRestore {
         locations: BTreeMap::from([(1, location.clone())]),
         marker: "all are whole".to_owned(),
     };
     fs::create_dir(staging_dir(&dir)).unwrap();
     write_marker(&staging_dir(&dir), "all are whole").unwrap();
     // Simulate a disk being mounted there, which hides the staging directory from the restore.
-    fs::rename(staging_dir(&dir), &hidden).unwrap();
-    assert!(restored().occupied_dirs().is_err());
-    assert!(restored().publish().is_err());
-    fs::rename(&hidden, staging_dir(&dir)).unwrap();
-    restored().publish().unwrap();
+    fs::rename(staging_dir(&dir), &hidden_dir).unwrap();
+    assert!(staged_restore().occupied_dirs().is_err());
+    assert!(staged_restore().install().is_err());
+    fs::rename(&hidden_dir, staging_dir(&dir)).unwrap();
+    staged_restore().install().unwrap();
     assert!(dir.join("restored").exists());
-    restored().publish().expect("installing again must succeed");
+    staged_restore()
+        .install()
+        .expect("installing again must succeed");
 }

@@ -8,10 +8,10 @@
 use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
 use crate::server::cluster::{Cluster, LastHeartbeat};
-use crate::server::leader::detector::{SilenceLimits, detect};
+use crate::server::leader::detector::{HeartbeatTimeouts, detect};
 use crate::state::{pending_fences, query_index};
 use crate::store::{Database, StoreError};
-use crate::table::{FjallStore, Scan, Space, Table, TableError, Visit, write_snapshot};
+use crate::table::{FjallStore, RowVisitor, ScanControl, Space, Table, TableError, write_snapshot};
 use openraft::CommittedLeaderId;
 use openraft::entry::EntryPayload;
 use serde::Serialize;
@@ -79,13 +79,20 @@ impl Table for CountingTable<'_> {
         self.table.get(space, key)
     }
 
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
-        self.table.scan(space, start, &mut |key,
-                                            value|
-         -> Result<Scan, TableError> {
-            self.rows.set(self.rows.get() + 1);
-            visit(key, value)
-        })
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
+        self.table.scan(
+            space,
+            start,
+            &mut |key, value| -> Result<ScanControl, TableError> {
+                self.rows.set(self.rows.get() + 1);
+                visit(key, value)
+            },
+        )
     }
 }
 
@@ -134,7 +141,7 @@ impl IndexGroup {
     }
 
     /// Measures generating a backup snapshot. The output is discarded.
-    pub fn back_up(&self) -> io::Result<Measured<()>> {
+    pub fn measure_backup(&self) -> io::Result<Measured<()>> {
         let started = Instant::now();
         let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
         let summary = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
@@ -175,25 +182,25 @@ impl ClusterGroup {
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
     pub fn apply(&mut self, commands: &[ClusterCommand]) -> io::Result<Duration> {
-        let envelope = |command: &ClusterCommand| ClusterEnvelope {
+        let to_envelope = |command: &ClusterCommand| ClusterEnvelope {
             id: None,
             command: command.clone(),
         };
         self.group
-            .apply(&commands.iter().map(envelope).collect::<Vec<_>>())
+            .apply(&commands.iter().map(to_envelope).collect::<Vec<_>>())
     }
 
     /// Applies the pending fences to the cluster's only other metadata group, as the leader would.
-    pub fn apply_fences(&mut self, index: &mut IndexGroup) -> io::Result<()> {
+    pub fn apply_fences(&mut self, index_group: &mut IndexGroup) -> io::Result<()> {
         let pending = self
             .group
             .machine
             .read(|table, _| pending_fences(table, INDEX_GROUP, usize::MAX));
         let pending = pending.map_err(io::Error::other)?;
-        let Some(&(last, _)) = pending.last() else {
+        let Some(&(last_fence, _)) = pending.last() else {
             return Ok(());
         };
-        let envelope = |(number, fence)| Envelope {
+        let to_envelope = |(number, fence)| Envelope {
             id: CommandId {
                 lease: LeaseId(0),
                 sequence: number,
@@ -201,10 +208,10 @@ impl ClusterGroup {
             config: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence { number, fence },
         };
-        index.apply(&pending.into_iter().map(envelope).collect::<Vec<_>>())?;
+        index_group.apply(&pending.into_iter().map(to_envelope).collect::<Vec<_>>())?;
         self.apply(&[ClusterCommand::FenceDone {
             group: INDEX_GROUP,
-            number: last,
+            number: last_fence,
         }])
         .map(drop)
     }
@@ -228,7 +235,9 @@ impl ClusterGroup {
     /// Runs a query as the leader would, and measures it.
     pub fn query(&self, query: ClusterQuery) -> io::Result<Measured<ClusterResponse>> {
         let run_query = |table: &dyn Table, applied: u64| {
-            Measured::measure(table, |table| self.cluster.respond(table, applied, query))
+            Measured::measure(table, |table| {
+                self.cluster.evaluate_query(table, applied, query)
+            })
         };
         self.group.machine.read(run_query).map_err(io::Error::other)
     }
@@ -245,12 +254,12 @@ impl ClusterGroup {
         let last_heartbeat = LastHeartbeat {
             received_at,
             last_serving: Some(received_at),
-            poisoned: heartbeat.poisoned,
+            poisoned_disks: heartbeat.poisoned_disks,
             repair: heartbeat.repair,
-            gc: heartbeat.collect,
+            gc: heartbeat.gc,
             scrub: heartbeat.scrub,
-            targets: heartbeat.targets,
-            offline_disks: heartbeat.disks_out,
+            disks: heartbeat.disks,
+            offline_disks: heartbeat.offline_disks,
             metrics: heartbeat.metrics,
             clock: Some((heartbeat.clock_ms, received_at)),
         };
@@ -263,11 +272,14 @@ impl ClusterGroup {
 
     /// Runs the failure detector once, `leader_uptime` after the start of leadership. Returns its
     /// commands and the time taken.
-    pub fn detect(&self, leader_uptime: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
-        let limits = SilenceLimits {
-            down: Duration::from_millis(NODE_DOWN_AFTER_MS),
-            out: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
-            gateway_out: None,
+    pub fn run_failure_detector(
+        &self,
+        leader_uptime: Duration,
+    ) -> io::Result<(Vec<ClusterCommand>, Duration)> {
+        let timeouts = HeartbeatTimeouts {
+            down_after: Duration::from_millis(NODE_DOWN_AFTER_MS),
+            out_after: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
+            gateway_out_after: None,
         };
         let view = self.cluster.local_view().map_err(io::Error::other)?;
         let (started, heartbeats) = (Instant::now(), self.cluster.heartbeats.lock());
@@ -275,7 +287,7 @@ impl ClusterGroup {
             &view.map,
             &heartbeats,
             (self.leader_since, self.leader_since + leader_uptime),
-            limits,
+            timeouts,
         );
         Ok((commands, started.elapsed()))
     }
@@ -307,12 +319,12 @@ impl Group {
                     ));
                 }
             }
-            let (leader, last) = self
+            let (leader, last_index) = self
                 .applied
                 .map_or((CommittedLeaderId::new(1, 1), 0), |last| {
                     (last.leader_id, last.index)
                 });
-            let log_id = LogId::new(leader, last + 1);
+            let log_id = LogId::new(leader, last_index + 1);
             self.applied = Some(log_id);
             Ok(Entry {
                 log_id,

@@ -44,7 +44,7 @@ impl ChangedParts {
         }
         // Fences are retained until every group has committed them, so use a group that has not.
         let lagging_groups = current
-            .fences_done
+            .committed_fences
             .iter()
             .filter(|(_, done_fence)| *done_fence <= previous_fence);
         let Some((group, _)) = lagging_groups.max_by_key(|(_, done_fence)| *done_fence) else {
@@ -57,23 +57,23 @@ impl ChangedParts {
         {
             return Ok(Self::ALL);
         }
-        let mut changed = Self::NOTHING;
+        let mut changed_parts = Self::NOTHING;
         for (_, fence) in fences.iter().filter(|(number, _)| *number > previous_fence) {
-            changed.map |= matches!(fence, Fence::Epoch(_));
-            changed.config |= matches!(fence, Fence::Config(_));
+            changed_parts.map |= matches!(fence, Fence::Epoch(_));
+            changed_parts.config |= matches!(fence, Fence::Config(_));
         }
-        Ok(changed)
+        Ok(changed_parts)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{apply_cluster, cluster_config, cluster_map, query_cluster};
+    use crate::state::{apply_cluster, cluster_config, cluster_map, cluster_overview};
     use crate::table::MemoryTable;
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_metadata_client::api::cluster::User;
-    use tenfour_types::{BucketName, ClusterId, Level, MetaGroupId, NodeId, TargetId};
+    use tenfour_types::{BucketName, ClusterId, DiskId, Level, MetaGroupId, NodeId};
 
     #[test]
     fn only_changed_parts_are_decoded_again() {
@@ -82,17 +82,17 @@ mod tests {
             node: NodeId(node),
             endpoints: vec![format!("tcp:127.0.0.1:{node}")],
             rack: "r".to_owned(),
-            targets: vec![(TargetId(node), 10)],
+            disks: vec![(DiskId(node), 10)],
         };
-        let bucket = ClusterCommand::CreateBucket {
+        let create_bucket = ClusterCommand::CreateBucket {
             name: BucketName::new("photos").unwrap(),
             owner: "root".to_owned(),
             created_ms: 1,
         };
-        let lease = ClusterCommand::GrantLease {
+        let grant_lease = ClusterCommand::GrantLease {
             holder: "gateway".to_owned(),
         };
-        let done = |number: u64| ClusterCommand::FenceDone {
+        let fence_done = |number: u64| ClusterCommand::FenceDone {
             group: MetaGroupId(1),
             number,
         };
@@ -109,15 +109,15 @@ mod tests {
             index_groups: 1,
             root,
         };
-        let (nothing, all) = (ChangedParts::NOTHING, ChangedParts::ALL);
-        let (map, config) = (
+        let (nothing_changed, all_changed) = (ChangedParts::NOTHING, ChangedParts::ALL);
+        let (map_changed, config_changed) = (
             ChangedParts {
                 map: true,
-                ..nothing
+                ..nothing_changed
             },
             ChangedParts {
                 config: true,
-                ..nothing
+                ..nothing_changed
             },
         );
         let steps = [
@@ -125,48 +125,52 @@ mod tests {
                 ClusterCommand::RaiseLevel {
                     level: Level::NEWEST,
                 },
-                nothing,
+                nothing_changed,
             ),
-            (bootstrap, config),
-            (register(1), map),
-            (bucket, config),
-            (lease.clone(), nothing),
-            (done(2), nothing),
-            (register(2), map),
+            (bootstrap, config_changed),
+            (register(1), map_changed),
+            (create_bucket, config_changed),
+            (grant_lease.clone(), nothing_changed),
+            (fence_done(2), nothing_changed),
+            (register(2), map_changed),
             // This discards all fences.
-            (done(u64::MAX), nothing),
-            (lease, nothing),
-            (ClusterCommand::BuildGroups { count: Some(4) }, map),
+            (fence_done(u64::MAX), nothing_changed),
+            (grant_lease, nothing_changed),
+            (ClusterCommand::BuildGroups { count: Some(4) }, map_changed),
         ];
         for (command, expected) in steps {
-            let before = (
+            let previous_state = (
                 cluster_map(&table).unwrap(),
                 cluster_config(&table).unwrap(),
             );
-            let known = query_cluster(&table).unwrap();
+            let previous_overview = cluster_overview(&table).unwrap();
             apply_cluster(&mut table, None, &command)
                 .unwrap()
                 .reply
                 .unwrap();
-            let changed =
-                ChangedParts::between(&known, &query_cluster(&table).unwrap(), &table).unwrap();
-            assert_eq!(changed, expected, "{command:?}");
+            let changed_parts = ChangedParts::between(
+                &previous_overview,
+                &cluster_overview(&table).unwrap(),
+                &table,
+            )
+            .unwrap();
+            assert_eq!(changed_parts, expected, "{command:?}");
             assert!(
-                changed.map || before.0 == cluster_map(&table).unwrap(),
+                changed_parts.map || previous_state.0 == cluster_map(&table).unwrap(),
                 "{command:?}"
             );
             assert!(
-                changed.config || before.1 == cluster_config(&table).unwrap(),
+                changed_parts.config || previous_state.1 == cluster_config(&table).unwrap(),
                 "{command:?}"
             );
         }
-        let known = query_cluster(&table).unwrap();
+        let previous_overview = cluster_overview(&table).unwrap();
         apply_cluster(&mut table, None, &register(3)).unwrap();
-        apply_cluster(&mut table, None, &done(u64::MAX)).unwrap();
-        let now = query_cluster(&table).unwrap();
+        apply_cluster(&mut table, None, &fence_done(u64::MAX)).unwrap();
+        let current_overview = cluster_overview(&table).unwrap();
         assert_eq!(
-            ChangedParts::between(&known, &now, &table).unwrap(),
-            all,
+            ChangedParts::between(&previous_overview, &current_overview, &table).unwrap(),
+            all_changed,
             "discarded fences must force a full decode"
         );
     }

@@ -7,12 +7,12 @@
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
 use crate::server::history::History;
-use crate::server::levels::Levels;
+use crate::server::levels::FeatureLevels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
     ClusterOverview, backup_series, backups, cluster_config, cluster_config_after, cluster_map,
-    config_page, config_slots, config_updates, last_backup_before_restore, locations,
-    query_cluster, rebalance_rate, removed_ids, splits, was_removed,
+    cluster_overview, config_page, config_slots, config_updates, last_backup_before_restore,
+    locations, rebalance_rate, removed_ids, splits, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -27,8 +27,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Config};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::metrics::DiskMetrics;
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{ConfigVersion, Epoch, LeaseId, NodeId, TargetId};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{ConfigVersion, DiskId, Epoch, LeaseId, NodeId};
 use tokio::sync::{Notify, watch};
 
 /// Group 0 at one log index.
@@ -45,13 +45,13 @@ pub(super) struct ClusterView {
 
 /// The versions that watchers are notified of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Versions {
+pub(super) struct WatchedVersions {
     pub(super) epoch: Epoch,
     pub(super) config: ConfigVersion,
     /// Every other metadata group has committed all fences up to this one.
-    pub(super) fences_done: u64,
+    pub(super) last_completed_fence: u64,
     /// Number of the last requested scrub.
-    pub(super) scrub: u64,
+    pub(super) last_scrub_request: u64,
 }
 
 /// A node's most recent heartbeat.
@@ -61,11 +61,11 @@ pub(super) struct LastHeartbeat {
     /// When the node last reported that it is serving. `None` if it has been opening its disks ever
     /// since this replica became leader.
     pub(super) last_serving: Option<Instant>,
-    pub(super) poisoned: Vec<TargetId>,
+    pub(super) poisoned_disks: Vec<DiskId>,
     pub(super) repair: RepairProgress,
     pub(super) gc: GcProgress,
     pub(super) scrub: ScrubProgress,
-    pub(super) targets: Vec<TargetStatus>,
+    pub(super) disks: Vec<DiskStatus>,
     pub(super) offline_disks: Vec<OfflineDisk>,
     pub(super) metrics: Vec<DiskMetrics>,
     /// The node's clock in milliseconds since the Unix epoch, and when it was reported.
@@ -77,7 +77,7 @@ pub(super) struct Cluster {
     view: Mutex<Option<Arc<ClusterView>>>,
     /// Locked before `view`.
     history: Mutex<History>,
-    versions: watch::Sender<Versions>,
+    versions: watch::Sender<WatchedVersions>,
     /// Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
     /// When each lease's holder last sent a heartbeat or, if it has sent none, when this leader
@@ -86,7 +86,7 @@ pub(super) struct Cluster {
     /// Cluster-wide repair throughput. Leader only.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
-    pub(super) levels: Levels,
+    pub(super) feature_levels: FeatureLevels,
     /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
     pub(super) time_requested: Notify,
 }
@@ -94,8 +94,8 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new(machine: StateMachine, suspect_after: Duration) -> Self {
         let (versions, heartbeats) = (watch::Sender::default(), Mutex::default());
-        let (lease_heartbeats, repair_rate, levels) =
-            (Mutex::default(), Mutex::default(), Levels::default());
+        let (lease_heartbeats, repair_rate, feature_levels) =
+            (Mutex::default(), Mutex::default(), FeatureLevels::default());
         let (view, history) = (Mutex::new(None), Mutex::default());
         Self {
             machine,
@@ -106,13 +106,13 @@ impl Cluster {
             lease_heartbeats,
             repair_rate,
             suspect_after,
-            levels,
+            feature_levels,
             time_requested: Notify::new(),
         }
     }
 
     /// Evaluates a query against a view of the table.
-    pub(super) fn respond(
+    pub(super) fn evaluate_query(
         &self,
         table: &dyn Table,
         applied: u64,
@@ -120,11 +120,12 @@ impl Cluster {
     ) -> Result<ClusterResponse, TableError> {
         let view = self.decode(table, applied)?;
         Ok(match query {
-            ClusterQuery::ConfigSince { known } | ClusterQuery::ConfigChangesSince { known }
-                if view.config.version <= known =>
-            {
-                ClusterResponse::ConfigUpToDate
+            ClusterQuery::ConfigSince {
+                known_version: known,
             }
+            | ClusterQuery::ConfigChangesSince {
+                known_version: known,
+            } if view.config.version <= known => ClusterResponse::ConfigUpToDate,
             ClusterQuery::Config
             | ClusterQuery::ConfigSince { .. }
             | ClusterQuery::ConfigChangesSince { .. }
@@ -135,53 +136,57 @@ impl Cluster {
             ClusterQuery::ConfigPage { after } => {
                 ClusterResponse::ConfigBatch(Some(config_page(table, after.as_ref())?))
             }
-            ClusterQuery::ConfigUpdates { known } => {
-                ClusterResponse::ConfigBatch(config_updates(table, known)?)
-            }
+            ClusterQuery::ConfigUpdates {
+                known_version: known,
+            } => ClusterResponse::ConfigBatch(config_updates(table, known)?),
             ClusterQuery::ConfigSlots => ClusterResponse::ConfigBatch(Some(config_slots(table)?)),
             ClusterQuery::Config | ClusterQuery::ConfigSince { .. } => {
                 ClusterResponse::Config(Arc::clone(&view.config))
             }
             ClusterQuery::StateMark => ClusterResponse::StateMark(view.overview.state_mark),
-            ClusterQuery::Map { known } => {
+            ClusterQuery::Map { known_epoch: known } => {
                 ClusterResponse::Map((view.map.epoch > known).then(|| Arc::clone(&view.map)))
             }
-            ClusterQuery::MapSince { known } if view.map.epoch <= known => {
+            ClusterQuery::MapSince { known_epoch: known } if view.map.epoch <= known => {
                 ClusterResponse::Map(None)
             }
-            ClusterQuery::MapSince { known } => match self.history.lock().map_since(known) {
-                Some(steps) => ClusterResponse::MapChanges(steps),
-                None => ClusterResponse::Map(Some(Arc::clone(&view.map))),
-            },
-            ClusterQuery::ConfigChangesSince { known } => {
-                match self.history.lock().config_since(known) {
-                    Some(steps) => ClusterResponse::ConfigChanges(steps),
-                    None => ClusterResponse::Config(Arc::clone(&view.config)),
+            ClusterQuery::MapSince { known_epoch: known } => {
+                match self.history.lock().map_since(known) {
+                    Some(deltas) => ClusterResponse::MapChanges(deltas),
+                    None => ClusterResponse::Map(Some(Arc::clone(&view.map))),
                 }
             }
-            ClusterQuery::Targets => {
+            ClusterQuery::ConfigChangesSince {
+                known_version: known,
+            } => match self.history.lock().config_since(known) {
+                Some(deltas) => ClusterResponse::ConfigChanges(deltas),
+                None => ClusterResponse::Config(Arc::clone(&view.config)),
+            },
+            ClusterQuery::DiskStatuses => {
                 let heartbeats = self.heartbeats.lock();
-                let known = heartbeats
+                let member_heartbeats = heartbeats
                     .iter()
                     .filter(|(node, _)| view.map.nodes.contains_key(node));
-                ClusterResponse::Targets(
-                    known
-                        .flat_map(|(_, heartbeats)| heartbeats.targets.clone())
+                ClusterResponse::DiskStatuses(
+                    member_heartbeats
+                        .flat_map(|(_, heartbeat)| heartbeat.disks.clone())
                         .collect(),
                 )
             }
-            ClusterQuery::Level => ClusterResponse::Level(self.levels.status(view.overview.level)),
+            ClusterQuery::Level => {
+                ClusterResponse::Level(self.feature_levels.status(view.overview.level))
+            }
             ClusterQuery::Backups => ClusterResponse::Backups(backups(table)?),
             ClusterQuery::BackupSeries => ClusterResponse::BackupSeries(backup_series(table)?),
-            ClusterQuery::BackupsBefore => {
-                ClusterResponse::BackupsBefore(last_backup_before_restore(table)?)
+            ClusterQuery::BackupsBeforeRestore => {
+                ClusterResponse::BackupsBeforeRestore(last_backup_before_restore(table)?)
             }
             ClusterQuery::WasRemoved { node } => {
                 ClusterResponse::WasRemoved(was_removed(table, node, &[])?)
             }
-            ClusterQuery::Removed => {
-                let (nodes, targets) = removed_ids(table)?;
-                ClusterResponse::Removed { nodes, targets }
+            ClusterQuery::RemovedIds => {
+                let (nodes, disks) = removed_ids(table)?;
+                ClusterResponse::RemovedIds { nodes, disks }
             }
             ClusterQuery::Splits => ClusterResponse::Splits(view.splits.clone()),
             ClusterQuery::Locations => ClusterResponse::Locations(view.locations.clone()),
@@ -192,16 +197,12 @@ impl Cluster {
             ClusterQuery::Rebalancing => {
                 let bytes_per_second = self.repair_rate.lock().bytes_per_second();
                 ClusterResponse::Rebalancing(Rebalancing {
-                    pace: view.rebalance_rate,
+                    limits: view.rebalance_rate,
                     bytes_per_second,
                 })
             }
             ClusterQuery::LeaseAlive { lease } => {
-                let is_alive = view
-                    .overview
-                    .leases
-                    .iter()
-                    .any(|(known, _)| *known == lease);
+                let is_alive = view.overview.leases.iter().any(|(id, _)| *id == lease);
                 if is_alive {
                     self.lease_heartbeats.lock().insert(lease, Instant::now());
                 }
@@ -215,50 +216,50 @@ impl Cluster {
                 };
                 let heartbeats = self.heartbeats.lock();
                 // Omit removed nodes.
-                let heartbeats = || {
+                let member_heartbeats = || {
                     heartbeats
                         .iter()
                         .filter(|(node, _)| view.map.nodes.contains_key(node))
                 };
-                let silent_ms = heartbeats().map(|(node, heartbeats)| {
-                    (*node, heartbeats.received_at.elapsed().as_millis() as u64)
+                let silent_ms = member_heartbeats().map(|(node, heartbeat)| {
+                    (*node, heartbeat.received_at.elapsed().as_millis() as u64)
                 });
-                let is_suspect = |(node, heartbeats): &(&NodeId, &LastHeartbeat)| {
+                let is_suspect = |(node, heartbeat): &(&NodeId, &LastHeartbeat)| {
                     let is_up = view
                         .map
                         .nodes
                         .get(*node)
                         .is_some_and(|node| node.state == NodeState::Up);
-                    is_up && heartbeats.received_at.elapsed() > self.suspect_after
+                    is_up && heartbeat.received_at.elapsed() > self.suspect_after
                 };
                 ClusterResponse::Status(ClusterStatus {
                     cluster,
                     map: Arc::clone(&view.map),
                     leases: view.overview.leases.clone(),
-                    fences_pending: view.overview.fences_pending.clone(),
+                    fences_pending: view.overview.groups_with_pending_fences.clone(),
                     silent_ms: silent_ms.collect(),
-                    suspected: heartbeats()
+                    suspected_nodes: member_heartbeats()
                         .filter(is_suspect)
                         .map(|(node, _)| *node)
                         .collect(),
-                    repair: heartbeats()
-                        .map(|(node, heartbeats)| (*node, heartbeats.repair))
+                    repair: member_heartbeats()
+                        .map(|(node, heartbeat)| (*node, heartbeat.repair))
                         .collect(),
-                    collect: heartbeats()
-                        .map(|(node, heartbeats)| (*node, heartbeats.gc))
+                    gc: member_heartbeats()
+                        .map(|(node, heartbeat)| (*node, heartbeat.gc))
                         .collect(),
-                    scrub: heartbeats()
-                        .map(|(node, heartbeats)| (*node, heartbeats.scrub))
+                    scrub: member_heartbeats()
+                        .map(|(node, heartbeat)| (*node, heartbeat.scrub))
                         .collect(),
                     holders_silent_ms: self.lease_idle_ms(),
-                    targets: heartbeats()
-                        .map(|(node, heartbeats)| (*node, heartbeats.targets.clone()))
+                    disks: member_heartbeats()
+                        .map(|(node, heartbeat)| (*node, heartbeat.disks.clone()))
                         .collect(),
-                    disks_out: heartbeats()
-                        .map(|(node, heartbeats)| (*node, heartbeats.offline_disks.clone()))
+                    offline_disks: member_heartbeats()
+                        .map(|(node, heartbeat)| (*node, heartbeat.offline_disks.clone()))
                         .collect(),
-                    figures: heartbeats()
-                        .map(|(node, heartbeats)| (*node, heartbeats.metrics.clone()))
+                    disk_metrics: member_heartbeats()
+                        .map(|(node, heartbeat)| (*node, heartbeat.metrics.clone()))
                         .collect(),
                 })
             }
@@ -284,17 +285,17 @@ impl Cluster {
         if let Some(view) = previous.as_ref().filter(|view| view.applied == applied) {
             return Ok(Arc::clone(view));
         }
-        let overview: ClusterOverview = query_cluster(table)?;
-        let changed = match &previous {
+        let overview: ClusterOverview = cluster_overview(table)?;
+        let changed_parts = match &previous {
             Some(previous) => ChangedParts::between(&previous.overview, &overview, table)?,
             None => ChangedParts::ALL,
         };
-        let map = match previous.as_ref().filter(|_| !changed.map) {
+        let map = match previous.as_ref().filter(|_| !changed_parts.map) {
             Some(previous) => Arc::clone(&previous.map),
             None => cluster_map(table)?,
         };
         let config = match &previous {
-            Some(previous) if !changed.config => Arc::clone(&previous.config),
+            Some(previous) if !changed_parts.config => Arc::clone(&previous.config),
             Some(previous) => cluster_config_after(table, &previous.config)?,
             None => cluster_config(table)?,
         };
@@ -328,13 +329,13 @@ impl Cluster {
     }
 
     /// Subscribes to locally applied changes of the map, config and fences.
-    pub(super) fn versions(&self) -> watch::Receiver<Versions> {
+    pub(super) fn subscribe_versions(&self) -> watch::Receiver<WatchedVersions> {
         self.versions.subscribe()
     }
 
     /// Follows the applied index, and notifies watchers.
     pub(super) async fn watch_applied(self: Arc<Self>) {
-        let mut applied = self.machine.applied();
+        let mut applied = self.machine.subscribe_applied();
         loop {
             let this = Arc::clone(&self);
             let view = match tokio::task::spawn_blocking(move || this.local_view()).await {
@@ -344,15 +345,15 @@ impl Cluster {
             if let Ok(Ok(view)) = view {
                 let min_fence_done = view
                     .overview
-                    .fences_done
+                    .committed_fences
                     .iter()
                     .map(|(_, number)| *number)
                     .min();
-                let versions = Versions {
+                let versions = WatchedVersions {
                     epoch: view.map.epoch,
                     config: view.config.version,
-                    fences_done: min_fence_done.unwrap_or(0),
-                    scrub: view.overview.scrub,
+                    last_completed_fence: min_fence_done.unwrap_or(0),
+                    last_scrub_request: view.overview.last_scrub_request,
                 };
                 self.versions
                     .send_if_modified(|current| std::mem::replace(current, versions) != versions);

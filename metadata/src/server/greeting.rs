@@ -17,18 +17,18 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Greeting {
     /// Whether the replica belongs to a bootstrapped cluster.
     pub(crate) is_bootstrapped: bool,
-    pub(crate) index_groups: u16,
+    pub(crate) index_group_count: u16,
     /// Ids and incarnations of the members of group 0, as known to the replica.
     pub(crate) members: Vec<(u64, u128)>,
 }
 
-pub(super) fn greeting(core: &Core) -> Greeting {
+pub(super) fn local_greeting(core: &Core) -> Greeting {
     let metrics = core.cluster_group().raft.metrics();
     let metrics = metrics.borrow();
     let membership = metrics.membership_config.membership();
     Greeting {
         is_bootstrapped: metrics.last_log_index.is_some(),
-        index_groups: core.index_groups().count() as u16,
+        index_group_count: core.index_groups().count() as u16,
         members: membership
             .nodes()
             .map(|(id, replica)| (*id, replica.incarnation))
@@ -58,7 +58,7 @@ pub(super) async fn greet(
 async fn greet_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
     let connection = link.connection().await?;
     let response = connection
-        .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(()))
+        .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Identify, 0, |_| Ok(()))
         .await?;
     let decode_error = || {
         LinkError::WrongPeer(

@@ -13,7 +13,7 @@ use tenfour_types::MetaGroupId;
 pub(crate) struct Groups {
     cluster_group: Arc<Group>,
     index_groups: RwLock<BTreeMap<u16, Arc<Group>>>,
-    absent: Mutex<AbsentGroups>,
+    absent_groups: Mutex<AbsentGroups>,
     /// Held while starting a group, for exclusive use of its directory.
     start_lock: tokio::sync::Mutex<()>,
 }
@@ -22,31 +22,31 @@ pub(crate) struct Groups {
 #[derive(Default)]
 struct AbsentGroups {
     /// Groups that this replica used to host.
-    departed: BTreeSet<u16>,
+    departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
     cleaned_up: BTreeSet<u16>,
     /// Groups whose leaders consider this replica a member.
-    requested: BTreeSet<u16>,
+    start_requested: BTreeSet<u16>,
 }
 
 impl Groups {
     pub(super) fn new(
         cluster_group: Group,
         index_groups: Vec<Group>,
-        departed: BTreeSet<u16>,
+        departed_groups: BTreeSet<u16>,
     ) -> Self {
         let index_groups = index_groups
             .into_iter()
             .map(|group| (group.id.0, Arc::new(group)))
             .collect();
-        let absent = AbsentGroups {
-            departed,
+        let absent_groups = AbsentGroups {
+            departed_groups,
             ..AbsentGroups::default()
         };
         Self {
             cluster_group: Arc::new(cluster_group),
             index_groups: RwLock::new(index_groups),
-            absent: Mutex::new(absent),
+            absent_groups: Mutex::new(absent_groups),
             start_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -74,62 +74,68 @@ impl Groups {
         group_id: u16,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let guard = self.start_lock.lock().await;
-        let is_free = {
-            let absent = self.absent.lock();
-            !absent.departed.contains(&group_id) || absent.cleaned_up.contains(&group_id)
+        let can_start = {
+            let absent_groups = self.absent_groups.lock();
+            !absent_groups.departed_groups.contains(&group_id)
+                || absent_groups.cleaned_up.contains(&group_id)
         };
-        (is_free && self.get(group_id).is_none()).then_some(guard)
+        (can_start && self.get(group_id).is_none()).then_some(guard)
     }
 
     /// Registers a started group.
     pub(super) fn add(&self, group: Group) {
-        let (group_id, mut absent) = (group.id.0, self.absent.lock());
-        absent.departed.remove(&group_id);
-        absent.cleaned_up.remove(&group_id);
-        absent.requested.remove(&group_id);
+        let (group_id, mut absent_groups) = (group.id.0, self.absent_groups.lock());
+        absent_groups.departed_groups.remove(&group_id);
+        absent_groups.cleaned_up.remove(&group_id);
+        absent_groups.start_requested.remove(&group_id);
         self.index_groups.write().insert(group_id, Arc::new(group));
     }
 
     /// Unregisters a departing group, so that lookups no longer find it.
     pub(super) fn remove(&self, group_id: u16) {
-        let mut absent = self.absent.lock();
-        absent.departed.insert(group_id);
-        absent.requested.remove(&group_id);
+        let mut absent_groups = self.absent_groups.lock();
+        absent_groups.departed_groups.insert(group_id);
+        absent_groups.start_requested.remove(&group_id);
         self.index_groups.write().remove(&group_id);
     }
 
     /// Records that a departed group's data has been removed.
     pub(super) fn mark_cleaned_up(&self, group_id: u16) {
-        self.absent.lock().cleaned_up.insert(group_id);
+        self.absent_groups.lock().cleaned_up.insert(group_id);
     }
 
     /// Returns the departed groups that still have data here.
     pub(super) fn pending_cleanup(&self) -> Vec<MetaGroupId> {
-        let absent = self.absent.lock();
-        absent
-            .departed
-            .difference(&absent.cleaned_up)
+        let absent_groups = self.absent_groups.lock();
+        absent_groups
+            .departed_groups
+            .difference(&absent_groups.cleaned_up)
             .map(|group| MetaGroupId(*group))
             .collect()
     }
 
     /// Whether this replica used to host the group.
     pub(super) fn has_departed(&self, group_id: u16) -> bool {
-        self.absent.lock().departed.contains(&group_id)
+        self.absent_groups
+            .lock()
+            .departed_groups
+            .contains(&group_id)
     }
 
     /// Records that a leader sent a message for a group that is not running here.
     pub(super) fn request_start(&self, group_id: u16) {
-        self.absent.lock().requested.insert(group_id);
+        self.absent_groups.lock().start_requested.insert(group_id);
     }
 
     /// Returns the requested groups that can be started now.
-    pub(super) fn startable(&self) -> Vec<MetaGroupId> {
-        let absent = self.absent.lock();
-        let can_start =
-            |group: &&u16| !absent.departed.contains(*group) || absent.cleaned_up.contains(*group);
-        absent
-            .requested
+    pub(super) fn startable_groups(&self) -> Vec<MetaGroupId> {
+        let absent_groups = self.absent_groups.lock();
+        let can_start = |group: &&u16| {
+            !absent_groups.departed_groups.contains(*group)
+                || absent_groups.cleaned_up.contains(*group)
+        };
+        absent_groups
+            .start_requested
             .iter()
             .filter(can_start)
             .map(|group| MetaGroupId(*group))

@@ -60,13 +60,13 @@ impl History {
 
     /// Returns the deltas from `epoch` to the newest, or `None` if the history has no step from
     /// that epoch.
-    pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDelta>>> {
-        self.map.deltas_since(known.0)
+    pub(super) fn map_since(&self, epoch: Epoch) -> Option<Vec<Arc<MapDelta>>> {
+        self.map.deltas_since(epoch.0)
     }
 
     /// Like `map_since`, for the config.
-    pub(super) fn config_since(&self, known: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
-        self.config.deltas_since(known.0)
+    pub(super) fn config_since(&self, version: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
+        self.config.deltas_since(version.0)
     }
 }
 
@@ -84,22 +84,22 @@ impl<T: Serialize> Steps<T> {
             bytes,
             delta: Arc::new(change),
         });
-        let sum = |steps: &VecDeque<Step<T>>| {
+        let total_bytes = |steps: &VecDeque<Step<T>>| {
             steps
                 .iter()
                 .fold(0, |sum: usize, step| sum.saturating_add(step.bytes))
         };
-        while steps.len() > STEPS_MAX || sum(steps) > full_bytes / 2 {
+        while steps.len() > STEPS_MAX || total_bytes(steps) > full_bytes / 2 {
             steps.pop_front();
         }
     }
 
-    fn deltas_since(&self, known: u64) -> Option<Vec<Arc<T>>> {
-        let first: usize = self.0.iter().position(|step| step.from == known)?;
+    fn deltas_since(&self, version: u64) -> Option<Vec<Arc<T>>> {
+        let first_index: usize = self.0.iter().position(|step| step.from == version)?;
         Some(
             self.0
                 .iter()
-                .skip(first)
+                .skip(first_index)
                 .map(|step| Arc::clone(&step.delta))
                 .collect(),
         )
@@ -144,12 +144,12 @@ mod tests {
             history.add_map(&map(epoch - 1), &map(epoch));
             history.add_map(&map(epoch), &map(epoch));
         }
-        for known in [40, 45, 49] {
+        for epoch in [40, 45, 49] {
             let steps = history
-                .map_since(Epoch(known))
+                .map_since(Epoch(epoch))
                 .expect("a recent epoch must be in the history");
             let steps = steps.iter().map(AsRef::as_ref);
-            assert_eq!(MapDelta::apply_all(steps, &map(known)), Ok(map(50)));
+            assert_eq!(MapDelta::apply_all(steps, &map(epoch)), Ok(map(50)));
         }
         assert_eq!(
             history.map_since(Epoch(50)),
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn new_bucket_delta_excludes_other_buckets() {
-        let config = |buckets: u64| {
+        let config = |bucket_count: u64| {
             let bucket = |number: u64| {
                 let name = BucketName::new(&format!("bucket-{number:04}")).unwrap();
                 let (owner, state) = ("alice".to_owned(), BucketState::Open);
@@ -184,16 +184,16 @@ mod tests {
                     },
                 )
             };
-            let buckets_by_name = (0..buckets).map(bucket).collect();
+            let buckets_by_name = (0..bucket_count).map(bucket).collect();
             Config {
-                version: ConfigVersion(buckets),
+                version: ConfigVersion(bucket_count),
                 buckets: buckets_by_name,
                 ..Config::default()
             }
         };
         let mut history = History::default();
-        for buckets in 500..510 {
-            history.add_config(&config(buckets), &config(buckets + 1));
+        for bucket_count in 500..510 {
+            history.add_config(&config(bucket_count), &config(bucket_count + 1));
         }
         let steps = history
             .config_since(ConfigVersion(505))
@@ -205,7 +205,9 @@ mod tests {
         );
         let mut bytes = postcard::to_stdvec(&config(505)).unwrap();
         for step in steps {
-            bytes = step.apply(&bytes).expect("the delta must apply to the previous version");
+            bytes = step
+                .apply(&bytes)
+                .expect("the delta must apply to the previous version");
         }
         assert_eq!(postcard::from_bytes::<Config>(&bytes), Ok(config(510)));
     }

@@ -25,7 +25,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// The levels that other processes support, as known to this replica.
 #[derive(Default)]
-pub(super) struct Levels {
+pub(super) struct FeatureLevels {
     /// The cluster's level, as applied on this replica.
     cluster_level: AtomicU16,
     node_levels: Mutex<BTreeMap<NodeId, Level>>,
@@ -35,24 +35,24 @@ pub(super) struct Levels {
     blockers: Mutex<Option<Vec<String>>>,
 }
 
-impl Levels {
+impl FeatureLevels {
     pub(super) fn status(&self, level: Level) -> LevelStatus {
-        let newest = Level::process_max();
+        let max_supported = Level::process_max();
         let not_checked_yet = || {
             vec![
                 "the metadata leader has not finished checking versions: try again shortly"
                     .to_owned(),
             ]
         };
-        let blockers = if level >= newest {
+        let blockers = if level >= max_supported {
             Vec::new()
         } else {
             self.blockers.lock().clone().unwrap_or_else(not_checked_yet)
         };
         LevelStatus {
             level,
-            newest,
-            behind: blockers,
+            max_supported,
+            lagging_processes: blockers,
         }
     }
 
@@ -61,12 +61,12 @@ impl Levels {
     }
 
     /// Returns the error message for a process that does not support the cluster's level.
-    pub(super) fn refusal(&self, max_level: Level) -> Option<String> {
-        let cluster = Level(self.cluster_level.load(Ordering::Relaxed));
-        (max_level < cluster).then(|| {
+    pub(super) fn rejection_reason(&self, max_level: Level) -> Option<String> {
+        let cluster_level = Level(self.cluster_level.load(Ordering::Relaxed));
+        (max_level < cluster_level).then(|| {
             format!(
                 "this process supports only level {max_level}, but the cluster is at level \
-                 {cluster}: run a newer version of tenfour"
+                 {cluster_level}: run a newer version of tenfour"
             )
         })
     }
@@ -81,14 +81,14 @@ pub(super) struct OldClientGuard(Option<Arc<Core>>);
 
 impl OldClientGuard {
     pub(super) fn new(core: &Arc<Core>, max_level: Level) -> Self {
-        let older = (max_level < Level::process_max()).then(|| Arc::clone(core));
-        if let Some(core) = &older {
+        let guarded_core = (max_level < Level::process_max()).then(|| Arc::clone(core));
+        if let Some(core) = &guarded_core {
             core.cluster
-                .levels
+                .feature_levels
                 .older_clients
                 .fetch_add(1, Ordering::Relaxed);
         }
-        Self(older)
+        Self(guarded_core)
     }
 }
 
@@ -96,7 +96,7 @@ impl Drop for OldClientGuard {
     fn drop(&mut self) {
         if let Some(core) = &self.0 {
             core.cluster
-                .levels
+                .feature_levels
                 .older_clients
                 .fetch_sub(1, Ordering::Relaxed);
         }
@@ -112,11 +112,13 @@ pub(super) async fn run(core: Arc<Core>) {
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
-        core.cluster.levels.set_cluster_level(view.overview.level);
+        core.cluster
+            .feature_levels
+            .set_cluster_level(view.overview.level);
         if !core.is_leader(0) {
             quiet_since = Instant::now();
-            core.cluster.levels.node_levels.lock().clear();
-            *core.cluster.levels.blockers.lock() = None;
+            core.cluster.feature_levels.node_levels.lock().clear();
+            *core.cluster.feature_levels.blockers.lock() = None;
             continue;
         }
         if view.overview.cluster.is_none() || view.overview.level >= Level::process_max() {
@@ -130,18 +132,22 @@ pub(super) async fn run(core: Arc<Core>) {
             .membership_config
             .membership()
             .clone();
-        let replicas = replica_levels(&core, membership.nodes()).await;
-        let older_clients = core.cluster.levels.older_clients.load(Ordering::Relaxed);
+        let levels_by_replica = replica_levels(&core, membership.nodes()).await;
+        let older_clients = core
+            .cluster
+            .feature_levels
+            .older_clients
+            .load(Ordering::Relaxed);
         let blockers = upgrade_blockers(
             &view.map,
-            &core.cluster.levels.node_levels.lock(),
-            &replicas,
+            &core.cluster.feature_levels.node_levels.lock(),
+            &levels_by_replica,
             older_clients,
         );
         if !blockers.is_empty() {
             quiet_since = Instant::now();
         }
-        *core.cluster.levels.blockers.lock() = Some(blockers);
+        *core.cluster.feature_levels.blockers.lock() = Some(blockers);
         if quiet_since.elapsed() >= QUIET_PERIOD.scaled() {
             raise_level(&core).await;
         }
@@ -169,7 +175,7 @@ async fn replica_levels(
     core: &Core,
     members: impl Iterator<Item = (&u64, &Replica)>,
 ) -> BTreeMap<u64, Option<Level>> {
-    let mut replicas = BTreeMap::from([(core.id, Some(Level::process_max()))]);
+    let mut levels_by_replica = BTreeMap::from([(core.id, Some(Level::process_max()))]);
     for (id, replica) in members.filter(|(id, _)| **id != core.id) {
         let max_level = match core.links.link(*id, replica) {
             Ok(link) => link
@@ -179,9 +185,9 @@ async fn replica_levels(
                 .map(|connection| connection.max_feature_level),
             Err(_) => None,
         };
-        replicas.insert(*id, max_level);
+        levels_by_replica.insert(*id, max_level);
     }
-    replicas
+    levels_by_replica
 }
 
 /// Returns the lowest level among a new cluster's replicas, or `None` if one of them does not
@@ -195,29 +201,32 @@ pub(super) async fn lowest_level(core: &Core, members: &BTreeMap<u64, Replica>) 
 /// Describes the processes that keep the cluster from the newest level.
 fn upgrade_blockers(
     map: &ClusterMap,
-    nodes: &BTreeMap<NodeId, Level>,
-    replicas: &BTreeMap<u64, Option<Level>>,
+    levels_by_node: &BTreeMap<NodeId, Level>,
+    levels_by_replica: &BTreeMap<u64, Option<Level>>,
     older_clients: usize,
 ) -> Vec<String> {
-    let newest = Level::process_max();
+    let max_supported = Level::process_max();
     let describe = |name: String, max_level: Option<Level>| match max_level {
-        Some(level) if level >= newest => None,
+        Some(level) if level >= max_supported => None,
         Some(level) => Some(format!("{name} supports only level {level}")),
         None => Some(format!("{name} has not reported its level")),
     };
-    let replicas = replicas
+    let replica_blockers = levels_by_replica
         .iter()
         .filter_map(|(id, max_level)| describe(format!("metadata replica {id}"), *max_level));
     let members = map
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let nodes =
-        members.filter_map(|(id, _)| describe(format!("node {}", id.0), nodes.get(id).copied()));
-    let clients = (older_clients > 0).then(|| {
+    let node_blockers = members
+        .filter_map(|(id, _)| describe(format!("node {}", id.0), levels_by_node.get(id).copied()));
+    let client_blocker = (older_clients > 0).then(|| {
         format!("{older_clients} connections from gateways or commands running an older version")
     });
-    replicas.chain(nodes).chain(clients).collect()
+    replica_blockers
+        .chain(node_blockers)
+        .chain(client_blocker)
+        .collect()
 }
 
 #[cfg(test)]
@@ -226,7 +235,7 @@ mod tests {
     use tenfour_placement::Node;
 
     #[test]
-    fn raise_waits_for_all_but_out_nodes() {
+    fn upgrade_is_blocked_by_old_processes_except_out_nodes() {
         let node = |state| Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
@@ -238,14 +247,22 @@ mod tests {
             nodes,
             ..ClusterMap::default()
         };
-        let (old, new) = (Level::FIRST, Level::NEWEST);
-        let replicas = BTreeMap::from([(1, Some(new)), (2, Some(old)), (4, None)]);
-        let reported = BTreeMap::from([(NodeId(1), old)]);
-        let blockers = upgrade_blockers(&map, &reported, &replicas, 2);
+        let (old_level, new_level) = (Level::FIRST, Level::NEWEST);
+        let replicas = BTreeMap::from([(1, Some(new_level)), (2, Some(old_level)), (4, None)]);
+        let node_levels = BTreeMap::from([(NodeId(1), old_level)]);
+        let blockers = upgrade_blockers(&map, &node_levels, &replicas, 2);
         assert_eq!(blockers.len(), 5, "{blockers:?}");
         assert_eq!(blockers[0], "metadata replica 2 supports only level 1");
         assert_eq!(blockers[3], "node 2 has not reported its level");
-        let reported = BTreeMap::from([(NodeId(1), new), (NodeId(2), new)]);
-        assert!(upgrade_blockers(&map, &reported, &BTreeMap::from([(1, Some(new))]), 0).is_empty());
+        let node_levels = BTreeMap::from([(NodeId(1), new_level), (NodeId(2), new_level)]);
+        assert!(
+            upgrade_blockers(
+                &map,
+                &node_levels,
+                &BTreeMap::from([(1, Some(new_level))]),
+                0
+            )
+            .is_empty()
+        );
     }
 }

@@ -30,7 +30,7 @@ use crate::raft::{Group, PeerLinks, RaftTiming, Tables};
 use crate::raft_types::Replica;
 use crate::server::cluster::{Cluster, ClusterView};
 use crate::server::groups::Groups;
-use crate::server::leader::detector::SilenceLimits;
+use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::service::export::Exports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::store::{Database, Writer};
@@ -79,7 +79,7 @@ pub struct MetadataServerConfig {
     /// Data directory.
     pub dir: PathBuf,
     /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
-    pub index_groups: u16,
+    pub index_group_count: u16,
     /// Allows this replica to bootstrap a new cluster of all `peers`, if neither the peers nor the
     /// data directory know of an existing cluster.
     pub bootstrap: bool,
@@ -136,7 +136,7 @@ impl MetadataServerConfig {
                 .collect(),
             discovered_peers: Vec::new(),
             dir,
-            index_groups: 2,
+            index_group_count: 2,
             bootstrap: false,
             bootstrap_markers: Vec::new(),
             replace_lost: false,
@@ -154,7 +154,7 @@ impl MetadataServerConfig {
 
     /// Returns the configured and discovered addresses of the other replicas.
     fn other_peers(&self) -> Vec<HostPort> {
-        let configured = self
+        let configured_peers = self
             .peers
             .iter()
             .filter(|(id, _)| **id != self.id)
@@ -165,7 +165,7 @@ impl MetadataServerConfig {
                 .values()
                 .any(|configured_address| configured_address == *address)
         });
-        configured.chain(discovered_peers).cloned().collect()
+        configured_peers.chain(discovered_peers).cloned().collect()
     }
 }
 
@@ -176,13 +176,13 @@ pub(crate) struct Core {
     peers: BTreeMap<u64, HostPort>,
     /// Configured and discovered addresses of the other replicas.
     other_peers: Vec<HostPort>,
-    silence_limits: SilenceLimits,
+    heartbeat_timeouts: HeartbeatTimeouts,
     identity: Introduction,
     hello: Hello,
     links: Arc<PeerLinks>,
     groups: Groups,
     /// The metadata groups known at startup, except group 0.
-    known_groups: Vec<MetaGroupId>,
+    startup_groups: Vec<MetaGroupId>,
     cluster: Arc<Cluster>,
     /// One lock per group, held during a membership change.
     membership_locks: Vec<Mutex<()>>,
@@ -190,7 +190,7 @@ pub(crate) struct Core {
     exports: Exports,
     split_log_pin: splits::SplitLogPin,
     join_handler: Option<JoinHandler>,
-    fatal: watch::Sender<Option<String>>,
+    fatal_error: watch::Sender<Option<String>>,
 }
 
 /// Failure to initialize a group's membership.
@@ -215,7 +215,7 @@ impl Core {
     /// Returns the metadata groups known at startup, except group 0 and including those hosted
     /// elsewhere.
     fn index_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
-        self.known_groups.iter().copied()
+        self.startup_groups.iter().copied()
     }
 
     /// Looks up a member of group 0 in the local membership.
@@ -224,8 +224,8 @@ impl Core {
     }
 
     /// Returns the addresses of all members of group 0, from the local membership.
-    fn replicas(&self) -> Vec<HostPort> {
-        addresses_of(&self.cluster_group().raft.metrics().borrow())
+    fn replica_addresses(&self) -> Vec<HostPort> {
+        member_addresses(&self.cluster_group().raft.metrics().borrow())
     }
 
     /// Returns the id and address of a group's last known leader.
@@ -273,15 +273,15 @@ impl Core {
     }
 
     fn fail(&self, reason: String) {
-        self.fatal.send_if_modified(|fatal| {
-            let is_first_failure = fatal.is_none();
-            fatal.get_or_insert(reason);
+        self.fatal_error.send_if_modified(|fatal_error| {
+            let is_first_failure = fatal_error.is_none();
+            fatal_error.get_or_insert(reason);
             is_first_failure
         });
     }
 }
 
-fn addresses_of(metrics: &RaftMetrics<u64, Replica>) -> Vec<HostPort> {
+fn member_addresses(metrics: &RaftMetrics<u64, Replica>) -> Vec<HostPort> {
     let members = metrics.membership_config.membership().nodes();
     members
         .filter_map(|(_, replica)| replica.address.parse().ok())
@@ -324,9 +324,9 @@ impl MetadataServer {
 
     /// Resolves with the reason when a Raft core, store or task has failed. The process must then
     /// exit, and may be restarted.
-    pub async fn fatal(&self) -> String {
-        let mut fatal = self.core.fatal.subscribe();
-        match fatal.wait_for(Option::is_some).await {
+    pub async fn wait_for_fatal_error(&self) -> String {
+        let mut fatal_error = self.core.fatal_error.subscribe();
+        match fatal_error.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "the replica has stopped".to_owned(),
         }
@@ -334,14 +334,15 @@ impl MetadataServer {
 
     /// Waits until the list of replica addresses is non-empty and differs from
     /// `previous_addresses`, and returns it.
-    pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
+    pub async fn wait_for_replica_change(&self, previous_addresses: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
-        let has_changed = |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != known;
-        let changed = metrics
-            .wait_for(|current| has_changed(&addresses_of(current)))
+        let has_changed =
+            |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != previous_addresses;
+        let result = metrics
+            .wait_for(|current| has_changed(&member_addresses(current)))
             .await
-            .map(|current| addresses_of(&current));
-        match changed {
+            .map(|current| member_addresses(&current));
+        match result {
             Ok(replicas) => replicas,
             // The replica has stopped.
             Err(_) => std::future::pending().await,
@@ -378,12 +379,12 @@ impl MetadataServer {
         let tables: Vec<_> = core
             .groups
             .iter()
-            .map(|group| group.machine.tables())
+            .map(|group| group.state_machine.tables())
             .collect();
         drop(core);
         // Blocking tasks that have started run to completion, and the last reference to a store
         // closes it. Wait for that, since the caller may reopen the directory immediately.
-        let released = async {
+        let close_stores = async {
             while tables.iter().any(Tables::is_in_use) {
                 tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
             }
@@ -393,7 +394,7 @@ impl MetadataServer {
             }
             let _ = tokio::task::spawn_blocking(move || drop(database)).await;
         };
-        if tokio::time::timeout(RELEASE_TIMEOUT.scaled(), released)
+        if tokio::time::timeout(RELEASE_TIMEOUT.scaled(), close_stores)
             .await
             .is_err()
         {
@@ -412,26 +413,26 @@ mod tests {
 
     /// The failed replica is left running, because the election must not depend on its process
     /// exiting.
-    async fn assert_failed_leader_is_replaced(fail: impl Fn(&Group)) {
+    async fn assert_failed_leader_is_replaced(inject_failure: impl Fn(&Group)) {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let servers =
             futures::future::join_all((1..=3).map(|id| start(id, &peers, dir.path()))).await;
-        let leader_except = async |id: u64| loop {
+        let wait_for_leader_except = async |excluded_id: u64| loop {
             match servers
                 .iter()
-                .find(|server| server.core.id != id && server.core.is_leader(1))
+                .find(|server| server.core.id != excluded_id && server.core.is_leader(1))
             {
                 Some(leader) => break leader,
                 None => sleep(POLL_INTERVAL).await,
             }
         };
         let scenario = async {
-            let leader = leader_except(0).await;
-            fail(&leader.core.group(1).unwrap());
-            let reason = leader.fatal().await;
+            let leader = wait_for_leader_except(0).await;
+            inject_failure(&leader.core.group(1).unwrap());
+            let reason = leader.wait_for_fatal_error().await;
             assert!(reason.contains("Raft group 1: a task panicked"), "{reason}");
-            leader_except(leader.core.id).await;
+            wait_for_leader_except(leader.core.id).await;
         };
         timeout(TIMEOUT, scenario).await.unwrap();
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;

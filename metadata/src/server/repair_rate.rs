@@ -23,17 +23,17 @@ pub(super) struct RepairRate {
 impl RepairRate {
     /// Records a sample. `bytes_by_node` has the bytes that each node has repaired since it
     /// started.
-    pub(super) fn sample(
+    pub(super) fn record_sample(
         &mut self,
         now: Instant,
-        rebuilt: impl IntoIterator<Item = (NodeId, u64)>,
+        bytes_by_node: impl IntoIterator<Item = (NodeId, u64)>,
     ) {
         if self.samples.back().is_some_and(|(sampled_at, _)| {
             now.saturating_duration_since(*sampled_at) < SAMPLE_INTERVAL
         }) {
             return;
         }
-        for (node, bytes) in rebuilt {
+        for (node, bytes) in bytes_by_node {
             let previous_bytes = self.last_reported.insert(node, bytes).unwrap_or(bytes);
             self.total_bytes += bytes.checked_sub(previous_bytes).unwrap_or(bytes);
         }
@@ -50,14 +50,14 @@ impl RepairRate {
     /// Returns bytes per second, or `None` if the rate is unknown or zero.
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
         // Exclude the idle time before repair started.
-        let (last, initial_total) = (self.samples.back()?, self.samples.front()?.1);
+        let (last_sample, initial_total) = (self.samples.back()?, self.samples.front()?.1);
         let start_sample = self
             .samples
             .iter()
             .rev()
             .find(|(_, total)| *total == initial_total)?;
-        let elapsed = last.0.saturating_duration_since(start_sample.0);
-        let bytes = last.1 - start_sample.1;
+        let elapsed = last_sample.0.saturating_duration_since(start_sample.0);
+        let bytes = last_sample.1 - start_sample.1;
         (elapsed >= WINDOW_MIN)
             .then(|| bytes.saturating_mul(1000) / elapsed.as_millis().max(1) as u64)
             .filter(|rate| *rate > 0)
@@ -67,32 +67,32 @@ impl RepairRate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    fn rebuilt(bytes: &[u64]) -> impl Iterator<Item = (NodeId, u64)> {
+    fn bytes_by_node(bytes: &[u64]) -> impl Iterator<Item = (NodeId, u64)> {
         (1..).map(NodeId).zip(bytes.iter().copied())
     }
 
     #[test]
     fn rate_needs_minimum_window_and_counts_only_observed_bytes() {
         let (mut rate, started) = (RepairRate::default(), Instant::now());
-        let at = |seconds| started + Duration::from_secs(seconds);
-        rate.sample(at(0), rebuilt(&[5_000_000]));
-        rate.sample(at(10), rebuilt(&[5_000_000, 7_000_000]));
+        let instant_at = |seconds| started + Duration::from_secs(seconds);
+        rate.record_sample(instant_at(0), bytes_by_node(&[5_000_000]));
+        rate.record_sample(instant_at(10), bytes_by_node(&[5_000_000, 7_000_000]));
         assert_eq!(rate.bytes_per_second(), None, "nothing moved yet");
-        rate.sample(at(12), rebuilt(&[5_002_000, 7_000_000]));
+        rate.record_sample(instant_at(12), bytes_by_node(&[5_002_000, 7_000_000]));
         assert_eq!(rate.bytes_per_second(), None, "the window is too short");
-        rate.sample(at(14), rebuilt(&[5_002_000, 7_002_000]));
+        rate.record_sample(instant_at(14), bytes_by_node(&[5_002_000, 7_002_000]));
         assert_eq!(
             rate.bytes_per_second(),
             Some(1000),
             "initial idle time is excluded"
         );
-        rate.sample(at(15), rebuilt(&[1000, 7_002_000]));
+        rate.record_sample(instant_at(15), bytes_by_node(&[1000, 7_002_000]));
         assert_eq!(
             rate.bytes_per_second(),
             Some(1000),
             "a restarted node counts from zero"
         );
-        rate.sample(at(90), rebuilt(&[1000, 7_002_000]));
+        rate.record_sample(instant_at(90), bytes_by_node(&[1000, 7_002_000]));
         assert_eq!(rate.bytes_per_second(), None, "long ago");
     }
 }

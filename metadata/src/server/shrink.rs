@@ -18,15 +18,15 @@ pub(super) async fn run(core: Arc<Core>, database: Arc<Database>) {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
         let groups: Vec<MetaGroupId> = core.groups.iter().map(|group| group.id).collect();
         for group in groups {
-            shrink(&core, &database, group).await;
+            compact_group(&core, &database, group).await;
         }
     }
 }
 
 /// Compacts a group's tables in steps, for as long as that is worthwhile. The group is not held
 /// between steps, since it may have to leave this replica.
-async fn shrink(core: &Core, database: &Database, id: MetaGroupId) {
-    while let Some(tables) = core.group(id.0).map(|group| group.machine.tables()) {
+async fn compact_group(core: &Core, database: &Database, id: MetaGroupId) {
+    while let Some(tables) = core.group(id.0).map(|group| group.state_machine.tables()) {
         let free_bytes = database
             .free_disk_bytes()
             .unwrap_or_default()

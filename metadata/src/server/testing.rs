@@ -13,7 +13,7 @@ use tenfour_types::ClusterId;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// Returns a port not returned before, on a loopback address specific to this process, so that
 /// other processes do not take it.
@@ -22,7 +22,7 @@ pub(crate) fn free_address() -> SocketAddr {
     let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
     loop {
         let address = TcpListener::bind((host, 0)).unwrap().local_addr().unwrap();
-        if PORTS.lock().insert(address.port()) {
+        if USED_PORTS.lock().insert(address.port()) {
             return address;
         }
     }

@@ -8,12 +8,11 @@
 
 use super::rows::{
     self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead,
-    PartHead, ReleasedRow, ReplacedRow, UploadRow, VersionRow,
+    PartHead, ReleaseQueueRow, ReplacedRow, UploadRow, VersionRow,
 };
 use super::{
-    apply_cluster, apply_index, cluster_config, cluster_map, init_index,
-    is_stripe_index_consistent, is_usage_consistent, keys, pending_fences, query_cluster,
-    query_index,
+    apply_cluster, apply_index, cluster_config, cluster_map, cluster_overview, init_index,
+    is_stripe_index_consistent, is_usage_consistent, keys, pending_fences, query_index,
 };
 use crate::table::{MemoryTable, Overlay};
 use serde::{Serialize, de::DeserializeOwned};
@@ -39,15 +38,15 @@ const NODES_MAX: usize = 24;
 
 /// Runs a sequence of commands and queries against a metadata group that has leases 1 and 2.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
-    let mut replica = Replica::new();
+    let mut replica = TestGroup::new();
     for (number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
-        replica.fence(number, Fence::LeaseGranted(lease));
+        replica.apply_fence(number, Fence::LeaseGranted(lease));
     }
     let mut decoded_steps = 0;
     while let Some((kind, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
         let remaining = match *kind {
             QUERY => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
-                let response = query_index(&replica.table, replica.index, &query);
+                let response = query_index(&replica.table, replica.log_index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
                 rest
             }),
@@ -61,13 +60,13 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
         (bytes, decoded_steps) = (rest, decoded_steps + 1);
     }
     assert!(is_stripe_index_consistent(&replica.table).is_ok_and(|consistent| consistent));
-    assert!(is_usage_consistent(&replica.table).is_ok_and(|is_true| is_true));
+    assert!(is_usage_consistent(&replica.table).is_ok_and(|consistent| consistent));
     decoded_steps > 0
 }
 
 /// Runs a sequence of commands against group 0, and applies the resulting fences to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
-    let (mut group_0, mut replica) = (MemoryTable::default(), Replica::new());
+    let (mut group_0, mut replica) = (MemoryTable::default(), TestGroup::new());
     let mut decoded_steps = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) =
         decode_next(bytes).filter(|_| decoded_steps < STEPS_MAX)
@@ -76,20 +75,20 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
         if takes_too_long(&command, &group_0) {
             continue;
         }
-        let applied = apply_cluster(&mut group_0, id, &command);
-        let Ok(applied) = applied else {
-            panic!("{command:?} corrupted the table: {applied:?}")
+        let result = apply_cluster(&mut group_0, id, &command);
+        let Ok(outcome) = result else {
+            panic!("{command:?} corrupted the table: {result:?}")
         };
         if id.is_some() {
-            let repeated = apply_cluster(&mut group_0, id, &command);
+            let retry_outcome = apply_cluster(&mut group_0, id, &command);
             assert!(
-                repeated.is_ok_and(|repeated| repeated == applied),
+                retry_outcome.is_ok_and(|repeated| repeated == outcome),
                 "{command:?} got a different reply when repeated"
             );
         }
         apply_fences(&mut group_0, &mut replica);
     }
-    assert!(query_cluster(&group_0).is_ok() && cluster_config(&group_0).is_ok());
+    assert!(cluster_overview(&group_0).is_ok() && cluster_config(&group_0).is_ok());
     decoded_steps > 0
 }
 
@@ -101,45 +100,48 @@ fn takes_too_long(command: &ClusterCommand, group_0: &MemoryTable) -> bool {
     match command {
         ClusterCommand::BuildGroups { count } => count.is_none_or(|count| count > GROUPS_MAX),
         ClusterCommand::Bootstrap { index_groups, .. } => *index_groups > INDEX_GROUPS_MAX,
-        ClusterCommand::RegisterNode { targets, .. } => {
+        ClusterCommand::RegisterNode { disks, .. } => {
             let map = cluster_map(group_0).unwrap_or_default();
-            map.nodes.len() > NODES_MAX || map.targets.len() + targets.len() > NODES_MAX
+            map.nodes.len() > NODES_MAX || map.disks.len() + disks.len() > NODES_MAX
         }
         _ => false,
     }
 }
 
 /// Applies the group's pending fences to its tables, as the driver does.
-fn apply_fences(group_0: &mut MemoryTable, replica: &mut Replica) {
+fn apply_fences(group_0: &mut MemoryTable, replica: &mut TestGroup) {
     let pending = pending_fences(group_0, GROUP, usize::MAX).unwrap_or_default();
-    let Some(last) = pending.last().map(|(number, _)| *number) else {
+    let Some(last_fence) = pending.last().map(|(number, _)| *number) else {
         return;
     };
     for (number, fence) in pending {
-        replica.fence(number, fence);
+        replica.apply_fence(number, fence);
     }
     let fence_done = ClusterCommand::FenceDone {
         group: GROUP,
-        number: last,
+        number: last_fence,
     };
-    assert!(apply_cluster(group_0, None, &fence_done).is_ok_and(|applied| applied.reply.is_ok()));
+    assert!(apply_cluster(group_0, None, &fence_done).is_ok_and(|outcome| outcome.reply.is_ok()));
 }
 
 /// Metadata group 1, in memory.
-struct Replica {
+struct TestGroup {
     table: MemoryTable,
-    index: u64,
+    log_index: u64,
 }
 
-impl Replica {
+impl TestGroup {
     fn new() -> Self {
         let mut table = MemoryTable::default();
         assert!(init_index(&mut table, GROUP).is_ok());
-        Self { table, index: 0 }
+        Self {
+            table,
+            log_index: 0,
+        }
     }
 
     /// Applies a fence from group 0, which must never be rejected.
-    fn fence(&mut self, number: u64, fence: Fence) {
+    fn apply_fence(&mut self, number: u64, fence: Fence) {
         let id = CommandId {
             lease: LeaseId(0),
             sequence: 0,
@@ -157,51 +159,55 @@ impl Replica {
 
     /// Checks that repeating a successful command returns the same reply and changes nothing.
     fn send_twice(&mut self, envelope: &Envelope<IndexCommand>) {
-        let (first, _) = self.send(envelope);
+        let (first_reply, _) = self.send(envelope);
         let is_client_command = !matches!(
             envelope.command,
             IndexCommand::Fence { .. }
                 | IndexCommand::Watermark { .. }
                 | IndexCommand::IndexStripes { .. }
                 | IndexCommand::CountUsage { .. }
-                | IndexCommand::CountLeaving { .. }
+                | IndexCommand::CountLeavingUsage { .. }
                 | IndexCommand::Trim { .. }
         );
-        if is_client_command && first.is_ok() {
-            assert_eq!(self.send(envelope), (first, 0), "{envelope:?} sent twice");
+        if is_client_command && first_reply.is_ok() {
+            assert_eq!(
+                self.send(envelope),
+                (first_reply, 0),
+                "{envelope:?} sent twice"
+            );
         }
     }
 
     /// Returns the reply and the number of rows written.
     fn send(&mut self, envelope: &Envelope<IndexCommand>) -> (IndexReply, usize) {
-        self.index += 1;
+        self.log_index += 1;
         let mut overlay = Overlay::new(&self.table);
-        let reply = apply_index(&mut overlay, self.index, envelope);
+        let reply = apply_index(&mut overlay, self.log_index, envelope);
         let Ok(reply) = reply else {
             panic!("{envelope:?} corrupted the table: {reply:?}")
         };
         let changes = overlay.into_changes();
-        let is_key = |key: &[u8]| (1..=KEY_BYTES_MAX).contains(&key.len());
+        let is_valid_key = |key: &[u8]| (1..=KEY_BYTES_MAX).contains(&key.len());
         assert!(
-            changes.iter().all(|(_, key, _)| is_key(key)),
+            changes.iter().all(|(_, key, _)| is_valid_key(key)),
             "{envelope:?} wrote a key that the stores do not accept"
         );
-        let encoded = changes.len();
+        let rows_written = changes.len();
         self.table.apply(changes);
-        (reply, encoded)
+        (reply, rows_written)
     }
 }
 
 /// Checks that table rows and keys round-trip. The first byte selects the type.
 pub fn rows(bytes: &[u8]) -> bool {
-    let kinds: [fn(&[u8]) -> bool; 18] = [
+    let checks: [fn(&[u8]) -> bool; 18] = [
         round_trips::<GroupHead>,
         round_trips::<LeaseRow>,
         round_trips::<BucketFence>,
         round_trips::<UploadRow>,
         round_trips::<CompletedRow>,
         round_trips::<ReplacedRow>,
-        round_trips::<ReleasedRow>,
+        round_trips::<ReleaseQueueRow>,
         |bytes| round_trips::<Manifest>(bytes) && rows::decode_head::<ManifestHead>(bytes).is_ok(),
         |bytes| round_trips::<Part>(bytes) && rows::decode_head::<PartHead>(bytes).is_ok(),
         round_trips::<StripeRow>,
@@ -209,7 +215,7 @@ pub fn rows(bytes: &[u8]) -> bool {
         check_move_key,
         check_upload_key,
         check_command_key,
-        version,
+        check_version_row,
         round_trips::<CompletedVersionRow>,
         round_trips::<Event>,
         check_noncurrent_key,
@@ -217,7 +223,7 @@ pub fn rows(bytes: &[u8]) -> bool {
     let Some((kind, body)) = bytes.split_first() else {
         return false;
     };
-    kinds
+    checks
         .get(usize::from(*kind))
         .is_some_and(|check| check(body))
 }
@@ -245,16 +251,16 @@ fn check_move_key(key: &[u8]) -> bool {
 
 fn check_upload_key(key: &[u8]) -> bool {
     let parsed = keys::parse_upload(key).zip(key.first_chunk::<9>());
-    parsed.is_some_and(|((name, upload), [tag, bucket @ ..])| {
+    parsed.is_some_and(|((object_key, upload), [tag, bucket @ ..])| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let encoded = keys::upload(*tag, bucket, &name, upload);
-        assert_eq!(keys::parse_upload(&encoded), Some((name, upload)));
+        let encoded = keys::upload(*tag, bucket, &object_key, upload);
+        assert_eq!(keys::parse_upload(&encoded), Some((object_key, upload)));
         true
     })
 }
 
 /// Checks a version row. A row stored with fewer attributes may grow when re-encoded.
-fn version(bytes: &[u8]) -> bool {
+fn check_version_row(bytes: &[u8]) -> bool {
     let Ok(row) = VersionRow::decode(bytes) else {
         return false;
     };
@@ -270,10 +276,10 @@ fn version(bytes: &[u8]) -> bool {
 
 fn check_noncurrent_key(key: &[u8]) -> bool {
     let parsed = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
-    parsed.is_some_and(|(name, bucket)| {
+    parsed.is_some_and(|(object_key, bucket)| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let encoded = keys::noncurrent(bucket, &name, tenfour_types::VersionId::default());
-        assert_eq!(keys::parse_noncurrent(&encoded), Some(name));
+        let encoded = keys::noncurrent(bucket, &object_key, tenfour_types::VersionId::default());
+        assert_eq!(keys::parse_noncurrent(&encoded), Some(object_key));
         true
     })
 }
@@ -289,8 +295,8 @@ fn check_command_key(key: &[u8]) -> bool {
 mod tests {
     use super::super::keys::upload_tag;
     use super::super::tests::{
-        BUCKET, MIB, complete_command, create_command, delete_command, envelope, etag, id, key,
-        manifest, part_command, put_command, put_envelope, stripe,
+        BUCKET, MIB, complete_command, create_upload_command, delete_command, envelope, etag, id,
+        key, manifest, part_command, put_command, put_envelope, stripe,
     };
     use super::*;
     use crate::fuzz::replay::replay;
@@ -300,28 +306,29 @@ mod tests {
         BucketChange, BucketSettings, IdentityChange, ObjectLock, Quota,
     };
     use tenfour_metadata_client::api::index::{
-        AttributeChange, Conditions, EventKind, EventNotification, NewVersion, VersionsRequest,
+        AttributeChange, DeleteConditions, EventKind, EventNotification, NewVersion,
+        VersionsRequest,
     };
     use tenfour_metadata_client::api::index::{
         DisplacedShard, ListRequest, Precondition, QuotaShare, SlotMove, StripeSelector, Watermark,
     };
     use tenfour_placement::NodeState;
     use tenfour_types::{
-        Attributes, Body, BucketId, BucketName, ClusterId, ETag, Epoch, GroupId, Headers, Level,
-        NodeId, Retention, RetentionMode, ShardIndex, StripeId, TargetId, UploadId, VersionId,
-        VersionRef, Versioning,
+        Attributes, Body, BucketId, BucketName, ClusterId, DiskId, ETag, Epoch, Headers, Level,
+        NodeId, PlacementGroupId, Retention, RetentionMode, ShardIndex, StripeId, UploadId,
+        VersionId, VersionRef, Versioning,
     };
 
     /// A new version in a versioned bucket, with an event notification.
     fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
         let [user, address, request, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
-        let notice = Some(EventNotification {
+        let notification = Some(EventNotification {
             kind,
             user,
             address,
-            request,
-            at_ms: 9,
+            request_id: request,
+            timestamp_ms: 9,
             bucket,
             owner,
             rule,
@@ -331,14 +338,14 @@ mod tests {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes,
-            notification: notice,
+            notification,
             is_retained_by_default: true,
         }
     }
 
     /// A seed with the commands that change versions and all queries that read them.
     fn versions_seed() -> Vec<u8> {
-        let locked = Attributes {
+        let locked_attributes = Attributes {
             tags: vec![("a".into(), "b".into())],
             retention: Some(Retention {
                 mode: RetentionMode::Governance,
@@ -347,22 +354,23 @@ mod tests {
             ..Attributes::default()
         };
         let put_version = |sequence, attributes: Attributes, versioning| {
-            let put = put_command(id(1, sequence), "k", 5, etag(sequence), Precondition::None);
+            let put_object =
+                put_command(id(1, sequence), "k", 5, etag(sequence), Precondition::None);
             let IndexCommand::PutObject {
                 bucket,
                 key,
                 precondition,
                 manifest,
                 stripes,
-            } = put
+            } = put_object
             else {
                 unreachable!()
             };
-            let new = NewVersion {
+            let version_params = NewVersion {
                 versioning,
                 ..new_version(attributes, EventKind::Put)
             };
-            command(
+            command_step(
                 sequence,
                 IndexCommand::PutVersion {
                     bucket,
@@ -370,18 +378,18 @@ mod tests {
                     precondition,
                     manifest,
                     stripes,
-                    new,
+                    new_version: version_params,
                 },
             )
         };
-        let delete = |sequence, version: Option<VersionRef>, bypass_governance| {
+        let delete_step = |sequence, version: Option<VersionRef>, bypass_governance| {
             let marker = new_version(Attributes::default(), EventKind::Deleted);
-            let conditions = Conditions {
+            let conditions = DeleteConditions {
                 size: version.map(|_| 5),
-                ..Conditions::default()
+                ..DeleteConditions::default()
             };
             let (bucket, key, deleted_ms) = (BUCKET, key("k"), 7);
-            let delete = IndexCommand::DeleteVersion {
+            let delete_version = IndexCommand::DeleteVersion {
                 bucket,
                 key,
                 version,
@@ -390,31 +398,32 @@ mod tests {
                 deleted_ms,
                 bypass_governance,
             };
-            command(sequence, delete)
+            command_step(sequence, delete_version)
         };
-        let change = |sequence, change| {
-            let (bucket, key, version, notice) = (BUCKET, key("k"), Some(VersionRef::Null), None);
-            command(
+        let change_step = |sequence, change| {
+            let (bucket, key, version, notification) =
+                (BUCKET, key("k"), Some(VersionRef::Null), None);
+            command_step(
                 sequence,
                 IndexCommand::ChangeAttributes {
                     bucket,
                     key,
                     version,
                     change,
-                    notice,
+                    notification,
                 },
             )
         };
         // This version is created at log index 5, after two fences and the first PUT, which is sent
         // twice.
-        let (first, bucket) = (
+        let (first_version, bucket) = (
             VersionId {
                 order: 5,
                 nonce: 1 << 40,
             },
             BUCKET,
         );
-        let request = |bucket, delimiter: Option<&str>, after| {
+        let versions_request = |bucket, delimiter: Option<&str>, after| {
             let delimiter = delimiter.map(str::to_owned);
             VersionsRequest {
                 bucket,
@@ -426,7 +435,7 @@ mod tests {
             }
         };
         let noncurrent_bucket = BucketId(BUCKET.0 | 1 << 62);
-        let list = ListRequest {
+        let list_request = ListRequest {
             bucket: noncurrent_bucket,
             prefix: String::new(),
             delimiter: None,
@@ -434,21 +443,21 @@ mod tests {
             limit: 9,
         };
         concat_steps(&[
-            put(1, "k", 5),
-            put_version(2, locked, Versioning::Enabled),
+            put_step(1, "k", 5),
+            put_version(2, locked_attributes, Versioning::Enabled),
             put_version(3, Attributes::default(), Versioning::Enabled),
-            delete(4, None, false),
-            command(
+            delete_step(4, None, false),
+            command_step(
                 0,
                 IndexCommand::Fence {
                     number: 3,
                     fence: Fence::Time(40),
                 },
             ),
-            delete(5, Some(VersionRef::Id(first)), false),
-            change(6, AttributeChange::Tags(vec![("c".into(), "d".into())])),
-            change(7, AttributeChange::LegalHold(true)),
-            change(
+            delete_step(5, Some(VersionRef::Id(first_version)), false),
+            change_step(6, AttributeChange::Tags(vec![("c".into(), "d".into())])),
+            change_step(7, AttributeChange::LegalHold(true)),
+            change_step(
                 8,
                 AttributeChange::Retention {
                     retention: None,
@@ -456,46 +465,46 @@ mod tests {
                 },
             ),
             put_version(9, Attributes::default(), Versioning::Suspended),
-            query(&IndexQuery::Versions(request(bucket, None, None))),
-            query(&IndexQuery::Versions(request(
+            query_step(&IndexQuery::Versions(versions_request(bucket, None, None))),
+            query_step(&IndexQuery::Versions(versions_request(
                 bucket,
                 Some("/"),
-                Some(("k".into(), Some(VersionRef::Id(first)))),
+                Some(("k".into(), Some(VersionRef::Id(first_version)))),
             ))),
-            query(&IndexQuery::Versions(request(
+            query_step(&IndexQuery::Versions(versions_request(
                 noncurrent_bucket,
                 None,
                 Some(("j".into(), Some(VersionRef::Null))),
             ))),
-            query(&IndexQuery::List(list)),
-            query(&IndexQuery::Version {
+            query_step(&IndexQuery::List(list_request)),
+            query_step(&IndexQuery::Version {
                 bucket,
                 key: key("k"),
                 version: Some(VersionRef::Null),
                 range: Some((0, 9)),
                 part: None,
             }),
-            query(&IndexQuery::Version {
+            query_step(&IndexQuery::Version {
                 bucket,
                 key: key("k"),
                 version: None,
                 range: None,
                 part: Some(1),
             }),
-            query(&IndexQuery::VersionSegments {
+            query_step(&IndexQuery::VersionSegments {
                 bucket,
                 key: key("k"),
                 version: id(1, 2),
-                id: first,
+                id: first_version,
                 range: (0, 9),
             }),
-            query(&IndexQuery::Time),
-            query(&IndexQuery::Events {
+            query_step(&IndexQuery::Time),
+            query_step(&IndexQuery::Events {
                 target: "queue".into(),
                 limit: 3,
             }),
-            delete(10, Some(VersionRef::Id(first)), true),
-            command(
+            delete_step(10, Some(VersionRef::Id(first_version)), true),
+            command_step(
                 11,
                 IndexCommand::RemoveEvents {
                     target: "queue".into(),
@@ -504,28 +513,28 @@ mod tests {
                     dropped: vec![1],
                 },
             ),
-            query(&IndexQuery::IsEmpty { bucket }),
+            query_step(&IndexQuery::IsEmpty { bucket }),
         ])
     }
 
     /// A seed in which a multipart upload completes as a version.
     fn completed_version_seed() -> Vec<u8> {
         let upload = UploadId(id(1, 1));
-        let complete = |sequence| {
+        let complete_step = |sequence| {
             let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
-            let complete = complete_command(id(1, sequence), "big", upload, &parts);
+            let complete_upload = complete_command(id(1, sequence), "big", upload, &parts);
             let IndexCommand::CompleteUpload {
                 bucket,
                 key,
                 upload,
                 precondition,
                 manifest,
-            } = complete
+            } = complete_upload
             else {
                 unreachable!()
             };
-            let new = new_version(Attributes::default(), EventKind::Complete);
-            command(
+            let version_params = new_version(Attributes::default(), EventKind::Complete);
+            command_step(
                 sequence,
                 IndexCommand::CompleteVersion {
                     bucket,
@@ -533,16 +542,16 @@ mod tests {
                     upload,
                     precondition,
                     manifest,
-                    new,
+                    new_version: version_params,
                 },
             )
         };
         concat_steps(&[
-            command(1, create_command("big")),
-            command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
-            command(3, part_command(id(1, 3), "big", upload, 7, 1)),
-            complete(4),
-            complete(5),
+            command_step(1, create_upload_command("big")),
+            command_step(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
+            command_step(3, part_command(id(1, 3), "big", upload, 7, 1)),
+            complete_step(4),
+            complete_step(5),
         ])
     }
 
@@ -550,15 +559,15 @@ mod tests {
         steps.concat()
     }
 
-    fn command(sequence: u64, command: IndexCommand) -> Vec<u8> {
+    fn command_step(sequence: u64, command: IndexCommand) -> Vec<u8> {
         postcard::to_extend(&envelope(id(1, sequence), command), vec![COMMAND]).unwrap()
     }
 
-    fn query(query: &IndexQuery) -> Vec<u8> {
+    fn query_step(query: &IndexQuery) -> Vec<u8> {
         postcard::to_extend(query, vec![QUERY]).unwrap()
     }
 
-    fn put(sequence: u64, name: &str, size: u64) -> Vec<u8> {
+    fn put_step(sequence: u64, name: &str, size: u64) -> Vec<u8> {
         postcard::to_extend(
             &put_envelope(id(1, sequence), name, size, etag(sequence)),
             vec![COMMAND],
@@ -568,14 +577,14 @@ mod tests {
 
     #[test]
     fn index_group_handles_any_input() {
-        let list = ListRequest {
+        let list_request = ListRequest {
             bucket: BUCKET,
             prefix: "a".into(),
             delimiter: Some("/".into()),
             after: Some("a/1".into()),
             limit: 5,
         };
-        let object = IndexQuery::Object {
+        let object_query = IndexQuery::Object {
             bucket: BUCKET,
             key: key("a/b"),
             range: Some((3, u64::MAX)),
@@ -587,48 +596,48 @@ mod tests {
             version,
             range,
         };
-        let objects = concat_steps(&[
-            put(1, "a/b", 5),
-            put(2, "a/b", MIB),
-            query(&object),
-            query(&segments_query),
-            query(&IndexQuery::List(list)),
-            command(3, delete_command("a/b")),
-            query(&IndexQuery::IsEmpty { bucket: BUCKET }),
-            query(&IndexQuery::Stripes {
+        let objects_seed = concat_steps(&[
+            put_step(1, "a/b", 5),
+            put_step(2, "a/b", MIB),
+            query_step(&object_query),
+            query_step(&segments_query),
+            query_step(&IndexQuery::List(list_request)),
+            command_step(3, delete_command("a/b")),
+            query_step(&IndexQuery::IsEmpty { bucket: BUCKET }),
+            query_step(&IndexQuery::Stripes {
                 after: None,
                 limit: 9,
             }),
         ]);
         let upload = UploadId(id(1, 1));
         let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
-        let uploads = concat_steps(&[
-            command(1, create_command("big")),
-            command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
-            command(3, part_command(id(1, 3), "big", upload, 7, 1)),
-            query(&IndexQuery::Parts {
+        let uploads_seed = concat_steps(&[
+            command_step(1, create_upload_command("big")),
+            command_step(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
+            command_step(3, part_command(id(1, 3), "big", upload, 7, 1)),
+            query_step(&IndexQuery::Parts {
                 bucket: BUCKET,
                 key: key("big"),
                 upload,
                 after: 0,
                 limit: 5,
             }),
-            query(&IndexQuery::Uploads {
+            query_step(&IndexQuery::Uploads {
                 bucket: BUCKET,
                 prefix: "b".into(),
                 after: Some(("b".into(), None)),
                 limit: 5,
             }),
-            command(4, complete_command(id(1, 4), "big", upload, &parts)),
-            query(&IndexQuery::ObjectPart {
+            command_step(4, complete_command(id(1, 4), "big", upload, &parts)),
+            query_step(&IndexQuery::ObjectPart {
                 bucket: BUCKET,
                 key: key("big"),
                 number: 2,
             }),
-            command(5, create_command("other")),
-            command(6, part_command(id(1, 6), "other", UploadId(id(1, 5)), 1, 3)),
-            command(7, part_command(id(1, 7), "other", UploadId(id(1, 5)), 1, 4)),
-            command(
+            command_step(5, create_upload_command("other")),
+            command_step(6, part_command(id(1, 6), "other", UploadId(id(1, 5)), 1, 3)),
+            command_step(7, part_command(id(1, 7), "other", UploadId(id(1, 5)), 1, 4)),
+            command_step(
                 8,
                 IndexCommand::AbortUpload {
                     bucket: BUCKET,
@@ -642,133 +651,133 @@ mod tests {
             stripes_below: 3,
             reads_below: 4,
         };
-        let moved = SlotMove {
-            group: GroupId(0),
+        let slot_move = SlotMove {
+            group: PlacementGroupId(0),
             index: ShardIndex::new(3).unwrap(),
-            from: TargetId(4),
-            to: TargetId(5),
+            from: DiskId(4),
+            to: DiskId(5),
         };
-        let fence = |number, fence| command(0, IndexCommand::Fence { number, fence });
-        let fences = concat_steps(&[
-            put(1, "k", 5),
-            fence(
+        let fence_step = |number, fence| command_step(0, IndexCommand::Fence { number, fence });
+        let fences_seed = concat_steps(&[
+            put_step(1, "k", 5),
+            fence_step(
                 3,
                 Fence::Moves {
                     epoch: Epoch(2),
-                    moves: vec![moved],
+                    moves: vec![slot_move],
                 },
             ),
-            fence(4, Fence::Epoch(Epoch(2))),
-            put(2, "k", 6),
-            command(
+            fence_step(4, Fence::Epoch(Epoch(2))),
+            put_step(2, "k", 6),
+            command_step(
                 0,
                 IndexCommand::Watermark {
                     lease: LeaseId(1),
                     watermark,
                 },
             ),
-            fence(5, Fence::BucketClosed(BUCKET)),
-            put(9, "k", 7),
-            fence(6, Fence::BucketReopened(BUCKET)),
-            fence(7, Fence::Config(ConfigVersion(1))),
-            fence(8, Fence::LeaseEnded(LeaseId(1))),
-            put(10, "k", 7),
-            fence(9, Fence::BucketRemoved(BucketId(3))),
+            fence_step(5, Fence::BucketClosed(BUCKET)),
+            put_step(9, "k", 7),
+            fence_step(6, Fence::BucketReopened(BUCKET)),
+            fence_step(7, Fence::Config(ConfigVersion(1))),
+            fence_step(8, Fence::LeaseEnded(LeaseId(1))),
+            put_step(10, "k", 7),
+            fence_step(9, Fence::BucketRemoved(BucketId(3))),
         ]);
-        let displaced = DisplacedShard {
+        let displaced_shard = DisplacedShard {
             stripe: StripeId {
                 meta_group: GROUP,
                 lease: LeaseId(1),
                 counter: 1000,
             },
-            index: moved.index,
-            target: moved.from,
+            index: slot_move.index,
+            disk: slot_move.from,
         };
-        let home = concat_steps(&[
-            fence(
+        let clear_overrides_seed = concat_steps(&[
+            fence_step(
                 3,
                 Fence::Moves {
                     epoch: Epoch(2),
-                    moves: vec![moved],
+                    moves: vec![slot_move],
                 },
             ),
-            fence(4, Fence::Epoch(Epoch(2))),
-            put(1, "k", 5),
-            query(&IndexQuery::StripesWithOverrides {
+            fence_step(4, Fence::Epoch(Epoch(2))),
+            put_step(1, "k", 5),
+            query_step(&IndexQuery::StripesWithOverrides {
                 after: None,
                 limit: 9,
             }),
-            command(
+            command_step(
                 0,
                 IndexCommand::ClearOverrides {
                     epoch: Epoch(2),
-                    shards: vec![displaced],
+                    shards: vec![displaced_shard],
                 },
             ),
-            query(&IndexQuery::StripesWithOverrides {
+            query_step(&IndexQuery::StripesWithOverrides {
                 after: None,
                 limit: 9,
             }),
         ]);
-        let spread = concat_steps(&[
-            fence(
+        let spread_shards_seed = concat_steps(&[
+            fence_step(
                 3,
                 Fence::Moves {
                     epoch: Epoch(2),
-                    moves: vec![moved],
+                    moves: vec![slot_move],
                 },
             ),
-            fence(4, Fence::Epoch(Epoch(2))),
-            put(1, "k", 5),
-            command(
+            fence_step(4, Fence::Epoch(Epoch(2))),
+            put_step(1, "k", 5),
+            command_step(
                 0,
                 IndexCommand::SpreadShards {
-                    shards: vec![(displaced, TargetId(9))],
+                    shards: vec![(displaced_shard, DiskId(9))],
                 },
             ),
-            query(&IndexQuery::StripesWithOverrides {
+            query_step(&IndexQuery::StripesWithOverrides {
                 after: None,
                 limit: 9,
             }),
         ]);
         let selectors = vec![
-            StripeSelector::Group(GroupId(0)),
-            StripeSelector::OverrideFrom(GroupId(0), moved.index),
+            StripeSelector::Group(PlacementGroupId(0)),
+            StripeSelector::OverrideFrom(PlacementGroupId(0), slot_move.index),
         ];
-        let stripe_listing = concat_steps(&[
-            fence(
+        let stripe_listing_seed = concat_steps(&[
+            fence_step(
                 3,
                 Fence::Moves {
                     epoch: Epoch(2),
-                    moves: vec![moved],
+                    moves: vec![slot_move],
                 },
             ),
-            fence(4, Fence::Epoch(Epoch(2))),
-            put(1, "k", 5),
-            command(0, IndexCommand::IndexStripes { limit: 1 }),
-            put(2, "l", 5),
-            command(0, IndexCommand::IndexStripes { limit: 9 }),
-            query(&IndexQuery::StripesAt {
+            fence_step(4, Fence::Epoch(Epoch(2))),
+            put_step(1, "k", 5),
+            command_step(0, IndexCommand::IndexStripes { limit: 1 }),
+            put_step(2, "l", 5),
+            command_step(0, IndexCommand::IndexStripes { limit: 9 }),
+            query_step(&IndexQuery::StripesAt {
                 selectors,
                 after: None,
                 limit: 9,
             }),
-            query(&IndexQuery::StripeIds {
-                groups: vec![GroupId(0)],
+            query_step(&IndexQuery::StripeIds {
+                groups: vec![PlacementGroupId(0)],
                 after: None,
                 up_to: None,
                 limit: 1,
             }),
-            command(3, delete_command("k")),
+            command_step(3, delete_command("k")),
         ]);
-        let stripe_states = concat_steps(&[
-            put(1, "k", 5),
-            query(&IndexQuery::StripeStates {
+        let stripe_states_seed = concat_steps(&[
+            put_step(1, "k", 5),
+            query_step(&IndexQuery::StripeStates {
                 stripes: vec![
-                    displaced.stripe,
+                    displaced_shard.stripe,
                     StripeId {
                         lease: LeaseId(9),
-                        ..displaced.stripe
+                        ..displaced_shard.stripe
                     },
                 ],
             }),
@@ -777,14 +786,14 @@ mod tests {
             objects: Some(2),
             bytes: Some(20),
         };
-        let usage = concat_steps(&[
-            put(1, "k", 5),
-            command(2, create_command("u")),
-            command(3, part_command(id(1, 3), "u", UploadId(id(1, 2)), 1, 3)),
-            command(0, IndexCommand::CountUsage { limit: 1 }),
-            put(4, "a", 9),
-            command(0, IndexCommand::CountUsage { limit: 9 }),
-            fence(
+        let usage_seed = concat_steps(&[
+            put_step(1, "k", 5),
+            command_step(2, create_upload_command("u")),
+            command_step(3, part_command(id(1, 3), "u", UploadId(id(1, 2)), 1, 3)),
+            command_step(0, IndexCommand::CountUsage { limit: 1 }),
+            put_step(4, "a", 9),
+            command_step(0, IndexCommand::CountUsage { limit: 9 }),
+            fence_step(
                 3,
                 Fence::QuotaShares {
                     bucket: BUCKET,
@@ -792,36 +801,39 @@ mod tests {
                     shares: vec![(GROUP, share)],
                 },
             ),
-            command(0, IndexCommand::CountUsage { limit: 9 }),
-            query(&IndexQuery::Usage {
+            command_step(0, IndexCommand::CountUsage { limit: 9 }),
+            query_step(&IndexQuery::Usage {
                 buckets: vec![BUCKET, BucketId(9)],
             }),
-            put(5, "b", 1),
-            command(6, delete_command("k")),
+            put_step(5, "b", 1),
+            command_step(6, delete_command("k")),
         ]);
         let (row, extent) = stripe(id(1, 2), 0, 5);
-        let from = vec![stripe(id(1, 1), 0, 5).1];
-        let repacked = concat_steps(&[
-            put(1, "k", 5),
-            query(&IndexQuery::Repackable {
+        let old_extents = vec![stripe(id(1, 1), 0, 5).1];
+        let repack_seed = concat_steps(&[
+            put_step(1, "k", 5),
+            query_step(&IndexQuery::Repackable {
                 after: None,
                 limit: 9,
                 bytes_max: 9,
             }),
-            command(
+            command_step(
                 2,
                 IndexCommand::Repack {
                     bucket: BUCKET,
                     key: key("k"),
                     version: VersionRef::Null,
-                    from,
+                    from: old_extents,
                     to: vec![extent],
                     stripes: vec![row],
                 },
             ),
         ]);
         // Regression: a client can send any fence, and this one used to stop every replica.
-        let short_slots = concat_steps(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
+        let short_slots_seed = concat_steps(&[
+            fence_step(3, Fence::Slots(vec![GROUP])),
+            put_step(1, "k", 5),
+        ]);
         let conditions = [
             Precondition::Absent,
             Precondition::Present,
@@ -830,26 +842,26 @@ mod tests {
         let conditions: Vec<_> = (1..)
             .zip(conditions)
             .map(|(sequence, precondition)| {
-                command(
+                command_step(
                     sequence,
                     put_command(id(1, sequence), "k", 1, etag(sequence), precondition),
                 )
             })
             .collect();
         let seeds = [
-            ("objects", objects),
-            ("uploads", uploads),
-            ("fences", fences),
-            ("home", home),
-            ("spread", spread),
-            ("listed", stripe_listing),
-            ("fates", stripe_states),
-            ("short-slots", short_slots),
+            ("objects", objects_seed),
+            ("uploads", uploads_seed),
+            ("fences", fences_seed),
+            ("home", clear_overrides_seed),
+            ("spread", spread_shards_seed),
+            ("listed", stripe_listing_seed),
+            ("fates", stripe_states_seed),
+            ("short-slots", short_slots_seed),
             ("conditions", concat_steps(&conditions)),
             ("versions", versions_seed()),
             ("completed-version", completed_version_seed()),
-            ("usage", usage),
-            ("repacked", repacked),
+            ("usage", usage_seed),
+            ("repacked", repack_seed),
         ];
         replay("metadata_index_commands", index_commands, &seeds);
     }
@@ -881,10 +893,10 @@ mod tests {
             node: NodeId(node),
             endpoints: vec![format!("tcp:127.0.0.1:{node}")],
             rack: "r".into(),
-            targets: vec![(TargetId(node), 10)],
+            disks: vec![(DiskId(node), 10)],
         };
         let name = BucketName::new("photos").unwrap();
-        let buckets = concat_steps(&[
+        let buckets_seed = concat_steps(&[
             encode(bootstrap.clone()),
             encode(ClusterCommand::CreateBucket {
                 name,
@@ -897,7 +909,7 @@ mod tests {
             encode(ClusterCommand::FinishCloseBucket {
                 bucket: BucketId(1),
                 round: 1,
-                empty: true,
+                is_empty: true,
             }),
             encode(ClusterCommand::PutUser { user: user("eve") }),
             encode(ClusterCommand::RemoveUser {
@@ -915,15 +927,13 @@ mod tests {
                 number: 3,
             }),
         ]);
-        let nodes = concat_steps(&[
+        let nodes_seed = concat_steps(&[
             encode(bootstrap.clone()),
             encode(register(1)),
             encode(register(2)),
             encode(ClusterCommand::BuildGroups { count: Some(2) }),
             encode(register(3)),
-            encode(ClusterCommand::PoisonTarget {
-                target: TargetId(1),
-            }),
+            encode(ClusterCommand::PoisonDisk { disk: DiskId(1) }),
             encode(ClusterCommand::SetNodeState {
                 node: NodeId(2),
                 state: NodeState::Out,
@@ -934,31 +944,34 @@ mod tests {
             }),
             encode(register(3)),
         ]);
-        let successor = TargetId(1_000_000);
+        let replacement_disk = DiskId(1_000_000);
         let register_replacement = ClusterCommand::RegisterNode {
             node: NodeId(2),
             endpoints: vec!["tcp:127.0.0.1:2".into()],
             rack: "r".into(),
-            targets: vec![(successor, 10)],
+            disks: vec![(replacement_disk, 10)],
         };
         let slots = [0, 1]
-            .map(GroupId)
+            .map(PlacementGroupId)
             .into_iter()
             .flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
-        let [bootstrap_again, bootstrap_once_more, bootstrap_for_quotas] =
-            [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
-        let repair = concat_steps(&[
+        let [
+            bootstrap_for_growth,
+            bootstrap_for_settings,
+            bootstrap_for_quotas,
+        ] = [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
+        let repair_seed = concat_steps(&[
             encode(bootstrap),
             encode(register(1)),
             encode(register(2)),
             encode(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode(ClusterCommand::ReplaceTarget {
+            encode(ClusterCommand::ReplaceDisk {
                 node: NodeId(2),
-                target: TargetId(2),
+                disk: DiskId(2),
             }),
             encode(register_replacement),
             encode(ClusterCommand::SlotsRepaired {
-                target: successor,
+                disk: replacement_disk,
                 epoch: Epoch(4),
                 slots: slots.collect(),
             }),
@@ -967,13 +980,13 @@ mod tests {
             mark: 1 << 100,
             adopts_all: false,
         };
-        let set_marks = concat_steps(&[
+        let state_mark_seed = concat_steps(&[
             encode(ClusterCommand::SetStateMark {
-                replaces: None,
+                expected_mark: None,
                 state_mark,
             }),
             encode(ClusterCommand::SetStateMark {
-                replaces: Some(1 << 100),
+                expected_mark: Some(1 << 100),
                 state_mark: StateMark {
                     adopts_all: true,
                     ..state_mark
@@ -981,14 +994,14 @@ mod tests {
             }),
         ]);
         let slot_move = |index| SlotMove {
-            group: GroupId(0),
+            group: PlacementGroupId(0),
             index: ShardIndex::new(index).unwrap(),
-            from: TargetId(1),
-            to: TargetId(3),
+            from: DiskId(1),
+            to: DiskId(3),
         };
         let moves = (0..14).map(slot_move).collect();
-        let growth = concat_steps(&[
-            encode(bootstrap_again),
+        let growth_seed = concat_steps(&[
+            encode(bootstrap_for_growth),
             encode(ClusterCommand::RaiseLevel { level: Level(3) }),
             encode(register(1)),
             encode(register(2)),
@@ -1026,9 +1039,9 @@ mod tests {
             bucket: BucketId(1),
             change,
         };
-        let (rules, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
-        let settings = concat_steps(&[
-            encode(bootstrap_once_more),
+        let (document_name, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
+        let settings_seed = concat_steps(&[
+            encode(bootstrap_for_settings),
             encode(ClusterCommand::CreateBucketWithSettings {
                 name,
                 owner: "root".into(),
@@ -1038,12 +1051,12 @@ mod tests {
             encode(change(BucketChange::ObjectLock(lock))),
             encode(change(BucketChange::Versioning(Versioning::Suspended))),
             encode(change(BucketChange::Document {
-                name: rules.clone(),
+                name: document_name.clone(),
                 text,
             })),
             encode(ClusterCommand::SetTime { now_ms: 1 << 40 }),
             encode(change(BucketChange::Document {
-                name: rules,
+                name: document_name,
                 text: None,
             })),
             encode(ClusterCommand::CloseBucket {
@@ -1052,7 +1065,7 @@ mod tests {
             encode(ClusterCommand::FinishCloseBucket {
                 bucket: BucketId(1),
                 round: 1,
-                empty: true,
+                is_empty: true,
             }),
         ]);
         let quota = Some(
@@ -1063,7 +1076,7 @@ mod tests {
             .to_string(),
         );
         let documents = vec![(Quota::user_document("root"), quota)];
-        let create = |name| {
+        let create_bucket = |name| {
             let name = BucketName::new(name).unwrap();
             ClusterCommand::CreateBucket {
                 name,
@@ -1071,7 +1084,7 @@ mod tests {
                 created_ms: 5,
             }
         };
-        let allocate = |revision| {
+        let distribute_quota = |revision| {
             let share = QuotaShare {
                 objects: None,
                 bytes: Some(7),
@@ -1084,7 +1097,7 @@ mod tests {
                 shares: vec![(MetaGroupId(1), share)],
             }
         };
-        let quotas = concat_steps(&[
+        let quotas_seed = concat_steps(&[
             encode(bootstrap_for_quotas),
             encode(ClusterCommand::ChangeIdentities {
                 change: IdentityChange {
@@ -1092,20 +1105,20 @@ mod tests {
                     ..IdentityChange::default()
                 },
             }),
-            encode(create("one")),
-            encode(create("two")),
-            encode(allocate(0)),
-            encode(allocate(0)),
-            encode(allocate(1)),
+            encode(create_bucket("one")),
+            encode(create_bucket("two")),
+            encode(distribute_quota(0)),
+            encode(distribute_quota(0)),
+            encode(distribute_quota(1)),
         ]);
         let seeds = [
-            ("quotas", quotas),
-            ("settings", settings),
-            ("buckets", buckets),
-            ("nodes", nodes),
-            ("repair", repair),
-            ("found", set_marks),
-            ("growth", growth),
+            ("quotas", quotas_seed),
+            ("settings", settings_seed),
+            ("buckets", buckets_seed),
+            ("nodes", nodes_seed),
+            ("repair", repair_seed),
+            ("found", state_mark_seed),
+            ("growth", growth_seed),
         ];
         replay("metadata_cluster_commands", cluster_commands, &seeds);
     }
@@ -1131,13 +1144,13 @@ mod tests {
         else {
             unreachable!()
         };
-        let replaced = ReplacedRow {
-            replaced_at: 5,
+        let replaced_row = ReplacedRow {
+            replaced_at_index: 5,
             bucket: BUCKET,
             key: "k".into(),
             manifest: manifest.clone(),
         };
-        let released = rows::Released::Parts {
+        let released_parts = rows::ReleaseItem::Parts {
             upload: UploadId(version),
             numbers: vec![1, 300],
         };
@@ -1151,7 +1164,7 @@ mod tests {
             checksum: None,
             headers: Headers::default(),
         };
-        let completed = CompletedRow {
+        let completed_row = CompletedRow {
             version,
             etag: etag(7),
         };
@@ -1191,7 +1204,7 @@ mod tests {
                     0,
                     &GroupHead {
                         group: GROUP,
-                        floor: 300,
+                        release_floor: 300,
                         ..GroupHead::default()
                     },
                 ),
@@ -1199,14 +1212,14 @@ mod tests {
             ("lease", encode_with_kind(1, &lease)),
             ("bucket-fence", encode_with_kind(2, &BucketFence::Removed)),
             ("upload", encode_with_kind(3, &upload)),
-            ("completed", encode_with_kind(4, &completed)),
-            ("past", encode_with_kind(5, &replaced)),
+            ("completed", encode_with_kind(4, &completed_row)),
+            ("past", encode_with_kind(5, &replaced_row)),
             (
                 "released",
                 encode_with_kind(
                     6,
-                    &ReleasedRow {
-                        item: released,
+                    &ReleaseQueueRow {
+                        item: released_parts,
                         freed_count: 1,
                     },
                 ),
@@ -1218,7 +1231,7 @@ mod tests {
                 "move-key",
                 with_kind(
                     11,
-                    keys::moves(Epoch(4), Some(GroupId(5)), ShardIndex::new(13)),
+                    keys::moves(Epoch(4), Some(PlacementGroupId(5)), ShardIndex::new(13)),
                 ),
             ),
             (
@@ -1239,7 +1252,7 @@ mod tests {
                 encode_with_kind(
                     15,
                     &CompletedVersionRow {
-                        completed,
+                        completed: completed_row,
                         id: version_row.attributes.id,
                     },
                 ),

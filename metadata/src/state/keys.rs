@@ -6,8 +6,8 @@
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
-    BucketId, CommandId, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId,
-    TargetId, UploadId, VersionId,
+    BucketId, CommandId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, ShardIndex,
+    StripeId, UploadId, VersionId,
 };
 
 /// First key byte of the rows in `Space::State`.
@@ -19,7 +19,7 @@ pub(super) mod tag {
     /// Groups 1..n: lease → `LeaseRow`.
     pub(in crate::state) const LEASE: u8 = 3;
     /// Groups 1..n: bucket → `BucketFence`.
-    pub(in crate::state) const BUCKET: u8 = 4;
+    pub(in crate::state) const BUCKET_FENCE: u8 = 4;
     /// Groups 1..n: epoch, placement group, shard → its old and new disk.
     pub(in crate::state) const MOVE: u8 = 5;
     /// Groups 1..n: the epochs whose moves are kept.
@@ -27,7 +27,7 @@ pub(super) mod tag {
     /// Groups 1..n: a stripe whose row has overrides.
     pub(in crate::state) const OVERRIDDEN: u8 = 7;
     /// Groups 1..n: a disk that no longer accepts shards.
-    pub(in crate::state) const CLOSED_TARGET: u8 = 8;
+    pub(in crate::state) const CLOSED_DISK: u8 = 8;
     /// Groups 1..n: selector, stripe (an entry of the secondary index).
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
     /// Groups 1..n: backfill progress of the stripe table's secondary index.
@@ -45,11 +45,11 @@ pub(super) mod tag {
     /// Groups 1..n: the `CountProgress` of the usage backfill.
     pub(in crate::state) const COUNT_PROGRESS: u8 = 16;
     /// Groups 1..n: the `LeavingKeys` of a pending split.
-    pub(in crate::state) const LEAVING: u8 = 17;
+    pub(in crate::state) const LEAVING_KEYS: u8 = 17;
     /// Groups 1..n: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
     /// Groups 1..n: the `CountProgress` of the leaving keys.
-    pub(in crate::state) const LEAVING_COUNTED: u8 = 19;
+    pub(in crate::state) const LEAVING_COUNT_PROGRESS: u8 = 19;
     /// Groups 1..n: the config version of the current slot assignment; absent before the first
     /// split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
@@ -72,7 +72,7 @@ pub(super) mod tag {
     /// Group 0: access key → `User`.
     pub(in crate::state) const USER: u8 = 36;
     /// Group 0: lease → its holder.
-    pub(in crate::state) const HOLDER: u8 = 37;
+    pub(in crate::state) const LEASE_HOLDER: u8 = 37;
     /// Group 0: number → `Fence`.
     pub(in crate::state) const FENCE: u8 = 38;
     /// Group 0: metadata group → the last fence it has committed.
@@ -80,21 +80,21 @@ pub(super) mod tag {
     /// Group 0: sequence number → id of a command whose reply is kept.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
     /// Group 0: lost disk → id of its replacement.
-    pub(in crate::state) const REPLACED: u8 = 41;
+    pub(in crate::state) const REPLACED_DISK: u8 = 41;
     /// Group 0: placement group, shard → the epoch of the slot's last move, until it is repaired.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
     /// Group 0: the `StateMark`.
-    pub(in crate::state) const BOOTSTRAP_MARK: u8 = 43;
+    pub(in crate::state) const STATE_MARK: u8 = 43;
     /// Group 0: the cluster feature level; absent means the first level.
     pub(in crate::state) const LEVEL: u8 = 48;
     /// Group 0: the `Backups`.
     pub(in crate::state) const BACKUPS: u8 = 52;
     /// Group 0: the highest backup number at the time of the last restore.
-    pub(in crate::state) const BACKUPS_BEFORE: u8 = 53;
+    pub(in crate::state) const LAST_BACKUP_BEFORE_RESTORE: u8 = 53;
     /// Group 0: a node that was removed.
     pub(in crate::state) const REMOVED_NODE: u8 = 44;
     /// Group 0: a disk that was removed with its node.
-    pub(in crate::state) const REMOVED_TARGET: u8 = 45;
+    pub(in crate::state) const REMOVED_DISK: u8 = 45;
     /// Group 0: the `RebalanceRate`.
     pub(in crate::state) const REBALANCE_RATE: u8 = 46;
     /// Group 0: the number of the last scrub request.
@@ -106,11 +106,11 @@ pub(super) mod tag {
     /// Group 0: an IAM document and its name.
     pub(in crate::state) const IDENTITY_DOCUMENT: u8 = 54;
     /// Group 0: the revision of the last identity change.
-    pub(in crate::state) const IDENTITIES: u8 = 55;
+    pub(in crate::state) const IDENTITIES_REVISION: u8 = 55;
     /// Group 0: bucket → the revision of its quota shares, if it has had a quota.
-    pub(in crate::state) const SHARES: u8 = 56;
+    pub(in crate::state) const QUOTA_SHARES_REVISION: u8 = 56;
     /// Group 0: the `SlotAssignment`, after the first split.
-    pub(in crate::state) const GROUPING: u8 = 57;
+    pub(in crate::state) const SLOT_ASSIGNMENT: u8 = 57;
     /// Group 0: the split in progress.
     pub(in crate::state) const SPLIT: u8 = 58;
     /// Group 0: the object count above which a group is split.
@@ -163,7 +163,7 @@ pub(super) fn lease(lease: LeaseId) -> Vec<u8> {
 }
 
 pub(super) fn bucket_fence(bucket: BucketId) -> Vec<u8> {
-    state_number(tag::BUCKET, bucket.0)
+    state_number(tag::BUCKET_FENCE, bucket.0)
 }
 
 /// Key of the log index at which `child` was split off.
@@ -175,26 +175,26 @@ pub(super) fn fence_done(group: MetaGroupId) -> Vec<u8> {
     tagged(tag::FENCE_DONE, &group.0.to_be_bytes())
 }
 
-pub(super) fn replaced(target: TargetId) -> Vec<u8> {
-    tagged(tag::REPLACED, &target.0.to_be_bytes())
+pub(super) fn replaced_disk(disk: DiskId) -> Vec<u8> {
+    tagged(tag::REPLACED_DISK, &disk.0.to_be_bytes())
 }
 
-pub(super) fn slot_moved(group: GroupId, index: ShardIndex) -> Vec<u8> {
+pub(super) fn slot_moved(group: PlacementGroupId, index: ShardIndex) -> Vec<u8> {
     let mut key = tagged(tag::SLOT_MOVED, &group.0.to_be_bytes());
     key.push(u8::from(index));
     key
 }
 
-pub(super) fn closed_target(target: TargetId) -> Vec<u8> {
-    tagged(tag::CLOSED_TARGET, &target.0.to_be_bytes())
+pub(super) fn closed_disk(disk: DiskId) -> Vec<u8> {
+    tagged(tag::CLOSED_DISK, &disk.0.to_be_bytes())
 }
 
 pub(super) fn removed_node(node: NodeId) -> Vec<u8> {
     tagged(tag::REMOVED_NODE, &node.0.to_be_bytes())
 }
 
-pub(super) fn removed_target(target: TargetId) -> Vec<u8> {
-    tagged(tag::REMOVED_TARGET, &target.0.to_be_bytes())
+pub(super) fn removed_disk(disk: DiskId) -> Vec<u8> {
+    tagged(tag::REMOVED_DISK, &disk.0.to_be_bytes())
 }
 
 /// Key that marks a stripe as having overrides.
@@ -216,7 +216,7 @@ pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -
     let (kind, number, index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
         StripeSelector::OverrideFrom(group, index) => (1, group.0, Some(index)),
-        StripeSelector::OverrideOn(target) => (2, target.0, None),
+        StripeSelector::OverrideOn(disk) => (2, disk.0, None),
     };
     let mut key = tagged(tag::STRIPE_INDEX, &[kind]);
     key.extend(number.to_be_bytes());
@@ -233,15 +233,18 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
     let (&number, rest) = rest.split_first_chunk()?;
     let number = u32::from_be_bytes(number);
     let (selector, stripe) = match kind {
-        0 => (StripeSelector::Group(GroupId(number)), rest),
+        0 => (StripeSelector::Group(PlacementGroupId(number)), rest),
         1 => {
             let (&index, rest) = rest.split_first()?;
             (
-                StripeSelector::OverrideFrom(GroupId(number), ShardIndex::try_from(index).ok()?),
+                StripeSelector::OverrideFrom(
+                    PlacementGroupId(number),
+                    ShardIndex::try_from(index).ok()?,
+                ),
                 rest,
             )
         }
-        2 => (StripeSelector::OverrideOn(TargetId(number)), rest),
+        2 => (StripeSelector::OverrideOn(DiskId(number)), rest),
         _ => return None,
     };
     Some((selector, StripeId::from_bytes(stripe.try_into().ok()?)))
@@ -249,7 +252,11 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
 
 /// Key prefix of an epoch's moves, optionally narrowed to a placement group, and further to one
 /// shard.
-pub(super) fn moves(epoch: Epoch, group: Option<GroupId>, index: Option<ShardIndex>) -> Vec<u8> {
+pub(super) fn moves(
+    epoch: Epoch,
+    group: Option<PlacementGroupId>,
+    index: Option<ShardIndex>,
+) -> Vec<u8> {
     let mut key = state_number(tag::MOVE, epoch.0);
     key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
     key.extend(index.map(u8::from));
@@ -257,7 +264,7 @@ pub(super) fn moves(epoch: Epoch, group: Option<GroupId>, index: Option<ShardInd
 }
 
 /// The inverse of [`moves`], for a complete key.
-pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, GroupId, ShardIndex)> {
+pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, PlacementGroupId, ShardIndex)> {
     let (&tag::MOVE, rest) = key.split_first()? else {
         return None;
     };
@@ -266,7 +273,7 @@ pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, GroupId, ShardIndex)> {
     let index = ShardIndex::try_from(*rest.first()?).ok()?;
     Some((
         Epoch(u64::from_be_bytes(epoch)),
-        GroupId(u32::from_be_bytes(group)),
+        PlacementGroupId(u32::from_be_bytes(group)),
         index,
     ))
 }
@@ -330,8 +337,8 @@ pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
 }
 
 /// Extracts the object key from a [`noncurrent`] row key.
-pub(super) fn parse_noncurrent(row: &[u8]) -> Option<String> {
-    unescape(row.get(8..)?).map(|(key, _)| key)
+pub(super) fn parse_noncurrent(row_key: &[u8]) -> Option<String> {
+    unescape(row_key.get(8..)?).map(|(key, _)| key)
 }
 
 /// Key of the row that points to a key's null version while that version is noncurrent.
@@ -340,17 +347,17 @@ pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
 }
 
 /// Returns the bucket of a version row, or `None` for a null-version pointer.
-pub(super) fn bucket_of_version(row: &[u8]) -> Option<BucketId> {
-    let number = row.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
+pub(super) fn bucket_of_version(row_key: &[u8]) -> Option<BucketId> {
+    let number = row_key.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
     Some(BucketId(number)).filter(|bucket| is_valid_bucket_id(*bucket))
 }
 
 /// Returns the bucket and object key of a version row, or `None` for a null-version pointer.
-pub(super) fn parse_version(row: &[u8]) -> Option<(BucketId, String)> {
-    let (bucket, (number, key)) = (bucket_of_version(row)?, row.split_first_chunk()?);
+pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
+    let (bucket, (number, key)) = (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
     let is_noncurrent = u64::from_be_bytes(*number) & NONCURRENT_BIT != 0;
     let key = if is_noncurrent {
-        parse_noncurrent(row)?
+        parse_noncurrent(row_key)?
     } else {
         String::from_utf8(key.to_vec()).ok()?
     };
@@ -359,19 +366,20 @@ pub(super) fn parse_version(row: &[u8]) -> Option<(BucketId, String)> {
 
 /// Returns the bucket and object key of any row in `Space::Objects`, including null-version
 /// pointers.
-pub(super) fn parse_bucket_and_key(row: &[u8]) -> Option<(BucketId, String)> {
-    let (number, key) = row.split_first_chunk()?;
+pub(super) fn parse_bucket_and_key(row_key: &[u8]) -> Option<(BucketId, String)> {
+    let (number, key) = row_key.split_first_chunk()?;
     let number = u64::from_be_bytes(*number);
     let key = if number & NONCURRENT_BIT != 0 {
-        parse_noncurrent(row)?
+        parse_noncurrent(row_key)?
     } else {
         String::from_utf8(key.to_vec()).ok()?
     };
     Some((BucketId(number & !(NONCURRENT_BIT | NULL_VERSION_BIT)), key))
 }
 
-pub(super) fn bucket_of_upload(row: &[u8]) -> Option<BucketId> {
-    row.get(1..)?
+pub(super) fn bucket_of_upload(row_key: &[u8]) -> Option<BucketId> {
+    row_key
+        .get(1..)?
         .first_chunk()
         .copied()
         .map(u64::from_be_bytes)
@@ -422,8 +430,8 @@ fn escape(out: &mut Vec<u8>, text: &str) {
 }
 
 /// Extracts the object key and upload id from an upload's row key.
-pub(super) fn parse_upload(row: &[u8]) -> Option<(String, UploadId)> {
-    let (key, id) = unescape(row.get(9..)?)?;
+pub(super) fn parse_upload(row_key: &[u8]) -> Option<(String, UploadId)> {
+    let (key, id) = unescape(row_key.get(9..)?)?;
     Some((key, UploadId(parse_command(id)?)))
 }
 
@@ -432,7 +440,7 @@ fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
     let mut key = Vec::with_capacity(rest.len());
     loop {
         match rest {
-            [0, 0, after @ ..] => return Some((String::from_utf8(key).ok()?, after)),
+            [0, 0, tail @ ..] => return Some((String::from_utf8(key).ok()?, tail)),
             [0, u8::MAX, tail @ ..] => {
                 key.push(0);
                 rest = tail;
@@ -455,9 +463,9 @@ pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
 
 /// Key of an item queued for release by command `id` at `log_index`. `ordinal` distinguishes
 /// several items of one command.
-pub(super) fn released(at_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
+pub(super) fn released(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(25);
-    out.extend_from_slice(&at_index.to_be_bytes());
+    out.extend_from_slice(&log_index.to_be_bytes());
     out.extend_from_slice(&command(id));
     out.push(ordinal);
     out
@@ -483,27 +491,27 @@ mod tests {
 
     proptest! {
         #[test]
-        fn uploads_are_in_the_order_of_keys_and_come_back(a in "[\\x00-\\x02a/é]{0,6}", b in "[\\x00-\\x02a/é]{0,6}", x: u64, y: u64) {
+        fn upload_keys_sort_by_object_key_and_round_trip(a in "[\\x00-\\x02a/é]{0,6}", b in "[\\x00-\\x02a/é]{0,6}", x: u64, y: u64) {
             let id = |sequence| UploadId(CommandId { lease: LeaseId(1), sequence });
-            let (one, other) = (upload(0, BucketId(7), &a, id(x)), upload(0, BucketId(7), &b, id(y)));
-            prop_assert_eq!((a.as_bytes(), x).cmp(&(b.as_bytes(), y)), one.cmp(&other));
-            prop_assert_eq!(parse_upload(&one), Some((a.clone(), id(x))));
-            prop_assert_eq!(b.starts_with(&a), other.starts_with(&uploads_of_prefix(0, BucketId(7), &a)));
+            let (first_key, second_key) = (upload(0, BucketId(7), &a, id(x)), upload(0, BucketId(7), &b, id(y)));
+            prop_assert_eq!((a.as_bytes(), x).cmp(&(b.as_bytes(), y)), first_key.cmp(&second_key));
+            prop_assert_eq!(parse_upload(&first_key), Some((a.clone(), id(x))));
+            prop_assert_eq!(b.starts_with(&a), second_key.starts_with(&uploads_of_prefix(0, BucketId(7), &a)));
         }
     }
 
     #[test]
     fn noncurrent_versions_sort_by_key_then_newest_first() {
         let id = |order| VersionId { order, nonce: 5 };
-        let rows = [("a", 9), ("a", 2), ("a\0", 3), ("a/b", 1)]
+        let row_keys = [("a", 9), ("a", 2), ("a\0", 3), ("a/b", 1)]
             .map(|(key, order)| noncurrent(BucketId(7), key, id(order)));
         assert!(
-            rows.is_sorted()
-                && rows
+            row_keys.is_sorted()
+                && row_keys
                     .iter()
                     .all(|row| row.starts_with(&noncurrent_of_prefix(BucketId(7), "a")))
         );
-        assert_eq!(parse_noncurrent(&rows[2]).as_deref(), Some("a\0"));
+        assert_eq!(parse_noncurrent(&row_keys[2]).as_deref(), Some("a\0"));
     }
 
     #[test]

@@ -17,14 +17,14 @@ mod tests;
 
 pub use cluster::{
     ClusterOverview, apply_cluster, backup_series, backups, cluster_config, cluster_config_after,
-    cluster_level, cluster_map, config_page, config_slots, config_updates,
-    last_backup_before_restore, locations, pending_fences, prepare_restored_state, query_cluster,
-    rebalance_rate, removed_ids, restore_series, resume_fences, splits, was_removed,
+    cluster_level, cluster_map, cluster_overview, config_page, config_slots, config_updates,
+    last_backup_before_restore, locations, pending_fences, prepare_restored_state, rebalance_rate,
+    removed_ids, restore_series, resume_fences, splits, was_removed,
 };
 pub use index::{
-    apply_index, group_of_tables, init_index, is_leaving_counted, is_stripe_index_complete,
-    is_trimmed, is_usage_counted, last_fence, may_hold_stripes_of, object_count, query_index,
-    relocate, split_at, split_off, was_decided,
+    apply_index, group_of_tables, init_index, is_garbage, is_leaving_counted,
+    is_stripe_index_complete, is_trimmed, is_usage_counted, last_fence, may_hold_stripes_of,
+    object_count, query_index, relocate, split_log_index, split_off,
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub use index::{is_stripe_index_consistent, is_usage_consistent};

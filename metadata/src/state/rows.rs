@@ -2,7 +2,7 @@
 //! data.
 
 use super::keys;
-use crate::table::{Scan, Space, Table, TableError, TableMut, Visit};
+use crate::table::{RowVisitor, ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use tenfour_types::{
@@ -29,17 +29,17 @@ pub(super) struct GroupHead {
     /// Config version (buckets and users) as of the last fence.
     pub(super) config: ConfigVersion,
     /// Number of the last fence applied.
-    pub(super) fence: u64,
+    pub(super) last_fence: u64,
     /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
     /// The shard moves of all epochs after this one are still stored.
-    pub(super) moves_since: Epoch,
+    pub(super) moves_kept_after: Epoch,
     /// The newest epoch with moves.
-    pub(super) moves_until: Epoch,
+    pub(super) last_move_epoch: Epoch,
     /// Data replaced at or below this log index has no readers left, and may be freed.
-    pub(super) floor: u64,
+    pub(super) release_floor: u64,
     /// Everything queued for release below this log index has been freed.
-    pub(super) released_from: u64,
+    pub(super) freed_below: u64,
 }
 
 /// A lease as one of metadata groups 1..n sees it.
@@ -88,7 +88,7 @@ pub(super) struct CompletedVersionRow {
 pub(super) struct ReplacedRow {
     /// Log index of the replacement. Once the release floor reaches this index, the row counts as
     /// deleted, because its data may be partly freed.
-    pub(super) replaced_at: u64,
+    pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
     pub(super) manifest: Manifest,
@@ -96,15 +96,15 @@ pub(super) struct ReplacedRow {
 
 /// An item queued for release, and its progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct ReleasedRow {
-    pub(super) item: Released,
+pub(super) struct ReleaseQueueRow {
+    pub(super) item: ReleaseItem,
     /// Number of extents or parts already freed.
     pub(super) freed_count: u32,
 }
 
 /// An item queued for release.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Released {
+pub(super) enum ReleaseItem {
     /// A version in `Space::Past`.
     Version(CommandId),
     /// The old extents of an overwritten part or a repacked object.
@@ -184,7 +184,7 @@ impl VersionRow {
                 attributes,
                 manifest,
             }),
-            _ => Err(corrupt::<Self>()),
+            _ => Err(decode_error::<Self>()),
         }
     }
 
@@ -192,7 +192,7 @@ impl VersionRow {
     pub(super) fn decode_head(bytes: &[u8]) -> Result<(Attributes, ManifestHead), TableError> {
         let (attributes, manifest) = split_version_row(bytes)?;
         let head = postcard::take_from_bytes(manifest)
-            .map_err(|_| corrupt::<ManifestHead>())?
+            .map_err(|_| decode_error::<ManifestHead>())?
             .0;
         Ok((attributes, head))
     }
@@ -215,16 +215,20 @@ fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
         Some((&ROW_VERSION, manifest)) => Ok((Attributes::default(), manifest)),
         Some((&ATTRIBUTES_VERSION, rest)) => {
-            let (stored, manifest): (&[u8], _) =
-                postcard::take_from_bytes(rest).map_err(|_| corrupt::<Attributes>())?;
-            let decoded = postcard::take_from_bytes(stored).map(|(attributes, _)| attributes);
+            let (attribute_bytes, manifest): (&[u8], _) =
+                postcard::take_from_bytes(rest).map_err(|_| decode_error::<Attributes>())?;
+            let decoded =
+                postcard::take_from_bytes(attribute_bytes).map(|(attributes, _)| attributes);
             let attributes = decoded.or_else(|_| {
-                let padded = [stored, &[0; ATTRIBUTES_PADDING_MAX]].concat();
+                let padded = [attribute_bytes, &[0; ATTRIBUTES_PADDING_MAX]].concat();
                 postcard::take_from_bytes(&padded).map(|(attributes, _)| attributes)
             });
-            Ok((attributes.map_err(|_| corrupt::<Attributes>())?, manifest))
+            Ok((
+                attributes.map_err(|_| decode_error::<Attributes>())?,
+                manifest,
+            ))
         }
-        _ => Err(corrupt::<VersionRow>()),
+        _ => Err(decode_error::<VersionRow>()),
     }
 }
 
@@ -243,9 +247,9 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError>
     match bytes.split_first() {
         Some((&ROW_VERSION, body)) => match postcard::take_from_bytes(body) {
             Ok((value, [])) => Ok(value),
-            _ => Err(corrupt::<T>()),
+            _ => Err(decode_error::<T>()),
         },
-        _ => Err(corrupt::<T>()),
+        _ => Err(decode_error::<T>()),
     }
 }
 
@@ -254,12 +258,12 @@ pub(super) fn decode_head<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableE
     match bytes.split_first() {
         Some((&ROW_VERSION, body)) => postcard::take_from_bytes(body)
             .map(|(value, _)| value)
-            .map_err(|_| corrupt::<T>()),
-        _ => Err(corrupt::<T>()),
+            .map_err(|_| decode_error::<T>()),
+        _ => Err(decode_error::<T>()),
     }
 }
 
-fn corrupt<T>() -> TableError {
+fn decode_error<T>() -> TableError {
     TableError::Corrupt(format!(
         "failed to decode a row as {}",
         std::any::type_name::<T>()
@@ -293,13 +297,13 @@ pub(super) fn scan_prefix(
     space: Space,
     prefix: &[u8],
     start: &[u8],
-    visit: &mut Visit<'_>,
+    visit: &mut RowVisitor<'_>,
 ) -> Result<(), TableError> {
     table.scan(space, start, &mut |key, value| {
         if key.starts_with(prefix) {
             visit(key, value)
         } else {
-            Ok(Scan::Stop)
+            Ok(ScanControl::Stop)
         }
     })
 }
@@ -318,15 +322,15 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
     let prefix = keys::state(keys::tag::LEASE);
     let mut lease_rows = BTreeMap::new();
     scan_prefix(table, Space::State, &prefix, &prefix, &mut |key, value| {
-        let number = key
+        let lease_id = key
             .get(1..)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_be_bytes);
         lease_rows.insert(
-            LeaseId(number.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
+            LeaseId(lease_id.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
             decode(value)?,
         );
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     Ok(lease_rows)
 }
@@ -345,10 +349,10 @@ pub(super) fn stripes(
     let mut stripe_rows = Vec::new();
     table.scan(Space::Stripes, &start, &mut |_, value| {
         if stripe_rows.len() == limit {
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
         stripe_rows.push(decode(value)?);
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     Ok(stripe_rows)
 }

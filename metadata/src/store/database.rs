@@ -27,11 +27,11 @@ pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
 const KEY_BYTES: usize = 12;
 
 /// Record name for a group's vote.
-const VOTE: u8 = b'v';
+const VOTE_RECORD: u8 = b'v';
 /// Record name for a group's last purged log id.
-const PURGED: u8 = b'p';
+const PURGED_RECORD: u8 = b'p';
 /// Record name for the `Departure` of a group that the replica has left.
-const DEPARTURE: u8 = b'l';
+const DEPARTURE_RECORD: u8 = b'l';
 /// Pseudo group id for process-wide records.
 pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
 
@@ -49,15 +49,15 @@ impl Database {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
     /// return. Blocking; also waits for the previous owner to release the lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
-        let failed = |reason: String| StoreError::Failed {
+        let io_error = |reason: String| StoreError::Failed {
             dir: dir.to_owned(),
             reason,
         };
-        let damaged = |reason: String| StoreError::Damaged {
+        let damage_error = |reason: String| StoreError::Damaged {
             dir: dir.to_owned(),
             reason,
         };
-        tenfour_metadata_client::dir::create(dir).map_err(|error| failed(error.to_string()))?;
+        tenfour_metadata_client::dir::create(dir).map_err(|error| io_error(error.to_string()))?;
         wait_until_free(&dir.join("db"));
         let config = sled::Config::default()
             .path(dir)
@@ -65,20 +65,20 @@ impl Database {
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None)
             .print_profile_on_drop(false);
-        let opened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        let open_result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let db = config.open()?;
             let trees = (db.open_tree("log")?, db.open_tree("notes")?);
             sled::Result::Ok((db, trees))
         }));
-        let (db, (log, records)) = match opened {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(sled::Error::Io(error))) => return Err(failed(error.to_string())),
-            Ok(Err(error)) => return Err(damaged(error.to_string())),
-            Err(_) => return Err(damaged("sled failed to read it".to_owned())),
+        let (db, (log, records)) = match open_result {
+            Ok(Ok(handles)) => handles,
+            Ok(Err(sled::Error::Io(error))) => return Err(io_error(error.to_string())),
+            Ok(Err(error)) => return Err(damage_error(error.to_string())),
+            Err(_) => return Err(damage_error("sled failed to read it".to_owned())),
         };
-        let file = File::open(dir.join("db")).map_err(|error| failed(error.to_string()))?;
+        let file = File::open(dir.join("db")).map_err(|error| io_error(error.to_string()))?;
         let archive = Arc::new(Segments::open(dir));
-        let this = Self {
+        let database = Self {
             db,
             log,
             records,
@@ -86,17 +86,17 @@ impl Database {
             dir: dir.to_owned(),
             archive,
         };
-        this.persist()?;
-        this.check_blobs()?;
+        database.persist()?;
+        database.check_blobs()?;
         // sled does not sync its configuration file, without which the database is unreadable after
         // a power failure.
         let config_file = dir.join("conf");
         for path in [config_file.as_path(), dir] {
             File::open(path)
-                .and_then(|opened| opened.sync_all())
-                .map_err(|error| failed(error.to_string()))?;
+                .and_then(|file| file.sync_all())
+                .map_err(|error| io_error(error.to_string()))?;
         }
-        Ok(this)
+        Ok(database)
     }
 
     /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled omits.
@@ -120,8 +120,8 @@ impl Database {
     }
 
     pub(crate) fn free_disk_bytes(&self) -> io::Result<u64> {
-        let disk = rustix::fs::fstatvfs(&self.file)?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+        let stats = rustix::fs::fstatvfs(&self.file)?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     /// Returns the sled handle and a function that makes its flushes durable, for the tables of
@@ -129,8 +129,8 @@ impl Database {
     pub(crate) fn shared_handle(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
-        let this = Arc::clone(self);
-        (self.db.clone(), Arc::new(move || this.file.sync_data()))
+        let database = Arc::clone(self);
+        (self.db.clone(), Arc::new(move || database.file.sync_data()))
     }
 
     /// Returns the archive of recently applied entries of all groups.
@@ -138,7 +138,7 @@ impl Database {
         &self.archive
     }
 
-    pub(super) fn marks(&self) -> io::Result<Marks> {
+    pub(super) fn open_marks(&self) -> io::Result<Marks> {
         Marks::open(&self.dir)
     }
 
@@ -160,17 +160,17 @@ impl Database {
 
     /// Writes an entry. It is not durable until [`Database::persist`] returns.
     pub(crate) fn put_entry(&self, group: u16, index: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let chunks = bytes.len().div_ceil(CHUNK_BYTES).max(1);
+        let chunk_count = bytes.len().div_ceil(CHUNK_BYTES).max(1);
         let mut parts = bytes.chunks(CHUNK_BYTES);
-        for chunk in 0..chunks {
-            let key = entry_key(group, index, chunk as u16);
-            let mut rest = Vec::with_capacity(CHUNK_BYTES.min(bytes.len()) + 2);
-            if chunk == 0 {
-                rest.extend_from_slice(&(chunks as u16).to_le_bytes());
+        for chunk_number in 0..chunk_count {
+            let key = entry_key(group, index, chunk_number as u16);
+            let mut payload = Vec::with_capacity(CHUNK_BYTES.min(bytes.len()) + 2);
+            if chunk_number == 0 {
+                payload.extend_from_slice(&(chunk_count as u16).to_le_bytes());
             }
-            rest.extend_from_slice(parts.next().unwrap_or_default());
+            payload.extend_from_slice(parts.next().unwrap_or_default());
             self.log
-                .insert(key, prepend_checksum(&key, &rest))
+                .insert(key, prepend_checksum(&key, &payload))
                 .map_err(|error| self.sled_error(&error))?;
         }
         Ok(())
@@ -201,10 +201,10 @@ impl Database {
         to: u64,
         limit: usize,
     ) -> Result<bool, StoreError> {
-        let purged = self
+        let chunks = self
             .log
             .range(entry_key(group, from, 0)..entry_key(group, to, 0));
-        for (count, item) in purged.enumerate() {
+        for (count, item) in chunks.enumerate() {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
             if count == limit {
                 return Ok(true);
@@ -239,28 +239,28 @@ impl Database {
         let mut chunks = self
             .log
             .range(entry_key(group, from, 0)..entry_key(group, to, 0));
-        let mut expected = None;
+        let mut expected_index = None;
         while let Some(item) = chunks.next() {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let (_, index, chunk) = self.parse_key(&key)?;
-            if chunk != 0 || expected.is_some_and(|expected| expected != index) {
+            if chunk != 0 || expected_index.is_some_and(|expected_index| expected_index != index) {
                 return Err(self.damage_error(format!(
                     "group {group}: a chunk of entry {index} is missing"
                 )));
             }
-            let rest = self.verify_checksum(&key, &value)?;
-            let Some((count, head)) = rest.split_first_chunk::<2>() else {
+            let payload = self.verify_checksum(&key, &value)?;
+            let Some((chunk_count, first_chunk)) = payload.split_first_chunk::<2>() else {
                 return Err(self.damage_error(format!("group {group}: entry {index} is truncated")));
             };
-            let mut bytes = head.to_vec();
-            for number in 1..u16::from_le_bytes(*count) {
+            let mut bytes = first_chunk.to_vec();
+            for chunk_number in 1..u16::from_le_bytes(*chunk_count) {
                 let Some(item) = chunks.next() else {
                     return Ok(());
                 };
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-                if self.parse_key(&key)? != (group, index, number) {
+                if self.parse_key(&key)? != (group, index, chunk_number) {
                     return Err(self.damage_error(format!(
-                        "group {group}: chunk {number} of entry {index} is missing"
+                        "group {group}: chunk {chunk_number} of entry {index} is missing"
                     )));
                 }
                 bytes.extend_from_slice(self.verify_checksum(&key, &value)?);
@@ -274,7 +274,7 @@ impl Database {
                     entry.log_id.index
                 )));
             }
-            expected = Some(index + 1);
+            expected_index = Some(index + 1);
             visit(entry, bytes.len());
         }
         Ok(())
@@ -286,7 +286,7 @@ impl Database {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-            let rest = self.verify_checksum(&key, &value)?;
+            let payload = self.verify_checksum(&key, &value)?;
             let Some((group, [name])) = key.split_first_chunk::<2>() else {
                 return Err(self.damage_error("record with an unknown name".to_owned()));
             };
@@ -294,45 +294,49 @@ impl Database {
             if group == PROCESS_GROUP_ID {
                 continue;
             }
-            let malformed =
+            let decode_error =
                 || self.damage_error(format!("group {group}: failed to decode a record"));
-            let loaded = groups.entry(group).or_default();
+            let log = groups.entry(group).or_default();
             match *name {
-                VOTE => loaded.vote = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
-                PURGED => {
-                    loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?);
+                VOTE_RECORD => {
+                    log.vote = Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
                 }
-                DEPARTURE => {
-                    loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?);
+                PURGED_RECORD => {
+                    log.last_purged =
+                        Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
                 }
-                _ => return Err(malformed()),
+                DEPARTURE_RECORD => {
+                    log.departure =
+                        Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
+                }
+                _ => return Err(decode_error()),
             }
         }
-        let mut after = None;
-        while let Some(group) = self.next_group(after)? {
+        let mut previous_group = None;
+        while let Some(group) = self.next_group(previous_group)? {
             groups.entry(group).or_default();
-            after = Some(group);
+            previous_group = Some(group);
         }
-        for (&group, loaded) in &mut groups {
-            let first = loaded.purged.map_or(0, |purged| purged.index + 1);
-            self.remove_entries(group, 0, first)?;
-            let (mut first_index, mut last) = (None, None);
-            self.for_each_entry(group, first, u64::MAX, |entry, bytes| {
+        for (&group, log) in &mut groups {
+            let first_unpurged = log.last_purged.map_or(0, |purged| purged.index + 1);
+            self.remove_entries(group, 0, first_unpurged)?;
+            let (mut first_index, mut last_log_id) = (None, None);
+            self.for_each_entry(group, first_unpurged, u64::MAX, |entry, bytes| {
                 first_index.get_or_insert(entry.log_id.index);
-                last = Some(entry.log_id);
-                loaded.recent.push(entry, bytes);
-                loaded.recent.shrink();
+                last_log_id = Some(entry.log_id);
+                log.recent_entries.push(entry, bytes);
+                log.recent_entries.shrink();
             })?;
-            loaded.last = last;
-            if let (Some(purged), Some(first_index)) = (loaded.purged, first_index)
+            log.last_log_id = last_log_id;
+            if let (Some(purged), Some(first_index)) = (log.last_purged, first_index)
                 && first_index != purged.index + 1
             {
                 return Err(self.damage_error(format!(
                     "group {group}: the entries after {purged} are missing"
                 )));
             }
-            let end = last.map_or(first, |last| last.index + 1);
-            self.remove_entries(group, end, u64::MAX)?;
+            let end_index = last_log_id.map_or(first_unpurged, |last| last.index + 1);
+            self.remove_entries(group, end_index, u64::MAX)?;
         }
         Marks::open(&self.dir)
             .map_err(|error| self.io_error(&error))?
@@ -342,12 +346,12 @@ impl Database {
     }
 
     fn next_group(&self, after: Option<u16>) -> Result<Option<u16>, StoreError> {
-        let from = match after {
+        let first_group = match after {
             None => 0,
             Some(u16::MAX) => return Ok(None),
             Some(group) => group + 1,
         };
-        let Some(item) = self.log.range(entry_key(from, 0, 0)..).next() else {
+        let Some(item) = self.log.range(entry_key(first_group, 0, 0)..).next() else {
             return Ok(None);
         };
         let (key, _) = item.map_err(|error| self.sled_error(&error))?;
@@ -355,11 +359,11 @@ impl Database {
     }
 
     pub(crate) fn put_vote(&self, group: u16, vote: &Vote) -> Result<(), StoreError> {
-        self.put_record(group, VOTE, vote)
+        self.put_record(group, VOTE_RECORD, vote)
     }
 
     pub(crate) fn put_purged(&self, group: u16, purged: &LogId) -> Result<(), StoreError> {
-        self.put_record(group, PURGED, purged)
+        self.put_record(group, PURGED_RECORD, purged)
     }
 
     pub(crate) fn put_departure(
@@ -367,14 +371,14 @@ impl Database {
         group: u16,
         departure: &Departure,
     ) -> Result<(), StoreError> {
-        self.put_record(group, DEPARTURE, departure)
+        self.put_record(group, DEPARTURE_RECORD, departure)
     }
 
     /// Loads what remains of a group that the replica has left: its vote and departure record.
     pub(crate) fn load_departed(&self, group: u16) -> Result<LoadedLog, StoreError> {
         let (vote, departure) = (
-            self.get_record(group, VOTE)?,
-            self.get_record(group, DEPARTURE)?,
+            self.get_record(group, VOTE_RECORD)?,
+            self.get_record(group, DEPARTURE_RECORD)?,
         );
         Ok(LoadedLog {
             vote,
@@ -386,7 +390,7 @@ impl Database {
     /// Removes a group's log but keeps its vote.
     pub(crate) fn remove_log(&self, group: u16) -> Result<(), StoreError> {
         self.records
-            .remove(record_key(group, PURGED))
+            .remove(record_key(group, PURGED_RECORD))
             .map_err(|error| self.sled_error(&error))?;
         self.remove_entries(group, 0, u64::MAX)
     }
@@ -398,9 +402,9 @@ impl Database {
         value: &T,
     ) -> Result<(), StoreError> {
         let key = record_key(group, name);
-        let rest = postcard::to_stdvec(value).map_err(|error| self.io_error(&error))?;
+        let payload = postcard::to_stdvec(value).map_err(|error| self.io_error(&error))?;
         self.records
-            .insert(key, prepend_checksum(&key, &rest))
+            .insert(key, prepend_checksum(&key, &payload))
             .map(drop)
             .map_err(|error| self.sled_error(&error))
     }
@@ -418,8 +422,8 @@ impl Database {
         else {
             return Ok(None);
         };
-        let rest = self.verify_checksum(&key, &value)?;
-        postcard::from_bytes(rest)
+        let payload = self.verify_checksum(&key, &value)?;
+        postcard::from_bytes(payload)
             .map(Some)
             .map_err(|_| self.damage_error("failed to decode a record".to_owned()))
     }
@@ -441,20 +445,20 @@ impl Database {
         let bytes: [u8; KEY_BYTES] = key
             .try_into()
             .map_err(|_| self.damage_error("invalid key length".to_owned()))?;
-        let [a, b, index @ .., y, z] = bytes;
+        let [group_high, group_low, index @ .., chunk_high, chunk_low] = bytes;
         Ok((
-            u16::from_be_bytes([a, b]),
+            u16::from_be_bytes([group_high, group_low]),
             u64::from_be_bytes(index),
-            u16::from_be_bytes([y, z]),
+            u16::from_be_bytes([chunk_high, chunk_low]),
         ))
     }
 
     fn verify_checksum<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
-        let (crc, rest) = value
+        let (crc, payload) = value
             .split_first_chunk::<CRC_BYTES>()
             .ok_or_else(|| self.damage_error("truncated value".to_owned()))?;
-        if *crc == checksum(key, rest) {
-            Ok(rest)
+        if *crc == checksum(key, payload) {
+            Ok(payload)
         } else {
             Err(self.damage_error(format!("checksum mismatch (key {key:02x?})")))
         }
@@ -484,19 +488,19 @@ impl Database {
 
 fn entry_key(group: u16, index: u64, chunk: u16) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];
-    let number = (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk);
-    key.copy_from_slice(&number.to_be_bytes()[16 - KEY_BYTES..]);
+    let packed_key = (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk);
+    key.copy_from_slice(&packed_key.to_be_bytes()[16 - KEY_BYTES..]);
     key
 }
 
 fn record_key(group: u16, name: u8) -> [u8; 3] {
-    let [a, b] = group.to_be_bytes();
-    [a, b, name]
+    let [group_high, group_low] = group.to_be_bytes();
+    [group_high, group_low, name]
 }
 
-fn prepend_checksum(key: &[u8], rest: &[u8]) -> Vec<u8> {
-    let mut value = Vec::with_capacity(CRC_BYTES + rest.len());
-    value.extend_from_slice(&checksum(key, rest));
-    value.extend_from_slice(rest);
+fn prepend_checksum(key: &[u8], payload: &[u8]) -> Vec<u8> {
+    let mut value = Vec::with_capacity(CRC_BYTES + payload.len());
+    value.extend_from_slice(&checksum(key, payload));
+    value.extend_from_slice(payload);
     value
 }

@@ -76,7 +76,7 @@ pub enum IdentityError {
 
 impl Identity {
     /// Reads the identity in `dir` without checking it against the configuration.
-    pub(crate) fn peek(dir: &Path) -> Option<Self> {
+    pub(crate) fn read_unchecked(dir: &Path) -> Option<Self> {
         Self::from_bytes(&fs::read(dir.join(FILE)).ok()?).ok()
     }
 
@@ -96,24 +96,27 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error(error)),
         };
-        let stored = Self::from_bytes(&bytes).map_err(|error| io_error(io::Error::other(error)))?;
-        if (stored.cluster, stored.replica) != (expected.cluster, expected.replica) {
+        let stored_identity =
+            Self::from_bytes(&bytes).map_err(|error| io_error(io::Error::other(error)))?;
+        if (stored_identity.cluster, stored_identity.replica)
+            != (expected.cluster, expected.replica)
+        {
             return Err(IdentityError::Foreign {
                 dir: dir.to_owned(),
-                found_replica: stored.replica,
-                found_cluster: stored.cluster,
+                found_replica: stored_identity.replica,
+                found_cluster: stored_identity.cluster,
                 replica: expected.replica,
                 cluster: expected.cluster,
             });
         }
         // The stored count may be higher if the state was restored after splits.
-        if stored.index_groups < expected.index_groups {
+        if stored_identity.index_groups < expected.index_groups {
             return Err(IdentityError::IndexGroups {
-                found: stored.index_groups,
+                found: stored_identity.index_groups,
                 expected: expected.index_groups,
             });
         }
-        Ok(Some(stored))
+        Ok(Some(stored_identity))
     }
 
     /// Durably assigns a new directory to this replica. Writes the log store first, so that the
@@ -126,14 +129,14 @@ impl Identity {
         };
         let identity = match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
             None => self,
-            Some(stored)
+            Some(stored_identity)
                 if database.is_unused()?
                     && Self {
                         incarnation: self.incarnation,
-                        ..stored
+                        ..stored_identity
                     } == self =>
             {
-                stored
+                stored_identity
             }
             Some(_) => {
                 return Err(io_error(io::Error::other(
@@ -160,7 +163,7 @@ impl Identity {
     /// Checks that the log store is the one this identity was created with.
     pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
         match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
-            Some(stored) if stored == self => Ok(()),
+            Some(stored_identity) if stored_identity == self => Ok(()),
             _ => Err(IdentityError::LostStore {
                 dir: dir.to_owned(),
             }),
@@ -202,12 +205,12 @@ mod tests {
     #[test]
     fn new_incarnation_discards_old_archive() {
         let dir = tempfile::tempdir().unwrap();
-        let leftover = dir.path().join("log/archive/1-5.entries");
-        fs::create_dir_all(leftover.parent().unwrap()).unwrap();
-        fs::write(&leftover, "entries").unwrap();
+        let old_segment = dir.path().join("log/archive/1-5.entries");
+        fs::create_dir_all(old_segment.parent().unwrap()).unwrap();
+        fs::write(&old_segment, "entries").unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        assert!(!leftover.exists());
+        assert!(!old_segment.exists());
     }
 
     #[test]
@@ -225,20 +228,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        let other = Identity {
+        let other_identity = Identity {
             replica: 3,
             ..identity(8)
         };
         assert!(matches!(
-            Identity::read(dir.path(), &other),
+            Identity::read(dir.path(), &other_identity),
             Err(IdentityError::Foreign { .. })
         ));
-        let more_groups = Identity {
+        let identity_with_more_groups = Identity {
             index_groups: 4,
             ..identity(8)
         };
         assert!(matches!(
-            Identity::read(dir.path(), &more_groups),
+            Identity::read(dir.path(), &identity_with_more_groups),
             Err(IdentityError::IndexGroups { .. })
         ));
         assert!(matches!(

@@ -18,9 +18,9 @@ pub(crate) struct Departure {
 #[derive(Default)]
 pub(crate) struct LoadedLog {
     pub(crate) vote: Option<Vote>,
-    pub(crate) purged: Option<LogId>,
-    pub(crate) last: Option<LogId>,
+    pub(crate) last_purged: Option<LogId>,
+    pub(crate) last_log_id: Option<LogId>,
     pub(crate) departure: Option<Departure>,
     /// Contiguous tail of the log, up to the cache size.
-    pub(crate) recent: RecentEntries,
+    pub(crate) recent_entries: RecentEntries,
 }

@@ -8,7 +8,7 @@ use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
 use crate::store::recent_entries::{EntryRun, RecentEntries};
 use crate::store::waits::StallTracker;
-use crate::store::writer::{DoneSender, Request};
+use crate::store::writer::{CompletionSender, Request};
 use crate::store::{Database, GroupArchive, StoreError, Writer};
 use openraft::entry::EntryPayload;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
@@ -43,19 +43,19 @@ pub(crate) struct LogStore {
     truncations: u64,
     vote: Arc<Mutex<Option<Vote>>>,
     /// Last entry known to be committed. Not persisted: openraft rediscovers it after a restart.
-    committed: Arc<Mutex<Option<LogId>>>,
-    stalls: StallTracker,
+    last_committed: Arc<Mutex<Option<LogId>>>,
+    stall_tracker: StallTracker,
     departure: Option<Departure>,
 }
 
 struct Log {
     /// Index of the first entry.
     first_index: u64,
-    purged: Option<LogId>,
+    last_purged: Option<LogId>,
     /// Value of `last_purged` that has not been persisted yet.
     unwritten_purge: Option<LogId>,
-    last: Option<LogId>,
-    cached: RecentEntries,
+    last_log_id: Option<LogId>,
+    cache: RecentEntries,
     /// Number of times the log has been truncated.
     truncations: u64,
 }
@@ -65,15 +65,15 @@ impl Log {
     fn is_available(&self, index: u64, truncations: u64) -> bool {
         truncations == self.truncations
             && index >= self.first_index
-            && self.last.is_some_and(|last| index <= last.index)
+            && self.last_log_id.is_some_and(|last| index <= last.index)
     }
 
     fn push(&mut self, entry: Entry, bytes: usize) {
-        if self.last.is_none() {
+        if self.last_log_id.is_none() {
             self.first_index = entry.log_id.index;
         }
-        self.last = Some(entry.log_id);
-        self.cached.push(entry, bytes);
+        self.last_log_id = Some(entry.log_id);
+        self.cache.push(entry, bytes);
     }
 }
 
@@ -85,25 +85,25 @@ impl LogStore {
         group: u16,
         database: Arc<Database>,
         writer: Writer,
-        loaded: LoadedLog,
+        loaded_log: LoadedLog,
     ) -> Self {
         let LoadedLog {
             vote,
-            purged,
-            last,
+            last_purged: purged,
+            last_log_id: last,
             departure,
-            recent,
-        } = loaded;
+            recent_entries: recent,
+        } = loaded_log;
         let vote = vote.map(|vote| Vote {
             committed: false,
             ..vote
         });
         let log = Log {
             first_index: purged.map_or(0, |purged| purged.index + 1),
-            purged,
+            last_purged: purged,
             unwritten_purge: None,
-            last: last.or(purged),
-            cached: recent,
+            last_log_id: last.or(purged),
+            cache: recent,
             truncations: 0,
         };
         Self {
@@ -114,8 +114,8 @@ impl LogStore {
             appended_bytes: Arc::default(),
             truncations: 0,
             vote: Arc::new(Mutex::new(vote)),
-            committed: Arc::default(),
-            stalls: StallTracker::default(),
+            last_committed: Arc::default(),
+            stall_tracker: StallTracker::default(),
             departure,
         }
     }
@@ -124,30 +124,30 @@ impl LogStore {
     /// committed, so `last_applied` takes precedence.
     pub(crate) async fn truncate_conflicts(
         &mut self,
-        applied: Option<LogId>,
+        last_applied: Option<LogId>,
     ) -> Result<(), StorageError> {
-        let Some(applied) = applied else {
+        let Some(last_applied) = last_applied else {
             return Ok(());
         };
-        let existing = self
-            .try_get_log_entries(applied.index..=applied.index)
+        let existing_entries = self
+            .try_get_log_entries(last_applied.index..=last_applied.index)
             .await?;
-        if let Some(conflicting) = existing
+        if let Some(conflicting_id) = existing_entries
             .first()
             .map(|entry| entry.log_id)
-            .filter(|existing| *existing != applied)
+            .filter(|log_id| *log_id != last_applied)
         {
-            self.truncate(conflicting).await?;
+            self.truncate(conflicting_id).await?;
         }
         // openraft closes the gap between the log and `last_applied` only if the last entry's term
         // is not later than the applied term.
-        let ends_before = self
+        let ends_before_applied = self
             .log
             .lock()
-            .last
-            .is_some_and(|last| last.index < applied.index);
-        if ends_before {
-            self.purge(applied).await
+            .last_log_id
+            .is_some_and(|last| last.index < last_applied.index);
+        if ends_before_applied {
+            self.purge(last_applied).await
         } else {
             Ok(())
         }
@@ -155,11 +155,11 @@ impl LogStore {
 
     /// Returns whether the group has ever been started on this replica.
     pub(crate) fn is_initialised(&self) -> bool {
-        self.vote.lock().is_some() || self.log.lock().last.is_some()
+        self.vote.lock().is_some() || self.log.lock().last_log_id.is_some()
     }
 
     /// If the replica left the group and rejoined, returns the log index at which it left.
-    pub(crate) fn left_at(&self) -> Option<u64> {
+    pub(crate) fn left_at_index(&self) -> Option<u64> {
         self.departure.map(|departure| departure.left_at_index)
     }
 
@@ -171,7 +171,7 @@ impl LogStore {
     /// Returns the last entry known to be committed, or `None` if no commit has been observed since
     /// startup.
     pub(crate) fn committed(&self) -> Option<LogId> {
-        *self.committed.lock()
+        *self.last_committed.lock()
     }
 
     /// Returns the log write and flush latency across all groups.
@@ -182,7 +182,7 @@ impl LogStore {
     /// Returns how long openraft has been blocked on this log. openraft does no other work for the
     /// group while it is blocked.
     pub(crate) fn stall_duration(&self) -> Duration {
-        self.stalls.duration()
+        self.stall_tracker.duration()
     }
 
     /// Bytes appended since the process started.
@@ -214,11 +214,13 @@ impl LogStore {
     /// Reads the available entries in `from..to`. The result starts at `from` or is empty.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let mut run = EntryRun::new(from, to, bytes_max);
-        while let Some(missing) = self.read_cached(&mut run) {
+        while let Some(uncached_range) = self.read_cached(&mut run) {
             // Read in batches, so that a long log need not fit in memory.
             let (start, end) = (
-                missing.start,
-                missing.end.min(missing.start + READ_BATCH_ENTRIES),
+                uncached_range.start,
+                uncached_range
+                    .end
+                    .min(uncached_range.start + READ_BATCH_ENTRIES),
             );
             let (database, group) = (Arc::clone(&self.database), self.group);
             let batch =
@@ -232,7 +234,7 @@ impl LogStore {
             run.extend(
                 batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
             );
-            if run.next == start {
+            if run.next_index == start {
                 break;
             }
         }
@@ -243,10 +245,10 @@ impl LogStore {
     /// any. Holds the lock throughout, because appends evict cached entries.
     fn read_cached(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.is_available(run.next, self.truncations) {
+        if run.is_complete() || !log.is_available(run.next_index, self.truncations) {
             None
         } else {
-            log.cached.add_to(run)
+            log.cache.add_to(run)
         }
     }
 
@@ -255,15 +257,22 @@ impl LogStore {
     /// their log. After a crash just after installation, the next start purges again.
     async fn write_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
-        let Some(upto) = self.log.lock().unwritten_purge.take() else {
+        let Some(last_purged) = self.log.lock().unwritten_purge.take() else {
             return Ok(());
         };
-        self.write(|done| Request::Purge { group, upto, done })
-            .await
+        self.write(|done| Request::Purge {
+            group,
+            last_purged,
+            completion: done,
+        })
+        .await
     }
 
-    async fn write(&self, request: impl FnOnce(DoneSender) -> Request) -> Result<(), StorageError> {
-        let _stall_guard = self.stalls.begin();
+    async fn write(
+        &self,
+        request: impl FnOnce(CompletionSender) -> Request,
+    ) -> Result<(), StorageError> {
+        let _stall_guard = self.stall_tracker.start_operation();
         self.writer
             .write(request)
             .await
@@ -295,8 +304,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
         };
-        let (first, _stall_guard) = (self.log.lock().first_index, self.stalls.begin());
-        self.read(from.max(first), to, usize::MAX).await
+        let (first_index, _stall_guard) = (
+            self.log.lock().first_index,
+            self.stall_tracker.start_operation(),
+        );
+        self.read(from.max(first_index), to, usize::MAX).await
     }
 
     async fn limited_get_log_entries(
@@ -314,8 +326,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let log = self.log.lock();
         Ok(LogState {
-            last_purged_log_id: log.purged,
-            last_log_id: log.last,
+            last_purged_log_id: log.last_purged,
+            last_log_id: log.last_log_id,
         })
     }
 
@@ -326,8 +338,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.write_purge().await?;
         let (group, vote) = (self.group, *vote);
-        self.write(|done| Request::Vote { group, vote, done })
-            .await?;
+        self.write(|done| Request::Vote {
+            group,
+            vote,
+            completion: done,
+        })
+        .await?;
         *self.vote.lock() = Some(vote);
         Ok(())
     }
@@ -337,7 +353,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        *self.committed.lock() = committed;
+        *self.last_committed.lock() = committed;
         Ok(())
     }
 
@@ -357,7 +373,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut log = self.log.lock();
             // Evicted entries are already acknowledged: openraft waits for each append before
             // issuing the next.
-            log.cached.shrink();
+            log.cache.shrink();
             for entry in &entries {
                 let bytes = entry_bytes(entry);
                 total_bytes += bytes as u64;
@@ -366,11 +382,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.appended_bytes
             .fetch_add(total_bytes, Ordering::Relaxed);
-        let (group, stall_guard) = (self.group, self.stalls.begin());
+        let (group, stall_guard) = (self.group, self.stall_tracker.start_operation());
         if self.writer.queue(Request::Append {
             group,
             entries,
-            done: callback,
+            completion: callback,
             stall_guard,
         }) {
             Ok(())
@@ -384,14 +400,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (group, from) = (self.group, log_id.index);
         {
             let mut log = self.log.lock();
-            log.cached.drop_from(from);
+            log.cache.drop_from(from);
             log.truncations += 1;
             self.truncations = log.truncations;
         }
-        self.write(|done| Request::Truncate { group, from, done })
-            .await?;
+        self.write(|done| Request::Truncate {
+            group,
+            first_removed: from,
+            completion: done,
+        })
+        .await?;
         let previous_index = from.checked_sub(1);
-        let last = match previous_index {
+        let last_log_id = match previous_index {
             Some(previous_index) => self
                 .read(previous_index, from, usize::MAX)
                 .await?
@@ -400,21 +420,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             None => None,
         };
         let mut log = self.log.lock();
-        log.last = last.or(log.purged);
+        log.last_log_id = last_log_id.or(log.last_purged);
         Ok(())
     }
 
     /// The purge is persisted later, by [`LogStore::write_purge`].
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, last_purged: LogId) -> Result<(), StorageError> {
         let mut log = self.log.lock();
-        log.cached.drop_before(upto.index + 1);
-        (log.first_index, log.purged, log.unwritten_purge) =
-            (upto.index + 1, Some(upto), Some(upto));
+        log.cache.drop_before(last_purged.index + 1);
+        (log.first_index, log.last_purged, log.unwritten_purge) =
+            (last_purged.index + 1, Some(last_purged), Some(last_purged));
         // Compare by index, because a conflicting entry may have a later term.
-        log.last = log
-            .last
-            .filter(|last| last.index > upto.index)
-            .or(Some(upto));
+        log.last_log_id = log
+            .last_log_id
+            .filter(|last| last.index > last_purged.index)
+            .or(Some(last_purged));
         Ok(())
     }
 }
@@ -423,7 +443,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
-            EntryPayload::Normal(batch) => batch.bytes(),
+            EntryPayload::Normal(batch) => batch.encoded_len(),
             EntryPayload::Blank => 0,
             EntryPayload::Membership(membership) => {
                 membership.nodes().count() * size_of::<Replica>() * 2

@@ -73,10 +73,12 @@ impl Marks {
             .groups
             .keys()
             .next_back()
-            .map_or(0, |last| last / GROUPS_PER_BLOCK);
-        for number in 0..=last_block {
-            let first = number * GROUPS_PER_BLOCK;
-            let groups = self.groups.range(first..=first + (GROUPS_PER_BLOCK - 1));
+            .map_or(0, |last_group| last_group / GROUPS_PER_BLOCK);
+        for block_number in 0..=last_block {
+            let first_group = block_number * GROUPS_PER_BLOCK;
+            let groups = self
+                .groups
+                .range(first_group..=first_group + (GROUPS_PER_BLOCK - 1));
             let groups: BTreeMap<u16, Mark> = groups.map(|(group, mark)| (*group, *mark)).collect();
             let mut block =
                 postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
@@ -86,7 +88,7 @@ impl Marks {
             block.resize(BLOCK_BYTES, 0);
             self.file.write_all_at(
                 &with_checksum(&block),
-                u64::from(number) * BLOCK_BYTES as u64,
+                u64::from(block_number) * BLOCK_BYTES as u64,
             )?;
         }
         Ok(())
@@ -104,17 +106,20 @@ impl Marks {
     pub(super) fn check(
         &self,
         dir: &Path,
-        loaded: &BTreeMap<u16, LoadedLog>,
+        loaded_logs: &BTreeMap<u16, LoadedLog>,
     ) -> Result<(), StoreError> {
         for (group, mark) in &self.groups {
-            let (vote, last) = loaded.get(group).map_or((None, None), |loaded| {
-                let purged = loaded.purged.map(|purged| purged.index);
-                (loaded.vote, loaded.last.map(|last| last.index).or(purged))
+            let (vote, last_index) = loaded_logs.get(group).map_or((None, None), |loaded| {
+                let purged = loaded.last_purged.map(|purged| purged.index);
+                (
+                    loaded.vote,
+                    loaded.last_log_id.map(|last| last.index).or(purged),
+                )
             });
-            if last < mark.last || vote < mark.vote {
+            if last_index < mark.last || vote < mark.vote {
                 let reason = format!(
                     "group {group} had entries up to {:?} and vote {:?}, but only entries up to \
-                     {last:?} and vote {vote:?} remain",
+                     {last_index:?} and vote {vote:?} remain",
                     mark.last, mark.vote
                 );
                 return Err(StoreError::Damaged {
@@ -147,14 +152,14 @@ pub(crate) fn decode(block: &[u8]) -> Option<BTreeMap<u16, Mark>> {
 mod tests {
     use super::*;
 
-    fn marks(groups: impl Iterator<Item = u16>, last: u64) -> BTreeMap<u16, Mark> {
+    fn marks(groups: impl Iterator<Item = u16>, last_index: u64) -> BTreeMap<u16, Mark> {
         groups
             .map(|group| {
                 (
                     group,
                     Mark {
                         vote: Some(Vote::new(u64::MAX, u64::MAX)),
-                        last: Some(last),
+                        last: Some(last_index),
                     },
                 )
             })
@@ -164,16 +169,19 @@ mod tests {
     #[test]
     fn marks_of_many_groups_round_trip() {
         let dir = tempfile::tempdir().unwrap();
-        let mut written = Marks::open(dir.path()).unwrap();
-        assert!(written.groups.is_empty());
-        written.groups = marks(0..1000, u64::MAX);
-        written.write().unwrap();
-        assert_eq!(Marks::open(dir.path()).unwrap().groups, written.groups);
+        let mut written_marks = Marks::open(dir.path()).unwrap();
+        assert!(written_marks.groups.is_empty());
+        written_marks.groups = marks(0..1000, u64::MAX);
+        written_marks.write().unwrap();
+        assert_eq!(
+            Marks::open(dir.path()).unwrap().groups,
+            written_marks.groups
+        );
 
         // Simulate an earlier version that rewrote the first block with all its groups.
         let mut block = postcard::to_extend(&marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
-        written
+        written_marks
             .file
             .write_all_at(&with_checksum(&block), 0)
             .unwrap();

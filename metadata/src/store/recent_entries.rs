@@ -19,18 +19,18 @@ pub(crate) struct RecentEntries {
 
 impl RecentEntries {
     /// Returns the index of the oldest cached entry.
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first_index(&self) -> Option<u64> {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
     /// Extends `run` from the cache. If it first needs entries that are only on disk, adds nothing
     /// and returns their range.
     pub(super) fn add_to(&self, run: &mut EntryRun) -> Option<Range<u64>> {
-        let from = self.first().unwrap_or(u64::MAX);
-        let Some(skip) = run.next.checked_sub(from) else {
-            return Some(run.next..run.to.min(from));
+        let first_cached_index = self.first_index().unwrap_or(u64::MAX);
+        let Some(offset) = run.next_index.checked_sub(first_cached_index) else {
+            return Some(run.next_index..run.end_index.min(first_cached_index));
         };
-        run.extend(self.entries.iter().skip(skip as usize).cloned());
+        run.extend(self.entries.iter().skip(offset as usize).cloned());
         None
     }
 
@@ -46,7 +46,10 @@ impl RecentEntries {
     }
 
     pub(super) fn drop_before(&mut self, index: u64) {
-        while self.first().is_some_and(|from| from < index) {
+        while self
+            .first_index()
+            .is_some_and(|first_index| first_index < index)
+        {
             self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
         }
     }
@@ -65,8 +68,8 @@ impl RecentEntries {
 /// Collects a contiguous run of entries, up to an index and a size limit.
 pub(super) struct EntryRun {
     pub(super) entries: Vec<Entry>,
-    pub(super) next: u64,
-    to: u64,
+    pub(super) next_index: u64,
+    end_index: u64,
     bytes_left: usize,
 }
 
@@ -75,23 +78,23 @@ impl EntryRun {
     pub(super) fn new(from: u64, to: u64, bytes_max: usize) -> Self {
         Self {
             entries: Vec::new(),
-            next: from,
-            to,
+            next_index: from,
+            end_index: to,
             bytes_left: bytes_max,
         }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.next >= self.to || self.bytes_left == 0
+        self.next_index >= self.end_index || self.bytes_left == 0
     }
 
     /// Adds entries, given with their sizes, until the run is complete or there is a gap.
     pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (Entry, usize)>) {
         for (entry, bytes) in entries {
-            if self.is_complete() || entry.log_id.index != self.next {
+            if self.is_complete() || entry.log_id.index != self.next_index {
                 return;
             }
-            self.next += 1;
+            self.next_index += 1;
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             self.entries.push(entry);
         }
@@ -128,7 +131,7 @@ mod tests {
         assert!(run.entries.is_empty(), "an entry after a gap is ignored");
         run.extend([entry(3), entry(4), entry(6)]);
         assert_eq!(cache.add_to(&mut run), None);
-        let read: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();
-        assert_eq!(read, [3, 4, 5, 6, 7, 8]);
+        let indexes: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();
+        assert_eq!(indexes, [3, 4, 5, 6, 7, 8]);
     }
 }

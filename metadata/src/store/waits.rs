@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 /// Tracks one group. Clones share their state.
 #[derive(Clone, Default)]
-pub(super) struct StallTracker(Arc<Mutex<State>>);
+pub(super) struct StallTracker(Arc<Mutex<StallState>>);
 
 #[derive(Default)]
-struct State {
+struct StallState {
     pending_operations: usize,
     stalled_since: Option<Instant>,
 }
@@ -19,7 +19,7 @@ struct State {
 pub(crate) struct StallGuard(StallTracker);
 
 impl StallTracker {
-    pub(super) fn begin(&self) -> StallGuard {
+    pub(super) fn start_operation(&self) -> StallGuard {
         let mut state = self.0.lock();
         state.pending_operations += 1;
         state.stalled_since.get_or_insert_with(Instant::now);
@@ -51,7 +51,7 @@ mod tests {
     fn stall_lasts_until_all_guards_drop() {
         let tracker = StallTracker::default();
         assert_eq!(tracker.duration(), Duration::ZERO);
-        let (first, second) = (tracker.begin(), tracker.begin());
+        let (first, second) = (tracker.start_operation(), tracker.start_operation());
         std::thread::sleep(Duration::from_millis(2));
         assert!(tracker.duration() >= Duration::from_millis(2));
         drop(first);

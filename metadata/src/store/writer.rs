@@ -27,36 +27,36 @@ const PURGE_INTERVAL: Duration = Duration::from_millis(2);
 /// Number of flushes between checks of `blobs/`.
 const FLUSHES_BETWEEN_CHECKS: u64 = 1024;
 
-pub(super) type DoneSender = oneshot::Sender<Result<(), StoreError>>;
+pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
 pub(crate) enum Request {
     Append {
         group: u16,
         entries: Vec<Entry>,
-        done: LogFlushed<TypeConfig>,
+        completion: LogFlushed<TypeConfig>,
         stall_guard: StallGuard,
     },
     Vote {
         group: u16,
         vote: Vote,
-        done: DoneSender,
+        completion: CompletionSender,
     },
     Truncate {
         group: u16,
-        from: u64,
-        done: DoneSender,
+        first_removed: u64,
+        completion: CompletionSender,
     },
     Purge {
         group: u16,
-        upto: LogId,
-        done: DoneSender,
+        last_purged: LogId,
+        completion: CompletionSender,
     },
     /// Records that the replica has left the group. If `departure.is_cleaned_up` is set, also
     /// removes the log and keeps only the vote.
     Leave {
         group: u16,
         departure: Departure,
-        done: DoneSender,
+        completion: CompletionSender,
     },
 }
 
@@ -75,17 +75,17 @@ pub(crate) struct Writer {
 #[derive(Default)]
 pub(crate) struct WriterFailure {
     error: OnceLock<StoreError>,
-    notify: Notify,
+    on_failure: Notify,
 }
 
 impl WriterFailure {
     pub(crate) async fn wait(&self) -> StoreError {
         loop {
-            let notify = self.notify.notified();
+            let notification = self.on_failure.notified();
             if let Some(reason) = self.error.get() {
                 return reason.clone();
             }
-            notify.await;
+            notification.await;
         }
     }
 }
@@ -94,19 +94,19 @@ impl Writer {
     pub(crate) fn start(database: Arc<Database>) -> std::io::Result<Self> {
         let (requests, receiver) = mpsc::channel();
         let failure = Arc::new(WriterFailure::default());
-        let marks = database.marks()?;
+        let marks = database.open_marks()?;
         let flush_latency = Arc::<Histogram>::default();
-        let state = State {
+        let writer_thread = WriterThread {
             database,
             marks,
             failure: Arc::clone(&failure),
             pending_purges: VecDeque::new(),
-            flushes: 0,
+            flush_count: 0,
             flush_latency: Arc::clone(&flush_latency),
         };
         let thread = std::thread::Builder::new()
             .name("raft-log".to_owned())
-            .spawn(move || state.run(&receiver))?;
+            .spawn(move || writer_thread.run(&receiver))?;
         Ok(Self {
             requests,
             failure,
@@ -128,10 +128,10 @@ impl Writer {
     /// Queues a request and waits until it is durable.
     pub(crate) async fn write(
         &self,
-        request: impl FnOnce(DoneSender) -> Request,
+        request: impl FnOnce(CompletionSender) -> Request,
     ) -> Result<(), StoreError> {
-        let (done, receiver) = oneshot::channel();
-        self.queue(request(done));
+        let (completion, receiver) = oneshot::channel();
+        self.queue(request(completion));
         match receiver.await {
             Ok(result) => result,
             Err(_) => Err(self.error()),
@@ -141,10 +141,10 @@ impl Writer {
     /// Records that the replica has left a group. If `departure.is_cleaned_up` is set, also removes
     /// the log and keeps only the vote.
     pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
-        self.write(|done| Request::Leave {
+        self.write(|completion| Request::Leave {
             group,
             departure,
-            done,
+            completion,
         })
         .await
     }
@@ -173,28 +173,28 @@ impl Writer {
     }
 }
 
-struct State {
+struct WriterThread {
     database: Arc<Database>,
     marks: Marks,
     failure: Arc<WriterFailure>,
     /// Pending purges: each group, and the index below which its entries are still to be deleted.
     pending_purges: VecDeque<(u16, u64)>,
-    flushes: u64,
+    flush_count: u64,
     flush_latency: Arc<Histogram>,
 }
 
-impl State {
+impl WriterThread {
     fn run(mut self, requests: &mpsc::Receiver<Request>) {
         let mut batch = Vec::new();
         loop {
-            let first = if self.pending_purges.is_empty() {
+            let first_request = if self.pending_purges.is_empty() {
                 requests
                     .recv()
                     .map_err(|_| mpsc::RecvTimeoutError::Disconnected)
             } else {
                 requests.recv_timeout(PURGE_INTERVAL)
             };
-            match first {
+            match first_request {
                 Ok(request) => {
                     batch.push(request);
                     batch.extend(requests.try_iter().take(REQUESTS_PER_FLUSH_MAX - 1));
@@ -221,7 +221,7 @@ impl State {
                 acknowledge(request, &result);
             }
             if result.is_err() {
-                self.failure.notify.notify_waiters();
+                self.failure.on_failure.notify_waiters();
                 return;
             }
         }
@@ -242,13 +242,20 @@ impl State {
                     }
                 }
                 Request::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
-                Request::Truncate { group, from, .. } => {
+                Request::Truncate {
+                    group,
+                    first_removed: from,
+                    ..
+                } => {
                     self.marks.lower(*group, *from).map_err(io_to_store_error)?;
                     self.database.remove_entries(*group, *from, u64::MAX)?;
                 }
-                Request::Purge { group, upto, .. } => {
-                    self.database.put_purged(*group, upto)?;
-                    self.pending_purges.push_back((*group, upto.index + 1));
+                Request::Purge {
+                    group, last_purged, ..
+                } => {
+                    self.database.put_purged(*group, last_purged)?;
+                    self.pending_purges
+                        .push_back((*group, last_purged.index + 1));
                 }
                 Request::Leave {
                     group, departure, ..
@@ -256,17 +263,18 @@ impl State {
                     if departure.is_cleaned_up {
                         self.marks.lower(*group, 0).map_err(io_to_store_error)?;
                         // If the replica rejoins, its new log may start below the purged index.
-                        self.pending_purges.retain(|(purged, _)| purged != group);
+                        self.pending_purges
+                            .retain(|(purge_group, _)| purge_group != group);
                         self.database.remove_log(*group)?;
                     }
                     self.database.put_departure(*group, departure)?;
                 }
             }
         }
-        if let Some((group, to)) = self.pending_purges.front().copied()
+        if let Some((group, end_index)) = self.pending_purges.front().copied()
             && !self
                 .database
-                .purge_batch(group, 0, to, PURGE_BATCH_CHUNKS)?
+                .purge_batch(group, 0, end_index, PURGE_BATCH_CHUNKS)?
         {
             self.pending_purges.pop_front();
         }
@@ -275,34 +283,40 @@ impl State {
         }
         self.database.persist()?;
         self.update_marks(batch).map_err(io_to_store_error)?;
-        self.flushes += 1;
-        if self.flushes.is_multiple_of(FLUSHES_BETWEEN_CHECKS) {
+        self.flush_count += 1;
+        if self.flush_count.is_multiple_of(FLUSHES_BETWEEN_CHECKS) {
             self.database.check_blobs()?;
         }
         Ok(())
     }
 }
 
-impl State {
+impl WriterThread {
     /// Updates the marks with what the flush made durable.
     fn update_marks(&mut self, batch: &[Request]) -> std::io::Result<()> {
         for request in batch {
             match request {
                 Request::Append { group, entries, .. } => {
-                    let last = entries.last().map(|entry| entry.log_id.index);
+                    let last_index = entries.last().map(|entry| entry.log_id.index);
                     let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = last.or(mark.last);
+                    mark.last = last_index.or(mark.last);
                 }
                 Request::Vote { group, vote, .. } => {
                     self.marks.groups.entry(*group).or_default().vote = Some(*vote);
                 }
-                Request::Truncate { group, from, .. } => {
+                Request::Truncate {
+                    group,
+                    first_removed: from,
+                    ..
+                } => {
                     let mark = self.marks.groups.entry(*group).or_default();
                     mark.last = mark.last.min(from.checked_sub(1));
                 }
-                Request::Purge { group, upto, .. } => {
+                Request::Purge {
+                    group, last_purged, ..
+                } => {
                     let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = mark.last.max(Some(upto.index));
+                    mark.last = mark.last.max(Some(last_purged.index));
                 }
                 Request::Leave { .. } => {}
             }
@@ -321,16 +335,18 @@ fn io_to_store_error(error: std::io::Error) -> StoreError {
 fn acknowledge(request: Request, result: &Result<(), StoreError>) {
     match request {
         Request::Append {
-            done, stall_guard, ..
+            completion,
+            stall_guard,
+            ..
         } => {
             drop(stall_guard);
-            done.log_io_completed(result.clone().map_err(StoreError::into_io));
+            completion.log_io_completed(result.clone().map_err(StoreError::into_io));
         }
-        Request::Vote { done, .. }
-        | Request::Truncate { done, .. }
-        | Request::Purge { done, .. }
-        | Request::Leave { done, .. } => {
-            let _ = done.send(result.clone());
+        Request::Vote { completion, .. }
+        | Request::Truncate { completion, .. }
+        | Request::Purge { completion, .. }
+        | Request::Leave { completion, .. } => {
+            let _ = completion.send(result.clone());
         }
     }
 }

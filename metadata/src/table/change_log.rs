@@ -36,8 +36,8 @@ const FILES_MAX: usize = 32;
 /// The change log of one group.
 pub(super) struct ChangeLog {
     dir: PathBuf,
-    current: Mutex<CurrentFile>,
-    file_bytes: usize,
+    current_file: Mutex<CurrentFile>,
+    max_file_bytes: usize,
 }
 
 #[derive(Default)]
@@ -52,14 +52,14 @@ impl ChangeLog {
     pub(super) fn new(dir: PathBuf) -> Self {
         Self {
             dir,
-            current: Mutex::default(),
-            file_bytes: FILE_BYTES,
+            current_file: Mutex::default(),
+            max_file_bytes: FILE_BYTES,
         }
     }
 
     /// Records the keys that these Raft log entries are about to change.
     pub(super) fn record(&self, entries: &RangeInclusive<u64>, changes: &Changes) {
-        let mut current = self.current.lock();
+        let mut current = self.current_file.lock();
         match self.append(&mut current, entries, changes) {
             Ok(()) => current.has_failed = false,
             Err(error) => {
@@ -86,35 +86,35 @@ impl ChangeLog {
         if current
             .file
             .as_ref()
-            .is_some_and(|(_, bytes)| *bytes >= self.file_bytes)
+            .is_some_and(|(_, file_len)| *file_len >= self.max_file_bytes)
         {
             current.file = None;
         }
-        let (file, bytes) = match &mut current.file {
+        let (file, file_len) = match &mut current.file {
             Some(file) => file,
-            none => none.insert((self.create_file(*entries.start())?, HEADER_BYTES)),
+            empty_slot => empty_slot.insert((self.create_file(*entries.start())?, HEADER_BYTES)),
         };
         file.write_all(&record)?;
-        *bytes += record.len();
+        *file_len += record.len();
         Ok(())
     }
 
     /// Creates a file whose first entry is `first_entry`.
-    fn create_file(&self, first: u64) -> io::Result<File> {
+    fn create_file(&self, first_entry: u64) -> io::Result<File> {
         fs::create_dir_all(&self.dir)?;
-        let files = self.files()?;
+        let files = self.list_files()?;
         // Files for later entries predate a crash, and their contents will be recorded again.
         let earlier_count = files
             .iter()
-            .take_while(|(number, _)| *number < first)
+            .take_while(|(file_first_entry, _)| *file_first_entry < first_entry)
             .count();
-        let surplus = (earlier_count + 1).saturating_sub(FILES_MAX);
+        let surplus_count = (earlier_count + 1).saturating_sub(FILES_MAX);
         files
             .iter()
-            .take(surplus)
+            .take(surplus_count)
             .chain(files.iter().skip(earlier_count))
-            .try_for_each(remove)?;
-        let mut file = File::create(self.dir.join(format!("{first:016x}")))?;
+            .try_for_each(remove_if_exists)?;
+        let mut file = File::create(self.dir.join(format!("{first_entry:016x}")))?;
         file.write_all(&header())?;
         Ok(file)
     }
@@ -125,14 +125,14 @@ impl ChangeLog {
         if since > until {
             return Ok(None);
         }
-        let files = self.files()?;
-        let first = files
+        let files = self.list_files()?;
+        let first_file = files
             .iter()
-            .rposition(|(first, _)| *first <= since.saturating_add(1))
+            .rposition(|(first_entry, _)| *first_entry <= since.saturating_add(1))
             .unwrap_or(0);
-        let (mut covered, mut opened) = (since, Vec::new());
-        for (_, path) in files.iter().skip(first) {
-            if covered >= until {
+        let (mut last_covered_entry, mut open_files) = (since, Vec::new());
+        for (_, path) in files.iter().skip(first_file) {
+            if last_covered_entry >= until {
                 break;
             }
             let file = match File::open(path) {
@@ -142,32 +142,35 @@ impl ChangeLog {
             };
             let mut records = RecordReader::from_file(&file)?;
             while let Some(record) = records.next()? {
-                if *record.entries.start() <= covered.saturating_add(1) {
-                    covered = covered.max(*record.entries.end());
+                if *record.entries.start() <= last_covered_entry.saturating_add(1) {
+                    last_covered_entry = last_covered_entry.max(*record.entries.end());
                 }
             }
-            opened.push(file);
+            open_files.push(file);
         }
-        Ok((covered >= until).then_some(ChangedKeys {
-            files: opened,
+        Ok((last_covered_entry >= until).then_some(ChangedKeys {
+            files: open_files,
             since,
             until,
         }))
     }
 
     /// Deletes files that cover only entries up to `last_entry`.
-    pub(super) fn trim(&self, upto: u64) -> io::Result<()> {
-        let files = self.files()?;
-        let has_successor = files
+    pub(super) fn trim(&self, last_entry: u64) -> io::Result<()> {
+        let files = self.list_files()?;
+        let successor_files = files
             .iter()
             .skip(1)
-            .take_while(|(first, _)| *first <= upto.saturating_add(1));
-        let unneeded = has_successor.count();
-        files.iter().take(unneeded).try_for_each(remove)
+            .take_while(|(first_entry, _)| *first_entry <= last_entry.saturating_add(1));
+        let unneeded_count = successor_files.count();
+        files
+            .iter()
+            .take(unneeded_count)
+            .try_for_each(remove_if_exists)
     }
 
     /// Lists the files, sorted by their first entry.
-    fn files(&self) -> io::Result<Vec<(u64, PathBuf)>> {
+    fn list_files(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
@@ -175,10 +178,10 @@ impl ChangeLog {
         let paths = entries
             .map(|entry| Ok(entry?.path()))
             .collect::<io::Result<Vec<_>>>()?;
-        let number = |path: &Path| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
+        let parse_number = |path: &Path| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
         let mut files: Vec<_> = paths
             .into_iter()
-            .filter_map(|path| Some((number(&path)?, path)))
+            .filter_map(|path| Some((parse_number(&path)?, path)))
             .collect();
         files.sort();
         Ok(files)
@@ -186,42 +189,42 @@ impl ChangeLog {
 }
 
 /// Removes a file if it still exists: trimming runs concurrently with file creation.
-fn remove((_, path): &(u64, PathBuf)) -> io::Result<()> {
+fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        result => result,
     }
 }
 
 fn header() -> [u8; HEADER_BYTES] {
-    let mut head = [0; HEADER_BYTES];
-    head[..8].copy_from_slice(MAGIC);
-    head[8..10].copy_from_slice(&VERSION.to_le_bytes());
-    head
+    let mut bytes = [0; HEADER_BYTES];
+    bytes[..8].copy_from_slice(MAGIC);
+    bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
+    bytes
 }
 
 fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
     let mut record = vec![0; RECORD_HEADER_BYTES];
     let mut previous_key: &[u8] = &[];
     for (space, key, _) in changes.iter() {
-        let shared = previous_key
+        let prefix_len = previous_key
             .iter()
             .zip(key)
             .take_while(|(left, right)| left == right)
             .count();
-        let rest = key.get(shared..).unwrap_or_default();
-        let length = |bytes: usize| {
+        let suffix = key.get(prefix_len..).unwrap_or_default();
+        let to_u16 = |bytes: usize| {
             u16::try_from(bytes).map_err(|_| io::Error::from(ErrorKind::InvalidInput))
         };
         record.push(space as u8);
-        record.extend_from_slice(&length(shared)?.to_le_bytes());
-        record.extend_from_slice(&length(rest.len())?.to_le_bytes());
-        record.extend_from_slice(rest);
+        record.extend_from_slice(&to_u16(prefix_len)?.to_le_bytes());
+        record.extend_from_slice(&to_u16(suffix.len())?.to_le_bytes());
+        record.extend_from_slice(suffix);
         previous_key = key;
     }
-    let keys = u32::try_from(record.len() - RECORD_HEADER_BYTES)
+    let keys_len = u32::try_from(record.len() - RECORD_HEADER_BYTES)
         .map_err(|_| io::Error::from(ErrorKind::InvalidInput))?;
-    record[..4].copy_from_slice(&keys.to_le_bytes());
+    record[..4].copy_from_slice(&keys_len.to_le_bytes());
     record[4..12].copy_from_slice(&entries.start().to_le_bytes());
     record[12..20].copy_from_slice(&entries.end().to_le_bytes());
     let hash = record_hash(&record[..20], &record[RECORD_HEADER_BYTES..]);
@@ -250,14 +253,25 @@ impl Record {
     fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.keys, Vec::new());
         while !rest.is_empty() {
-            let ([space, s0, s1, r0, r1], tail) = rest.split_first_chunk::<KEY_HEADER_BYTES>()?;
-            let shared = usize::from(u16::from_le_bytes([*s0, *s1]));
-            let (suffix, tail) =
-                tail.split_at_checked(usize::from(u16::from_le_bytes([*r0, *r1])))?;
-            if shared > key.len() {
+            let (
+                [
+                    space,
+                    prefix_len_low,
+                    prefix_len_high,
+                    suffix_len_low,
+                    suffix_len_high,
+                ],
+                tail,
+            ) = rest.split_first_chunk::<KEY_HEADER_BYTES>()?;
+            let prefix_len = usize::from(u16::from_le_bytes([*prefix_len_low, *prefix_len_high]));
+            let (suffix, tail) = tail.split_at_checked(usize::from(u16::from_le_bytes([
+                *suffix_len_low,
+                *suffix_len_high,
+            ])))?;
+            if prefix_len > key.len() {
                 return None;
             }
-            key.truncate(shared);
+            key.truncate(prefix_len);
             key.extend_from_slice(suffix);
             if let Err(error) = visitor(*Space::ALL.get(usize::from(*space))?, &key) {
                 return Some(Err(error));
@@ -275,16 +289,17 @@ impl<'a> RecordReader<&'a File> {
     /// Rewinds the file, and reads from its start.
     fn from_file(mut file: &'a File) -> io::Result<Self> {
         file.seek(SeekFrom::Start(0))?;
-        Self::from(file)
+        Self::new(file)
     }
 }
 
 impl<R: Read> RecordReader<R> {
-    fn from(input: R) -> io::Result<Self> {
+    fn new(input: R) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(256 << 10, input);
         let mut actual_header = [0; HEADER_BYTES];
-        let is_known = fill(&mut input, &mut actual_header)? && actual_header == header();
-        Ok(Self(is_known.then_some(input)))
+        let is_header_valid =
+            read_exact_or_eof(&mut input, &mut actual_header)? && actual_header == header();
+        Ok(Self(is_header_valid.then_some(input)))
     }
 
     fn next(&mut self) -> io::Result<Option<Record>> {
@@ -292,29 +307,29 @@ impl<R: Read> RecordReader<R> {
             return Ok(None);
         };
         let mut header = [0; RECORD_HEADER_BYTES];
-        if !fill(input, &mut header)? {
+        if !read_exact_or_eof(input, &mut header)? {
             return Ok(None);
         }
-        let number =
+        let read_u64 =
             |offset: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[offset + byte]));
-        let length = u64::from(number(0) as u32);
+        let length = u64::from(read_u64(0) as u32);
         // Allocate only as data arrives, because the length is not verified yet.
         let mut keys = Vec::new();
         input.take(length).read_to_end(&mut keys)?;
         let is_intact =
             keys.len() as u64 == length && record_hash(&header[..20], &keys)[..] == header[20..];
         Ok(is_intact.then_some(Record {
-            entries: number(4)..=number(12),
+            entries: read_u64(4)..=read_u64(12),
             keys,
         }))
     }
 }
 
 /// Fills `bytes`, or returns `false` at the end of the input.
-fn fill(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<bool> {
+fn read_exact_or_eof(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<bool> {
     match input.read_exact(bytes) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
-        read => read.map(|()| true),
+        result => result.map(|()| true),
     }
 }
 
@@ -336,12 +351,12 @@ impl ChangedKeys {
             let mut records = RecordReader::from_file(file)?;
             while let Some(record) = records.next()? {
                 if *record.entries.end() > self.since && *record.entries.start() <= self.until {
-                    let corrupt = || {
+                    let corruption_error = || {
                         Err(TableError::Corrupt(
                             "invalid record in the change log".to_owned(),
                         ))
                     };
-                    record.visit(visitor).unwrap_or_else(corrupt)?;
+                    record.visit(visitor).unwrap_or_else(corruption_error)?;
                 }
             }
         }
@@ -353,7 +368,7 @@ impl ChangedKeys {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
     let (mut records, mut keys) = (0, 0);
-    let Ok(mut reader) = RecordReader::from(bytes) else {
+    let Ok(mut reader) = RecordReader::new(bytes) else {
         return (0, 0);
     };
     while let Ok(Some(record)) = reader.next() {
@@ -380,17 +395,17 @@ mod tests {
     }
 
     fn keys_since(log: &ChangeLog, since: u64, until: u64) -> Option<BTreeSet<String>> {
-        let changed = log.changed_since(since, until).unwrap()?;
+        let changed_keys = log.changed_since(since, until).unwrap()?;
         let mut keys = BTreeSet::new();
         let visitor = &mut |_: Space, key: &[u8]| {
             keys.insert(String::from_utf8_lossy(key).into_owned());
             Ok(())
         };
-        changed.visit(visitor).unwrap();
+        changed_keys.visit(visitor).unwrap();
         Some(keys)
     }
 
-    fn names(keys: &[&str]) -> Option<BTreeSet<String>> {
+    fn key_set(keys: &[&str]) -> Option<BTreeSet<String>> {
         Some(keys.iter().map(|key| (*key).to_owned()).collect())
     }
 
@@ -398,30 +413,34 @@ mod tests {
     fn changes_are_available_only_from_recorded_entries() {
         let dir = tempfile::tempdir().unwrap();
         let log = ChangeLog {
-            file_bytes: 40,
+            max_file_bytes: 40,
             ..ChangeLog::new(dir.path().join("changed"))
         };
-        assert_eq!(keys_since(&log, 4, 4), names(&[]), "nothing was committed");
+        assert_eq!(
+            keys_since(&log, 4, 4),
+            key_set(&[]),
+            "nothing was committed"
+        );
         assert_eq!(keys_since(&log, 4, 5), None);
         log.record(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
         log.record(&(7..=7), &changes(&["a", "b"]));
         log.record(&(8..=12), &changes(&["c"]));
         assert_eq!(
             keys_since(&log, 4, 12),
-            names(&["a", "b", "c", "photos/1", "photos/2"])
+            key_set(&["a", "b", "c", "photos/1", "photos/2"])
         );
         assert_eq!(keys_since(&log, 3, 12), None, "entry 4 was never recorded");
-        assert_eq!(keys_since(&log, 6, 7), names(&["a", "b"]));
-        assert_eq!(keys_since(&log, 9, 12), names(&["c"]));
+        assert_eq!(keys_since(&log, 6, 7), key_set(&["a", "b"]));
+        assert_eq!(keys_since(&log, 9, 12), key_set(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);
         // Tables copied from another replica are ahead of the recorded entries.
         log.record(&(20..=20), &changes(&["d"]));
         assert_eq!(keys_since(&log, 12, 20), None);
-        assert_eq!(keys_since(&log, 19, 20), names(&["d"]));
+        assert_eq!(keys_since(&log, 19, 20), key_set(&["d"]));
         log.trim(19).unwrap();
         assert_eq!(
             (keys_since(&log, 9, 12), keys_since(&log, 19, 20)),
-            (None, names(&["d"]))
+            (None, key_set(&["d"]))
         );
     }
 
@@ -432,44 +451,47 @@ mod tests {
         log.record(&(1..=3), &changes(&["a"]));
         log.record(&(4..=6), &changes(&["b"]));
         let file = dir.path().join(format!("{:016x}", 1));
-        let intact = fs::read(&file).unwrap();
+        let intact_bytes = fs::read(&file).unwrap();
         // A power cut tore the second record, and left the tables at entry 3, 5 or 6.
-        fs::write(&file, &intact[..intact.len() - 1]).unwrap();
-        for (applied, known) in [(3, true), (5, false), (6, false)] {
+        fs::write(&file, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
+        for (applied, is_covered) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());
             log.record(&(applied + 1..=applied + 1), &changes(&["c"]));
             let keys = keys_since(&log, 2, applied + 1);
             assert_eq!(
                 keys,
-                names(&["a", "c"]).filter(|_| known),
+                key_set(&["a", "c"]).filter(|_| is_covered),
                 "the tables were at {applied}"
             );
-            assert_eq!(keys_since(&log, applied, applied + 1), names(&["c"]));
+            assert_eq!(keys_since(&log, applied, applied + 1), key_set(&["c"]));
         }
-        for at in 0..intact.len() {
-            let mut damaged = intact.clone();
-            damaged[at] ^= 4;
-            assert!(read_records(&damaged).0 < 2, "at {at}");
+        for offset in 0..intact_bytes.len() {
+            let mut damaged_bytes = intact_bytes.clone();
+            damaged_bytes[offset] ^= 4;
+            assert!(read_records(&damaged_bytes).0 < 2, "at {offset}");
         }
-        assert_eq!(read_records(&intact), (2, 2));
+        assert_eq!(read_records(&intact_bytes), (2, 2));
     }
 
     #[test]
     fn oldest_files_are_removed_at_limit() {
         let dir = tempfile::tempdir().unwrap();
         let log = ChangeLog {
-            file_bytes: 1,
+            max_file_bytes: 1,
             ..ChangeLog::new(dir.path().to_owned())
         };
-        let last = 3 * FILES_MAX as u64;
-        for entry in 1..=last {
+        let last_entry = 3 * FILES_MAX as u64;
+        for entry in 1..=last_entry {
             log.record(&(entry..=entry), &changes(&["a"]));
         }
-        assert_eq!(log.files().unwrap().len(), FILES_MAX);
+        assert_eq!(log.list_files().unwrap().len(), FILES_MAX);
         assert_eq!(
-            keys_since(&log, last - FILES_MAX as u64, last),
-            names(&["a"])
+            keys_since(&log, last_entry - FILES_MAX as u64, last_entry),
+            key_set(&["a"])
         );
-        assert_eq!(keys_since(&log, last - FILES_MAX as u64 - 1, last), None);
+        assert_eq!(
+            keys_since(&log, last_entry - FILES_MAX as u64 - 1, last_entry),
+            None
+        );
     }
 }

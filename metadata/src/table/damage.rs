@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 /// Tracks the known damage of one generation of tables.
 pub(super) struct DamageTracker {
     /// Marker file that describes the damage.
-    found: PathBuf,
+    damage_marker: PathBuf,
     /// Marker file that exists if fjall's workers stopped for an unknown reason.
     suspect_marker: PathBuf,
     reason: OnceLock<String>,
@@ -24,15 +24,15 @@ pub(super) struct DamageTracker {
 impl DamageTracker {
     /// Loads the markers next to a generation's directory.
     pub(super) fn for_generation(generation: &Path) -> Self {
-        let this = Self {
-            found: generation.with_extension("damaged"),
+        let tracker = Self {
+            damage_marker: generation.with_extension("damaged"),
             suspect_marker: generation.with_extension("doubted"),
             reason: OnceLock::new(),
         };
-        if let Ok(reason) = fs::read_to_string(&this.found) {
-            let _ = this.reason.set(reason);
+        if let Ok(reason) = fs::read_to_string(&tracker.damage_marker) {
+            let _ = tracker.reason.set(reason);
         }
-        this
+        tracker
     }
 
     /// Returns the first damage that was found.
@@ -52,14 +52,14 @@ impl DamageTracker {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "fjall panicked during a read".to_owned(),
         };
-        self.found(&reason);
+        self.record_damage(&reason);
         Err(TableError::Damaged(reason))
     }
 
     /// Records damage, unless some is already recorded.
-    pub(super) fn found(&self, reason: &str) {
+    pub(super) fn record_damage(&self, reason: &str) {
         self.reason.get_or_init(|| {
-            write_marker(&self.found, reason);
+            write_marker(&self.damage_marker, reason);
             reason.to_owned()
         });
     }
@@ -76,7 +76,7 @@ impl DamageTracker {
     /// Handles a compaction error, which may come from a read or a write.
     pub(super) fn on_compaction_error(&self, error: fjall::Error) -> TableError {
         if is_damage(&error) {
-            self.found(&error.to_string());
+            self.record_damage(&error.to_string());
         }
         self.on_write_error(error)
     }
@@ -88,13 +88,13 @@ impl DamageTracker {
 
     /// Records that the tables have been read in full.
     pub(super) fn clear_suspect(&self) {
-        remove(&self.suspect_marker);
+        remove_marker(&self.suspect_marker);
     }
 
     /// Removes the markers, when the tables are removed.
     pub(super) fn clear(&self) {
-        remove(&self.suspect_marker);
-        remove(&self.found);
+        remove_marker(&self.suspect_marker);
+        remove_marker(&self.damage_marker);
     }
 }
 
@@ -134,7 +134,7 @@ fn write_marker(path: &Path, text: &str) {
     }
 }
 
-fn remove(path: &Path) {
+fn remove_marker(path: &Path) {
     if let Err(error) = fs::remove_file(path)
         && error.kind() != ErrorKind::NotFound
     {

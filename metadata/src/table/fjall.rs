@@ -17,11 +17,11 @@
 
 use super::change_log::{ChangeLog, ChangedKeys};
 use super::damage::{DamageTracker, is_damage, store_error};
-use super::flushes::FlushWatch;
-use super::generations::{self, Remover};
+use super::flushes::FlushStallMonitor;
+use super::generations::{self, DirRemover};
 use super::snapshot::{self, SnapshotSummary};
 use super::tombstones::{CompactionThresholds, TombstoneCompactor};
-use super::{Changes, Scan, Space, Store, Table, TableError, Visit};
+use super::{Changes, RowVisitor, ScanControl, Space, Store, Table, TableError};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use fjall::config::{BlockSizePolicy, CompressionPolicy, FilterPolicy};
 use fjall::{
@@ -60,19 +60,19 @@ const WORKERS: usize = 1;
 /// The on-disk tables of one metadata group.
 pub struct FjallStore {
     dir: PathBuf,
-    current: ArcSwap<Generation>,
+    current_generation: ArcSwap<Generation>,
     /// Held during a commit, and while a snapshot is installed.
     write_lock: Mutex<()>,
-    flush_watch: Mutex<FlushWatch>,
-    tombstones: Mutex<TombstoneCompactor>,
-    changed: ChangeLog,
+    flush_monitor: Mutex<FlushStallMonitor>,
+    tombstone_compactor: Mutex<TombstoneCompactor>,
+    change_log: ChangeLog,
 }
 
 impl FjallStore {
     /// Opens the store in `dir`, or creates an empty one.
     pub fn open(dir: &Path) -> Result<Self, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
-        let number = match generations::current(dir)? {
+        let number = match generations::read_current(dir)? {
             Some(number) => number,
             None => {
                 generations::remove_all_except(dir, None)?;
@@ -82,15 +82,15 @@ impl FjallStore {
             }
         };
         generations::remove_all_except(dir, Some(number))?;
-        let current = Generation::open(dir, number)?;
-        current.verify_if_suspect()?;
+        let generation = Generation::open(dir, number)?;
+        generation.verify_if_suspect()?;
         Ok(Self {
             dir: dir.to_owned(),
-            current: ArcSwap::from_pointee(current),
+            current_generation: ArcSwap::from_pointee(generation),
             write_lock: Mutex::default(),
-            flush_watch: Mutex::default(),
-            tombstones: Mutex::default(),
-            changed: ChangeLog::new(dir.join(CHANGE_LOG_DIR)),
+            flush_monitor: Mutex::default(),
+            tombstone_compactor: Mutex::default(),
+            change_log: ChangeLog::new(dir.join(CHANGE_LOG_DIR)),
         })
     }
 
@@ -100,58 +100,64 @@ impl FjallStore {
         entries: &RangeInclusive<u64>,
         changes: Changes,
     ) -> Result<(), TableError> {
-        self.changed.record(entries, &changes);
+        self.change_log.record(entries, &changes);
         self.commit(changes)
     }
 
     /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this
     /// replica recorded all those entries.
-    pub(crate) fn changed(
+    pub(crate) fn changed_keys(
         &self,
         since: u64,
         until: u64,
     ) -> Result<Option<ChangedKeys>, TableError> {
-        Ok(self.changed.changed_since(since, until)?)
+        Ok(self.change_log.changed_since(since, until)?)
     }
 
     /// Discards the change log up to `last_entry`.
-    pub(crate) fn trim_change_log(&self, upto: u64) -> Result<(), TableError> {
-        Ok(self.changed.trim(upto)?)
+    pub(crate) fn trim_change_log(&self, last_entry: u64) -> Result<(), TableError> {
+        Ok(self.change_log.trim(last_entry)?)
     }
 
     /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay
     /// until the new ones are complete.
     pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
-        let old = generations::list(dir)?.into_iter().max().unwrap_or(0);
-        let new = Generation::open(dir, old + 1)?;
-        let loaded = new.load_snapshot(snapshot).and_then(|summary| {
-            generations::set_current(dir, new.number)?;
+        let last_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
+        let new_generation = Generation::open(dir, last_number + 1)?;
+        let load_result = new_generation.load_snapshot(snapshot).and_then(|summary| {
+            generations::set_current(dir, new_generation.number)?;
             Ok(summary)
         });
-        new.is_obsolete.store(loaded.is_err(), Ordering::Release);
-        if loaded.is_ok() {
-            generations::remove_all_except(dir, Some(new.number))?;
+        new_generation
+            .is_obsolete
+            .store(load_result.is_err(), Ordering::Release);
+        if load_result.is_ok() {
+            generations::remove_all_except(dir, Some(new_generation.number))?;
         }
-        loaded
+        load_result
     }
 
     /// Returns a description of the damage, if any has been detected.
     pub fn damage(&self) -> Option<String> {
-        self.current.load().damage.reason().map(str::to_owned)
+        self.current_generation
+            .load()
+            .damage
+            .reason()
+            .map(str::to_owned)
     }
 
     /// Returns how long full memtables have been observed waiting for a flush. If polled regularly,
     /// this is about zero unless flushing has stalled.
-    pub fn flush_wait(&self, now: Instant) -> Duration {
-        let (generation, mut watch) = (self.current.load(), self.flush_watch.lock());
-        let waits = Space::ALL.map(|space| {
+    pub fn flush_stall_duration(&self, now: Instant) -> Duration {
+        let (generation, mut monitor) = (self.current_generation.load(), self.flush_monitor.lock());
+        let stall_durations = Space::ALL.map(|space| {
             let tree = &generation.keyspace(space).tree;
             let flushed_seqno =
                 (tree.sealed_memtable_count() > 0).then(|| tree.get_highest_persisted_seqno());
-            watch.observe(space, flushed_seqno, now)
+            monitor.observe(space, flushed_seqno, now)
         });
-        waits.into_iter().max().unwrap_or_default()
+        stall_durations.into_iter().max().unwrap_or_default()
     }
 
     /// Reclaims some of the disk space of deleted rows, if worthwhile. Returns whether there may be
@@ -160,25 +166,29 @@ impl FjallStore {
         &self,
         thresholds: &CompactionThresholds,
     ) -> Result<bool, TableError> {
-        let (generation, mut compactor, mut has_merged) =
-            (self.current.load_full(), self.tombstones.lock(), false);
+        let (generation, mut compactor, mut has_merged) = (
+            self.current_generation.load_full(),
+            self.tombstone_compactor.lock(),
+            false,
+        );
         for space in Space::ALL {
-            let merged = compactor.compact(
+            let merge_result = compactor.compact(
                 &generation.database,
                 space,
                 generation.keyspace(space),
                 thresholds,
             );
-            has_merged |= merged.map_err(|error| generation.damage.on_compaction_error(error))?;
+            has_merged |=
+                merge_result.map_err(|error| generation.damage.on_compaction_error(error))?;
         }
-        if !has_merged && compactor.take_old_files() {
+        if !has_merged && compactor.take_has_old_files() {
             // fjall deletes old files only when it starts a memtable, which an idle group never
             // does: see `rotate_full_memtables`.
             let _write_guard = self.write_lock.lock();
-            let persisted = generation.database.persist(PersistMode::SyncAll);
-            let started =
-                persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
-            started.map_err(|error| generation.damage.on_write_error(error))?;
+            let persist_result = generation.database.persist(PersistMode::SyncAll);
+            let rotate_result =
+                persist_result.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
+            rotate_result.map_err(|error| generation.damage.on_write_error(error))?;
         }
         Ok(has_merged)
     }
@@ -186,23 +196,23 @@ impl FjallStore {
     /// Whether any view of the store is still in use.
     pub(crate) fn has_readers(&self) -> bool {
         // One reference is the store's, and one is this call's.
-        Arc::strong_count(&self.current.load_full()) > 2
+        Arc::strong_count(&self.current_generation.load_full()) > 2
     }
 
     /// Returns the size of the memtables.
     #[cfg(test)]
-    pub(super) fn unwritten_bytes(&self) -> u64 {
-        self.current.load().database.write_buffer_size()
+    pub(super) fn memtable_bytes(&self) -> u64 {
+        self.current_generation.load().database.write_buffer_size()
     }
 
     fn view(&self) -> View {
-        let generation = self.current.load_full();
+        let generation = self.current_generation.load_full();
         // The order matters: if a commit ends between the two loads, the newest snapshot has all of
         // it.
-        let newest = generation.database.snapshot();
+        let newest_snapshot = generation.database.snapshot();
         let pre_commit = generation.pre_commit.load_full();
         View {
-            snapshot: pre_commit.map_or(newest, Arc::unwrap_or_clone),
+            snapshot: pre_commit.map_or(newest_snapshot, Arc::unwrap_or_clone),
             generation,
         }
     }
@@ -218,7 +228,7 @@ impl Store for FjallStore {
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
         let _write_guard = self.write_lock.lock();
-        let generation = self.current.load();
+        let generation = self.current_generation.load();
         let mut batch =
             fjall::OwnedWriteBatch::with_capacity(generation.database.clone(), changes.len());
         for (space, key, value) in changes.iter() {
@@ -231,16 +241,16 @@ impl Store for FjallStore {
         generation
             .pre_commit
             .store(Some(Arc::new(generation.database.snapshot())));
-        let committed = batch.commit();
+        let commit_result = batch.commit();
         generation.pre_commit.store(None);
-        let result = committed.and_then(|()| generation.rotate_full_memtables());
+        let result = commit_result.and_then(|()| generation.rotate_full_memtables());
         result.map_err(|error| generation.damage.on_write_error(error))
     }
 
     fn checkpoint(&self) -> Result<(), TableError> {
-        let generation = self.current.load();
-        let persisted = generation.database.persist(PersistMode::SyncAll);
-        persisted.map_err(|error| generation.damage.on_write_error(error))
+        let generation = self.current_generation.load();
+        let persist_result = generation.database.persist(PersistMode::SyncAll);
+        persist_result.map_err(|error| generation.damage.on_write_error(error))
     }
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
@@ -251,24 +261,24 @@ impl Store for FjallStore {
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let _write_guard = self.write_lock.lock();
-        let old = self.current.load_full();
-        let number = old.number + 1;
+        let old_generation = self.current_generation.load_full();
+        let number = old_generation.number + 1;
         // Remove leftovers of a failed attempt. Earlier generations may still be in use, and are
         // removed after their last reader.
         generations::remove(&self.dir, number)?;
-        let new = Generation::open(&self.dir, number)?;
-        let loaded = new.load_snapshot(snapshot).and_then(|summary| {
+        let new_generation = Generation::open(&self.dir, number)?;
+        let load_result = new_generation.load_snapshot(snapshot).and_then(|summary| {
             generations::set_current(&self.dir, number)?;
             Ok(summary)
         });
-        match &loaded {
+        match &load_result {
             Ok(_) => {
-                self.current.store(Arc::new(new));
-                old.is_obsolete.store(true, Ordering::Release);
+                self.current_generation.store(Arc::new(new_generation));
+                old_generation.is_obsolete.store(true, Ordering::Release);
             }
-            Err(_) => new.is_obsolete.store(true, Ordering::Release),
+            Err(_) => new_generation.is_obsolete.store(true, Ordering::Release),
         }
-        loaded
+        load_result
     }
 }
 
@@ -283,7 +293,7 @@ struct Generation {
     keyspaces: Vec<Keyspace>,
     database: Database,
     // Must be the last field, so that it is dropped after the database is closed.
-    remover: Remover,
+    dir_remover: DirRemover,
 }
 
 impl Generation {
@@ -318,29 +328,35 @@ impl Generation {
                 );
                 open_database(&path)
             }
-            opened => opened,
+            result => result,
         }
         .map_err(open_error)?;
-        let open = |space: Space| database.keyspace(space.name(), options).map_err(open_error);
+        let open_keyspace = |space: Space| {
+            database
+                .keyspace(space.name(), keyspace_options)
+                .map_err(open_error)
+        };
         let keyspaces = Space::ALL
             .into_iter()
-            .map(open)
+            .map(open_keyspace)
             .collect::<Result<Vec<_>, _>>()?;
         tenfour_metadata_client::dir::sync_keyspaces(&path)?;
         let damage = Arc::new(DamageTracker::for_generation(&path));
-        let newest = keyspaces
+        let highest_flushed_seqno = keyspaces
             .iter()
             .filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno())
             .max();
-        if first_missing_seqno.is_some_and(|from| newest >= Some(from)) {
-            damage.found(
+        if first_missing_seqno
+            .is_some_and(|missing_seqno| highest_flushed_seqno >= Some(missing_seqno))
+        {
+            damage.record_damage(
                 "the journal ends before data that was flushed from it, so rows are missing",
             );
         }
-        let remover = Remover {
+        let remover = DirRemover {
             path,
             damage: Arc::clone(&damage),
-            remove: AtomicBool::new(false),
+            should_remove: AtomicBool::new(false),
         };
         let (is_obsolete, pre_commit) = (AtomicBool::new(false), ArcSwapOption::empty());
         Ok(Self {
@@ -350,7 +366,7 @@ impl Generation {
             pre_commit,
             keyspaces,
             database,
-            remover,
+            dir_remover: remover,
         })
     }
 
@@ -361,7 +377,7 @@ impl Generation {
             return Ok(());
         }
         tracing::warn!(
-            path = %self.remover.path.display(),
+            path = %self.dir_remover.path.display(),
             "an earlier write to the tables failed; verifying them in full before use"
         );
         for space in Space::ALL {
@@ -386,11 +402,11 @@ impl Generation {
     fn rotate_full_memtables(&self) -> fjall::Result<()> {
         let is_full =
             |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() > MEMTABLE_BYTES;
-        let mut full = self.keyspaces.iter().filter(is_full).peekable();
-        if full.peek().is_some() {
+        let mut full_keyspaces = self.keyspaces.iter().filter(is_full).peekable();
+        if full_keyspaces.peek().is_some() {
             self.database.persist(PersistMode::SyncAll)?;
         }
-        full.try_for_each(|keyspace| keyspace.rotate_memtable().map(drop))
+        full_keyspaces.try_for_each(|keyspace| keyspace.rotate_memtable().map(drop))
     }
 
     fn keyspace(&self, space: Space) -> &Keyspace {
@@ -402,20 +418,20 @@ impl Generation {
         let start_ingestion = |space| self.keyspace(space).start_ingestion().map_err(store_error);
         let mut ingestion = Some((Space::Raft, start_ingestion(Space::Raft)?));
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
-            if let Some((_, finished)) =
+            if let Some((_, previous_ingestion)) =
                 ingestion.take_if(|(current_space, _)| *current_space != space)
             {
-                finished.finish().map_err(store_error)?;
+                previous_ingestion.finish().map_err(store_error)?;
             }
             if ingestion.is_none() {
                 ingestion = Some((space, start_ingestion(space)?));
             }
-            ingestion.as_mut().map_or(Ok(()), |(_, rows)| {
-                rows.write(key, value).map_err(store_error)
+            ingestion.as_mut().map_or(Ok(()), |(_, writer)| {
+                writer.write(key, value).map_err(store_error)
             })
         })?;
-        if let Some((_, finished)) = ingestion.take() {
-            finished.finish().map_err(store_error)?;
+        if let Some((_, previous_ingestion)) = ingestion.take() {
+            previous_ingestion.finish().map_err(store_error)?;
         }
         self.database
             .persist(PersistMode::SyncAll)
@@ -426,8 +442,8 @@ impl Generation {
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        self.remover
-            .remove
+        self.dir_remover
+            .should_remove
             .store(self.is_obsolete.load(Ordering::Acquire), Ordering::Release);
     }
 }
@@ -441,7 +457,7 @@ fn open_database(path: &Path) -> fjall::Result<Database> {
         .open()
 }
 
-fn options() -> KeyspaceCreateOptions {
+fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .manual_journal_persist(true)
         .max_memtable_size(MEMTABLE_BYTES)
@@ -461,24 +477,29 @@ struct View {
 impl Table for View {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         let keyspace = self.generation.keyspace(space);
-        let found = self
+        let stored_value = self
             .generation
             .damage
             .guard_read(|| self.snapshot.get(keyspace, key))?;
-        Ok(found.map(|value| value.to_vec()))
+        Ok(stored_value.map(|value| value.to_vec()))
     }
 
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
         let mut rows = self
             .snapshot
             .range(self.generation.keyspace(space), start..);
-        let mut next = || {
+        let mut next_row = || {
             self.generation
                 .damage
                 .guard_read(|| rows.next().map(Guard::into_inner).transpose())
         };
-        while let Some((key, value)) = next()? {
-            if visit(&key, &value)? == Scan::Stop {
+        while let Some((key, value)) = next_row()? {
+            if visit(&key, &value)? == ScanControl::Stop {
                 break;
             }
         }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 /// For each keyspace with waiting memtables: its flushed sequence number, and when that was first
 /// seen.
 #[derive(Default)]
-pub(super) struct FlushWatch(BTreeMap<Space, (Option<SeqNo>, Instant)>);
+pub(super) struct FlushStallMonitor(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
-impl FlushWatch {
+impl FlushStallMonitor {
     /// Returns how long a keyspace has had full memtables without flushing any. `flushed_seqno` is
     /// `None` if the keyspace has no full memtables, and otherwise its highest flushed sequence
     /// number.
@@ -39,21 +39,23 @@ mod tests {
 
     #[test]
     fn only_unflushed_memtable_counts_as_waiting() {
-        let (mut watch, start) = (FlushWatch::default(), Instant::now());
-        let mut waits = |flushed_seqno, after| {
-            let now = start + Duration::from_secs(after);
-            watch.observe(Space::Objects, flushed_seqno, now).as_secs()
+        let (mut monitor, start) = (FlushStallMonitor::default(), Instant::now());
+        let mut wait_secs = |flushed_seqno, elapsed_secs| {
+            let now = start + Duration::from_secs(elapsed_secs);
+            monitor
+                .observe(Space::Objects, flushed_seqno, now)
+                .as_secs()
         };
-        assert_eq!(waits(None, 0), 0);
-        assert_eq!(waits(Some(None), 10), 0);
-        assert_eq!(waits(Some(None), 70), 60);
+        assert_eq!(wait_secs(None, 0), 0);
+        assert_eq!(wait_secs(Some(None), 10), 0);
+        assert_eq!(wait_secs(Some(None), 70), 60);
         assert_eq!(
-            waits(Some(Some(7)), 80),
+            wait_secs(Some(Some(7)), 80),
             0,
             "one was flushed, and another is waiting"
         );
-        assert_eq!(waits(Some(Some(7)), 380), 300);
-        assert_eq!(waits(None, 381), 0);
-        assert_eq!(waits(Some(Some(7)), 400), 0);
+        assert_eq!(wait_secs(Some(Some(7)), 380), 300);
+        assert_eq!(wait_secs(None, 381), 0);
+        assert_eq!(wait_secs(Some(Some(7)), 400), 0);
     }
 }

@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const CURRENT: &str = "CURRENT";
-const GENERATION: &str = "gen-";
+const CURRENT_FILE: &str = "CURRENT";
+const GENERATION_PREFIX: &str = "gen-";
 
 /// Returns a generation's directory.
 pub(super) fn generation_path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{GENERATION}{number}"))
+    dir.join(format!("{GENERATION_PREFIX}{number}"))
 }
 
 /// Returns the current generation, or `None` for a new store.
-pub(super) fn current(dir: &Path) -> Result<Option<u64>, TableError> {
-    match fs::read_to_string(dir.join(CURRENT)) {
+pub(super) fn read_current(dir: &Path) -> Result<Option<u64>, TableError> {
+    match fs::read_to_string(dir.join(CURRENT_FILE)) {
         Ok(text) => text
             .trim()
             .parse()
             .map(Some)
-            .map_err(|_| TableError::Corrupt(format!("{CURRENT}: {text:?}"))),
+            .map_err(|_| TableError::Corrupt(format!("{CURRENT_FILE}: {text:?}"))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -35,7 +35,7 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
     let mut file = File::create(&temp_path)?;
     writeln!(file, "{number}")?;
     file.sync_all()?;
-    fs::rename(&temp_path, dir.join(CURRENT))?;
+    fs::rename(&temp_path, dir.join(CURRENT_FILE))?;
     // The same directory holds the generation's entry, so one sync covers both.
     File::open(dir)?.sync_all()?;
     Ok(())
@@ -45,15 +45,16 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
 pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
-    let number = |name: &std::ffi::OsString| name.to_str()?.strip_prefix(GENERATION)?.parse().ok();
-    Ok(names.iter().filter_map(number).collect())
+    let parse_number =
+        |name: &std::ffi::OsString| name.to_str()?.strip_prefix(GENERATION_PREFIX)?.parse().ok();
+    Ok(names.iter().filter_map(parse_number).collect())
 }
 
 /// Removes all generations except `kept_number`. The removed ones must have no readers.
-pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), TableError> {
+pub(super) fn remove_all_except(dir: &Path, kept_number: Option<u64>) -> Result<(), TableError> {
     for number in list(dir)?
         .into_iter()
-        .filter(|number| Some(*number) != keep)
+        .filter(|number| Some(*number) != kept_number)
     {
         remove(dir, number)?;
     }
@@ -71,15 +72,15 @@ pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
 }
 
 /// Removes a directory on drop, if `should_remove` is set.
-pub(super) struct Remover {
+pub(super) struct DirRemover {
     pub(super) path: PathBuf,
     pub(super) damage: Arc<DamageTracker>,
-    pub(super) remove: AtomicBool,
+    pub(super) should_remove: AtomicBool,
 }
 
-impl Drop for Remover {
+impl Drop for DirRemover {
     fn drop(&mut self) {
-        if !self.remove.load(Ordering::Acquire) {
+        if !self.should_remove.load(Ordering::Acquire) {
             return;
         }
         self.damage.clear();

@@ -21,21 +21,21 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 /// Writes the rows of `changed_keys` as they are in `table`, which must include all those changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
-    changed: &ChangedKeys,
+    changed_keys: &ChangedKeys,
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
-    write_runs(table, changed, out, RUN_BYTES)
+    write_runs(table, changed_keys, out, RUN_BYTES)
 }
 
 fn write_runs(
     table: &(impl Table + ?Sized),
-    changed: &ChangedKeys,
+    changed_keys: &ChangedKeys,
     out: &mut dyn Write,
     run_bytes: usize,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut writer = Writer::begin(out, MAGIC)?;
+    let mut writer = Writer::new(out, MAGIC)?;
     let (mut run, mut bytes) = (BTreeSet::new(), 0);
-    let mut write = |run: &mut BTreeSet<(Space, Vec<u8>)>| {
+    let mut write_run = |run: &mut BTreeSet<(Space, Vec<u8>)>| {
         std::mem::take(run)
             .into_iter()
             .try_for_each(|(space, key)| {
@@ -43,7 +43,7 @@ fn write_runs(
                 writer.write_row(space, &key, value.as_deref())
             })
     };
-    changed.visit(&mut |space, key| {
+    changed_keys.visit(&mut |space, key| {
         if run.insert((space, key.to_vec())) {
             bytes += key.len() + KEY_OVERHEAD_BYTES;
         }
@@ -51,9 +51,9 @@ fn write_runs(
             return Ok(());
         }
         bytes = 0;
-        write(&mut run)
+        write_run(&mut run)
     })?;
-    write(&mut run)?;
+    write_run(&mut run)?;
     writer.finish()
 }
 
@@ -93,17 +93,17 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
         #[test]
-        fn a_snapshot_and_what_changed_since_give_the_same_rows_as_a_later_snapshot(
+        fn snapshot_plus_increments_equals_later_snapshot(
             commits in prop::collection::vec(prop::collection::vec((0..3usize, 0..30u8, prop::option::of(any::<u8>())), 1..6), 3..40),
-            cuts in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
+            backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
             run_bytes in prop_oneof![Just(1), Just(300), Just(RUN_BYTES)],
         ) {
-            let folder = tempfile::tempdir().unwrap();
-            let store = FjallStore::open(folder.path()).unwrap();
-            let mut cuts: Vec<u64> = cuts.into_iter().map(|cut| cut.index(commits.len()) as u64 + 1).collect();
-            cuts.push(commits.len() as u64);
-            cuts.sort_unstable();
-            let (restored, mut since) = (MemoryStore::new(), None);
+            let dir = tempfile::tempdir().unwrap();
+            let store = FjallStore::open(dir.path()).unwrap();
+            let mut backup_entries: Vec<u64> = backup_points.into_iter().map(|point| point.index(commits.len()) as u64 + 1).collect();
+            backup_entries.push(commits.len() as u64);
+            backup_entries.sort_unstable();
+            let (restored_store, mut last_backup_entry) = (MemoryStore::new(), None);
             for (entry, rows) in (1..).zip(&commits) {
                 let changes = store.read(|table| {
                     let mut overlay = Overlay::new(table);
@@ -117,21 +117,21 @@ mod tests {
                     Ok(overlay.into_changes())
                 });
                 store.commit_entries(&(entry..=entry), changes.unwrap()).unwrap();
-                for _ in cuts.iter().filter(|cut| **cut == entry) {
+                for _ in backup_entries.iter().filter(|backup_entry| **backup_entry == entry) {
                     let mut stream = Vec::new();
-                    match since {
+                    match last_backup_entry {
                         None => {
-                            restored.install(&mut &*snapshot_bytes(&store)).unwrap();
+                            restored_store.install(&mut &*snapshot_bytes(&store)).unwrap();
                         }
-                        Some(since) => {
-                            let changed = store.changed(since, entry).unwrap().expect("all entries are recorded");
-                            let written = write_runs(&*store.freeze().unwrap(), &changed, &mut stream, run_bytes).unwrap();
-                            let read = read_increment(&mut &*stream, &mut |changes| restored.commit(changes)).unwrap();
-                            prop_assert_eq!(written, read);
+                        Some(previous_entry) => {
+                            let changed = store.changed_keys(previous_entry, entry).unwrap().expect("all entries are recorded");
+                            let write_summary = write_runs(&*store.freeze().unwrap(), &changed, &mut stream, run_bytes).unwrap();
+                            let read_summary = read_increment(&mut &*stream, &mut |changes| restored_store.commit(changes)).unwrap();
+                            prop_assert_eq!(write_summary, read_summary);
                         }
                     }
-                    prop_assert!(snapshot_bytes(&store) == snapshot_bytes(&restored), "at entry {entry}");
-                    since = Some(entry);
+                    prop_assert!(snapshot_bytes(&store) == snapshot_bytes(&restored_store), "at entry {entry}");
+                    last_backup_entry = Some(entry);
                 }
             }
         }
@@ -148,27 +148,30 @@ mod tests {
         let mut stream = Vec::new();
         write_increment(
             &*store.freeze().unwrap(),
-            &store.changed(0, 1).unwrap().unwrap(),
+            &store.changed_keys(0, 1).unwrap().unwrap(),
             &mut stream,
         )
         .unwrap();
-        let read = |bytes: &[u8]| {
-            let mut received = None;
+        let read_changes = |bytes: &[u8]| {
+            let mut received_changes = None;
             read_increment(&mut &*bytes, &mut |changes| {
-                received = Some(changes);
+                received_changes = Some(changes);
                 Ok(())
             })
-            .map(|_| received)
+            .map(|_| received_changes)
         };
-        assert_eq!(read(&stream).unwrap(), Some(changes));
+        assert_eq!(read_changes(&stream).unwrap(), Some(changes));
         for offset in 0..stream.len() {
-            assert!(read(&stream[..offset]).is_err(), "cut at {offset}");
-            let mut altered = stream.clone();
-            altered[offset] ^= 0x10;
-            assert!(read(&altered).is_err(), "altered at {offset}");
+            assert!(read_changes(&stream[..offset]).is_err(), "cut at {offset}");
+            let mut altered_stream = stream.clone();
+            altered_stream[offset] ^= 0x10;
+            assert!(
+                read_changes(&altered_stream).is_err(),
+                "altered at {offset}"
+            );
         }
         assert!(matches!(
-            read(&snapshot_bytes(&store)),
+            read_changes(&snapshot_bytes(&store)),
             Err(TableError::Snapshot(SnapshotError::UnknownFormat))
         ));
         assert!(matches!(

@@ -1,6 +1,6 @@
 //! In-memory tables.
 
-use super::{Changes, Scan, Space, Table, TableError, TableMut, Visit};
+use super::{Changes, RowVisitor, ScanControl, Space, Table, TableError, TableMut};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -29,11 +29,16 @@ impl Table for MemoryTable {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         Ok(self.spaces[space as usize].get(key).cloned())
     }
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
         for (key, value) in
             self.spaces[space as usize].range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
         {
-            if visit(key, value)? == Scan::Stop {
+            if visit(key, value)? == ScanControl::Stop {
                 break;
             }
         }

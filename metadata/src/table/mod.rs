@@ -119,13 +119,13 @@ impl TableError {
 
 /// Whether a scan continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Scan {
+pub enum ScanControl {
     Continue,
     Stop,
 }
 
 /// A visitor of rows: key and value.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Scan, TableError> + 'a;
+pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ScanControl, TableError> + 'a;
 
 /// A view of rows that does not change while it is read.
 pub trait Table {
@@ -133,7 +133,12 @@ pub trait Table {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError>;
 
     /// Visits rows in key order from `start` (inclusive), until the visitor stops. Costs one seek.
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError>;
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError>;
 }
 
 /// A writable table, whose writes are immediately visible to reads.
@@ -148,7 +153,12 @@ impl<T: Table + ?Sized> Table for &T {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         (**self).get(space, key)
     }
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
         (**self).scan(space, start, visit)
     }
 }

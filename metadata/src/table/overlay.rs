@@ -2,7 +2,7 @@
 //!
 //! Reads see the changes. Dropping the overlay discards them.
 
-use super::{Scan, Space, Table, TableError, TableMut, Visit};
+use super::{RowVisitor, ScanControl, Space, Table, TableError, TableMut};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -99,38 +99,44 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
         Ok(value)
     }
 
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
-        let mut changed = self
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
+        let mut changed_rows = self
             .changes
             .rows(space)
             .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
             .peekable();
-        let mut stopped = false;
+        let mut is_stopped = false;
         self.base.scan(space, start, &mut |key, value| {
-            while let Some((changed_key, new)) =
-                changed.next_if(|(changed_key, _)| changed_key.as_slice() < key)
+            while let Some((changed_key, new_value)) =
+                changed_rows.next_if(|(changed_key, _)| changed_key.as_slice() < key)
             {
-                if let Some(new) = new
-                    && visit(changed_key, new)? == Scan::Stop
+                if let Some(new_value) = new_value
+                    && visit(changed_key, new_value)? == ScanControl::Stop
                 {
-                    stopped = true;
-                    return Ok(Scan::Stop);
+                    is_stopped = true;
+                    return Ok(ScanControl::Stop);
                 }
             }
-            let step = match changed.next_if(|(changed_key, _)| changed_key.as_slice() == key) {
-                None => visit(key, value)?,
-                Some((_, Some(new))) => visit(key, new)?,
-                Some((_, None)) => Scan::Continue,
-            };
-            stopped = step == Scan::Stop;
-            Ok(step)
+            let control =
+                match changed_rows.next_if(|(changed_key, _)| changed_key.as_slice() == key) {
+                    None => visit(key, value)?,
+                    Some((_, Some(new_value))) => visit(key, new_value)?,
+                    Some((_, None)) => ScanControl::Continue,
+                };
+            is_stopped = control == ScanControl::Stop;
+            Ok(control)
         })?;
-        for (changed_key, new) in changed {
-            if stopped {
+        for (changed_key, new_value) in changed_rows {
+            if is_stopped {
                 break;
             }
-            if let Some(new) = new {
-                stopped = visit(changed_key, new)? == Scan::Stop;
+            if let Some(new_value) = new_value {
+                is_stopped = visit(changed_key, new_value)? == ScanControl::Stop;
             }
         }
         Ok(())

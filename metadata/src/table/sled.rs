@@ -8,7 +8,7 @@
 //! sled's own flush does not reach the disk, so the caller supplies a `sync` function that does.
 
 use super::snapshot::{self, SnapshotSummary};
-use super::{Changes, MemoryTable, Space, Store, Table, TableError, TableMut, Visit};
+use super::{Changes, MemoryTable, RowVisitor, Space, Store, Table, TableError, TableMut};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -21,17 +21,17 @@ const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
 /// chunk.
 const CHUNK_NUMBER_BYTES: usize = 2;
 /// Chunks per batch when installing a snapshot.
-const INSTALL_BATCH: usize = 256;
+const INSTALL_BATCH_CHUNKS: usize = 256;
 
 /// Makes sled's writes durable. Called after sled's own flush.
-pub type Sync = Arc<dyn Fn() -> std::io::Result<()> + Send + std::marker::Sync>;
+pub type SyncFn = Arc<dyn Fn() -> std::io::Result<()> + Send + std::marker::Sync>;
 
 /// The tables of group 0.
 pub struct SledStore {
     database: sled::Db,
     name: String,
-    sync: Sync,
-    current: Mutex<CurrentTree>,
+    sync_fn: SyncFn,
+    current_tree: Mutex<CurrentTree>,
     mirror: RwLock<Arc<MemoryTable>>,
 }
 
@@ -43,7 +43,7 @@ struct CurrentTree {
 
 impl SledStore {
     /// Opens the tables called `name` in the database, or creates empty ones.
-    pub fn open(database: sled::Db, name: &str, sync: Sync) -> Result<Self, TableError> {
+    pub fn open(database: sled::Db, name: &str, sync: SyncFn) -> Result<Self, TableError> {
         // On a process's first batch, sled spins until no other operation is running. Do that now,
         // while there is none.
         database
@@ -72,15 +72,15 @@ impl SledStore {
         Ok(Self {
             database,
             name: name.to_owned(),
-            sync,
-            current: Mutex::new(CurrentTree { number, tree }),
+            sync_fn: sync,
+            current_tree: Mutex::new(CurrentTree { number, tree }),
             mirror,
         })
     }
 
     fn flush(&self) -> Result<(), TableError> {
         self.database.flush().map_err(store_error)?;
-        Ok((self.sync)()?)
+        Ok((self.sync_fn)()?)
     }
 }
 
@@ -94,15 +94,15 @@ impl Store for SledStore {
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
-        let current = self.current.lock();
+        let current_tree = self.current_tree.lock();
         let mut batch = sled::Batch::default();
         let old_rows = self.mirror.read();
         for (space, key, value) in changes.iter() {
             let old_chunks = old_rows
                 .get(space, key)?
-                .map_or(0, |old| chunk_count(old.len()));
-            let chunks = value.map_or(0, |value| chunk_count(value.len()));
-            for number in chunks..old_chunks {
+                .map_or(0, |old_value| chunk_count(old_value.len()));
+            let new_chunks = value.map_or(0, |value| chunk_count(value.len()));
+            for number in new_chunks..old_chunks {
                 batch.remove(chunk_key(space, key, number));
             }
             for (number, chunk) in value.into_iter().flat_map(split_into_chunks).enumerate() {
@@ -110,7 +110,7 @@ impl Store for SledStore {
             }
         }
         drop(old_rows);
-        current.tree.apply_batch(batch).map_err(store_error)?;
+        current_tree.tree.apply_batch(batch).map_err(store_error)?;
         Arc::make_mut(&mut self.mirror.write()).apply(changes);
         Ok(())
     }
@@ -124,8 +124,8 @@ impl Store for SledStore {
     }
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        let mut current = self.current.lock();
-        let number = 1 - current.number;
+        let mut current_tree = self.current_tree.lock();
+        let number = 1 - current_tree.number;
         self.database
             .drop_tree(tree_name(&self.name, number))
             .map_err(store_error)?;
@@ -134,16 +134,16 @@ impl Store for SledStore {
             .open_tree(tree_name(&self.name, number))
             .map_err(store_error)?;
         let mut mirror = MemoryTable::default();
-        let (mut batch, mut chunks) = (sled::Batch::default(), 0);
+        let (mut batch, mut batched_chunks) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
             for (number, chunk) in split_into_chunks(value).enumerate() {
                 batch.insert(chunk_key(space, key, number), chunk);
-                chunks += 1;
+                batched_chunks += 1;
             }
-            if chunks >= INSTALL_BATCH {
+            if batched_chunks >= INSTALL_BATCH_CHUNKS {
                 tree.apply_batch(std::mem::take(&mut batch))
                     .map_err(store_error)?;
-                chunks = 0;
+                batched_chunks = 0;
             }
             mirror.put(space, key.to_vec(), value.to_vec());
             Ok(())
@@ -155,7 +155,7 @@ impl Store for SledStore {
             .map_err(store_error)?;
         self.flush()?;
         *self.mirror.write() = Arc::new(mirror);
-        *current = CurrentTree { number, tree };
+        *current_tree = CurrentTree { number, tree };
         self.database
             .drop_tree(tree_name(&self.name, 1 - number))
             .map_err(store_error)?;
@@ -167,7 +167,12 @@ impl Table for Arc<MemoryTable> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         (**self).get(space, key)
     }
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
         (**self).scan(space, start, visit)
     }
 }
@@ -196,10 +201,10 @@ fn chunk_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
 fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let count = chunk_count(value.len());
     (0..count).map(move |number| {
-        let begin = number * CHUNK_BYTES;
-        let end = value.len().min(begin + CHUNK_BYTES);
+        let start = number * CHUNK_BYTES;
+        let end = value.len().min(start + CHUNK_BYTES);
         let mut chunk = (count as u16).to_be_bytes().to_vec();
-        chunk.extend_from_slice(value.get(begin..end).unwrap_or_default());
+        chunk.extend_from_slice(value.get(start..end).unwrap_or_default());
         chunk
     })
 }
@@ -207,25 +212,27 @@ fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 /// Loads all rows of a tree. A row with missing chunks means that the tree is corrupt.
 fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut rows: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
-    let mut counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
+    let mut chunk_counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
     for row in tree {
         let (key, chunk) = row.map_err(store_error)?;
-        let corrupt = || {
+        let corruption_error = || {
             TableError::Corrupt(format!(
                 "invalid row with a key of {} bytes in sled",
                 key.len()
             ))
         };
-        let (&space, rest) = key.split_first().ok_or_else(corrupt)?;
-        let space = *Space::ALL.get(usize::from(space)).ok_or_else(corrupt)?;
+        let (&space, rest) = key.split_first().ok_or_else(corruption_error)?;
+        let space = *Space::ALL
+            .get(usize::from(space))
+            .ok_or_else(corruption_error)?;
         let (key, &number) = rest
             .split_last_chunk::<CHUNK_NUMBER_BYTES>()
-            .ok_or_else(corrupt)?;
+            .ok_or_else(corruption_error)?;
         let (&count, chunk) = chunk
             .split_first_chunk::<CHUNK_NUMBER_BYTES>()
-            .ok_or_else(corrupt)?;
+            .ok_or_else(corruption_error)?;
         let row_key = (space, key.to_vec());
-        counts.insert(row_key.clone(), usize::from(u16::from_be_bytes(count)));
+        chunk_counts.insert(row_key.clone(), usize::from(u16::from_be_bytes(count)));
         rows.entry(row_key)
             .or_default()
             .insert(u16::from_be_bytes(number), chunk.to_vec());
@@ -234,7 +241,7 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     for ((space, key), chunks) in rows {
         let is_complete = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
         let row_key = (space, key);
-        if !is_complete || counts.get(&row_key) != Some(&chunks.len()) {
+        if !is_complete || chunk_counts.get(&row_key) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!(
                 "chunks of a row are missing in {}",
                 space.name()

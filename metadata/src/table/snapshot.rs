@@ -11,7 +11,7 @@
 //! running hashes, truncated to 16 bytes. It detects altered, missing, repeated and reordered
 //! chunks. The same rows give the same bytes from every store. Only one chunk is held in memory.
 
-use super::{Scan, Space, Table, TableError};
+use super::{ScanControl, Space, Table, TableError};
 use std::io::{Read, Write};
 use thiserror::Error;
 
@@ -54,11 +54,11 @@ pub fn write_snapshot(
     table: &(impl Table + ?Sized),
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut writer = Writer::begin(out, MAGIC)?;
+    let mut writer = Writer::new(out, MAGIC)?;
     for space in Space::ALL {
         table.scan(space, &[], &mut |key, value| {
             writer.write_row(space, key, Some(value))?;
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         })?;
     }
     writer.finish()
@@ -80,7 +80,7 @@ pub(super) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     /// Starts a stream with this magic number.
-    pub(super) fn begin(out: &'a mut dyn Write, magic: &[u8; 8]) -> Result<Self, TableError> {
+    pub(super) fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> Result<Self, TableError> {
         let mut writer = Writer {
             out,
             hasher: blake3::Hasher::new(),
@@ -88,7 +88,7 @@ impl<'a> Writer<'a> {
             rows: 0,
             bytes: 0,
         };
-        writer.emit(&header(magic))?;
+        writer.write_hashed(&header(magic))?;
         Ok(writer)
     }
 
@@ -121,9 +121,9 @@ impl<'a> Writer<'a> {
             return Ok(());
         }
         let chunk = std::mem::take(&mut self.chunk);
-        self.emit(&(chunk.len() as u32).to_le_bytes())?;
-        self.emit(&chunk)?;
-        self.emit_hash()?;
+        self.write_hashed(&(chunk.len() as u32).to_le_bytes())?;
+        self.write_hashed(&chunk)?;
+        self.write_running_hash()?;
         self.chunk = chunk;
         self.chunk.clear();
         Ok(())
@@ -131,9 +131,9 @@ impl<'a> Writer<'a> {
 
     pub(super) fn finish(mut self) -> Result<SnapshotSummary, TableError> {
         self.close_chunk()?;
-        self.emit(&0u32.to_le_bytes())?;
-        self.emit(&self.rows.to_le_bytes())?;
-        let digest = self.emit_hash()?;
+        self.write_hashed(&0u32.to_le_bytes())?;
+        self.write_hashed(&self.rows.to_le_bytes())?;
+        let digest = self.write_running_hash()?;
         self.out.flush()?;
         Ok(SnapshotSummary {
             rows: self.rows,
@@ -142,13 +142,13 @@ impl<'a> Writer<'a> {
         })
     }
 
-    fn emit(&mut self, bytes: &[u8]) -> Result<(), TableError> {
+    fn write_hashed(&mut self, bytes: &[u8]) -> Result<(), TableError> {
         self.hasher.update(bytes);
         self.bytes += bytes.len() as u64;
         Ok(self.out.write_all(bytes)?)
     }
 
-    fn emit_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
+    fn write_running_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
         let hash = running_hash(&self.hasher);
         self.bytes += HASH_BYTES as u64;
         self.out.write_all(&hash)?;
@@ -178,9 +178,9 @@ pub(super) fn read_snapshot(
     input: &mut dyn Read,
     visit: &mut RowVisitor<'_>,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut last = None;
+    let mut last_row_key = None;
     read_chunks(input, MAGIC, &mut |chunk| {
-        visit_chunk(chunk, &mut last, visit)
+        visit_chunk(chunk, &mut last_row_key, visit)
     })
 }
 
@@ -197,14 +197,14 @@ pub(super) fn read_chunks(
         bytes: 0,
     };
     let mut actual_header = [0; HEADER_BYTES];
-    reader.fill(&mut actual_header)?;
+    reader.read_hashed(&mut actual_header)?;
     if actual_header[..10] != header(magic)[..10] {
         return Err(SnapshotError::UnknownFormat.into());
     }
     let (mut chunk, mut rows) = (Vec::new(), 0);
     loop {
         let mut length = [0; 4];
-        reader.fill(&mut length)?;
+        reader.read_hashed(&mut length)?;
         let length = u32::from_le_bytes(length) as usize;
         if length == 0 {
             break;
@@ -216,10 +216,10 @@ pub(super) fn read_chunks(
         reader.check_hash()?;
         rows += visit(&chunk)?;
     }
-    let mut count = [0; 8];
-    reader.fill(&mut count)?;
+    let mut stored_row_count = [0; 8];
+    reader.read_hashed(&mut stored_row_count)?;
     let digest = reader.check_hash()?;
-    if u64::from_le_bytes(count) != rows {
+    if u64::from_le_bytes(stored_row_count) != rows {
         return Err(SnapshotError::Corrupt.into());
     }
     Ok(SnapshotSummary {
@@ -236,8 +236,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
-        self.fill_unhashed(bytes)?;
+    fn read_hashed(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
+        self.read_unhashed(bytes)?;
         self.hasher.update(bytes);
         Ok(())
     }
@@ -246,8 +246,8 @@ impl Reader<'_> {
     /// yet.
     fn read_chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
-        let read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
-        if read < length {
+        let bytes_read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
+        if bytes_read < length {
             return Err(SnapshotError::Corrupt.into());
         }
         self.bytes += length as u64;
@@ -255,7 +255,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn fill_unhashed(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
+    fn read_unhashed(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
         self.bytes += bytes.len() as u64;
         self.input
             .read_exact(bytes)
@@ -267,7 +267,7 @@ impl Reader<'_> {
 
     fn check_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
         let mut stored_hash = [0; HASH_BYTES];
-        self.fill_unhashed(&mut stored_hash)?;
+        self.read_unhashed(&mut stored_hash)?;
         if stored_hash == running_hash(&self.hasher) {
             Ok(stored_hash)
         } else {
@@ -279,22 +279,22 @@ impl Reader<'_> {
 /// Visits the rows of a chunk, which must be in ascending order, also across chunks.
 fn visit_chunk(
     mut chunk: &[u8],
-    last: &mut Option<(Space, Vec<u8>)>,
+    last_row_key: &mut Option<(Space, Vec<u8>)>,
     visit: &mut RowVisitor<'_>,
 ) -> Result<u64, TableError> {
     let mut rows = 0;
     while !chunk.is_empty() {
         let (Row { space, key, value }, rest) = split_row(chunk).ok_or(SnapshotError::Corrupt)?;
         let value = value.ok_or(SnapshotError::Corrupt)?;
-        if last.as_ref().is_some_and(|(last_space, last_key)| {
+        if last_row_key.as_ref().is_some_and(|(last_space, last_key)| {
             (*last_space, last_key.as_slice()) >= (space, key)
         }) {
             return Err(SnapshotError::Corrupt.into());
         }
-        let previous = last.get_or_insert_with(|| (space, Vec::new()));
-        previous.0 = space;
-        previous.1.clear();
-        previous.1.extend_from_slice(key);
+        let previous_row_key = last_row_key.get_or_insert_with(|| (space, Vec::new()));
+        previous_row_key.0 = space;
+        previous_row_key.1.clear();
+        previous_row_key.1.extend_from_slice(key);
         visit(space, key, value)?;
         rows += 1;
         chunk = rest;
@@ -304,8 +304,8 @@ fn visit_chunk(
 
 /// Splits a chunk into its first row and the remaining bytes.
 pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
-    let (head, rest) = chunk.split_first_chunk::<ROW_HEADER_BYTES>()?;
-    let [space, k0, k1, k2, k3, v0, v1, v2, v3] = *head;
+    let (row_header, rest) = chunk.split_first_chunk::<ROW_HEADER_BYTES>()?;
+    let [space, k0, k1, k2, k3, v0, v1, v2, v3] = *row_header;
     let space = *Space::ALL.get(usize::from(space))?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes([k0, k1, k2, k3]) as usize)?;
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-fn rows(table: &dyn Table, space: Space, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut collected = Vec::new();
+fn scan_rows(table: &dyn Table, space: Space, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = Vec::new();
     table
         .scan(space, start, &mut |key, value| {
-            collected.push((key.to_vec(), value.to_vec()));
-            Ok(Scan::Continue)
+            rows.push((key.to_vec(), value.to_vec()));
+            Ok(ScanControl::Continue)
         })
         .unwrap();
-    collected
+    rows
 }
 
 fn snapshot_bytes(table: &dyn Table) -> Vec<u8> {
@@ -25,45 +25,45 @@ fn snapshot_bytes(table: &dyn Table) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn an_overlay_reads_like_the_table_with_its_changes_made(
+    fn overlay_reads_match_table_with_changes_applied(
         base in prop::collection::btree_map(prop::collection::vec(0..4u8, 0..3), any::<u8>(), 0..20),
         changes in prop::collection::vec((prop::collection::vec(0..4u8, 0..3), prop::option::of(any::<u8>())), 0..20),
         start in prop::collection::vec(0..4u8, 0..3),
-        most in 1..6usize,
+        limit in 1..6usize,
         space in prop_oneof![Just(Space::Objects), Just(Space::State)],
     ) {
         let mut table = MemoryTable::default();
         for (key, value) in base {
             table.put(space, key, vec![value]);
         }
-        let mut made = table.clone();
+        let mut model = table.clone();
         let mut overlay = Overlay::new(&table);
         for (key, value) in changes {
-            prop_assert_eq!(overlay.get(space, &key).unwrap(), made.get(space, &key).unwrap());
-            for target in [&mut overlay as &mut dyn TableMut, &mut made] {
+            prop_assert_eq!(overlay.get(space, &key).unwrap(), model.get(space, &key).unwrap());
+            for writable_table in [&mut overlay as &mut dyn TableMut, &mut model] {
                 match value {
-                    Some(value) => target.put(space, key.clone(), vec![value]),
-                    None => target.remove(space, &key),
+                    Some(value) => writable_table.put(space, key.clone(), vec![value]),
+                    None => writable_table.remove(space, &key),
                 }
             }
-            prop_assert_eq!(overlay.get(space, &key).unwrap(), made.get(space, &key).unwrap());
+            prop_assert_eq!(overlay.get(space, &key).unwrap(), model.get(space, &key).unwrap());
         }
-        prop_assert_eq!(rows(&overlay, space, &start), rows(&made, space, &start));
+        prop_assert_eq!(scan_rows(&overlay, space, &start), scan_rows(&model, space, &start));
         // A visitor that stops sees no further rows.
-        let mut seen = Vec::new();
+        let mut visited_keys = Vec::new();
         overlay.scan(space, &start, &mut |key, _| {
-            seen.push(key.to_vec());
-            Ok(if seen.len() == most { Scan::Stop } else { Scan::Continue })
+            visited_keys.push(key.to_vec());
+            Ok(if visited_keys.len() == limit { ScanControl::Stop } else { ScanControl::Continue })
         }).unwrap();
-        let expected: Vec<_> = rows(&made, space, &start).into_iter().take(most).map(|(key, _)| key).collect();
-        prop_assert_eq!(seen, expected);
+        let expected: Vec<_> = scan_rows(&model, space, &start).into_iter().take(limit).map(|(key, _)| key).collect();
+        prop_assert_eq!(visited_keys, expected);
         let changes = overlay.into_changes();
         table.apply(changes);
-        prop_assert_eq!(table, made);
+        prop_assert_eq!(table, model);
     }
 }
 
-fn sample() -> MemoryTable {
+fn sample_table() -> MemoryTable {
     let mut table = MemoryTable::default();
     for (number, space) in (0u32..).zip(Space::ALL) {
         for row in 0..200u32 {
@@ -78,30 +78,36 @@ fn sample() -> MemoryTable {
 
 #[test]
 fn truncated_or_altered_snapshot_is_rejected_without_changes() {
-    let bytes = snapshot_bytes(&sample());
+    let bytes = snapshot_bytes(&sample_table());
     let store = MemoryStore::new();
-    let rejected = |bytes: &[u8]| {
+    let is_rejected_without_changes = |bytes: &[u8]| {
         let error = store.install(&mut &*bytes).unwrap_err();
         assert!(matches!(error, TableError::Snapshot(_)), "{error}");
         store
-            .read(|table| Ok(rows(table, Space::Raft, &[]).is_empty()))
+            .read(|table| Ok(scan_rows(table, Space::Raft, &[]).is_empty()))
             .unwrap()
     };
-    for cut in (0..bytes.len())
+    for length in (0..bytes.len())
         .step_by(4099)
         .chain(bytes.len() - 40..bytes.len())
     {
-        assert!(rejected(&bytes[..cut]), "cut at {cut}");
+        assert!(
+            is_rejected_without_changes(&bytes[..length]),
+            "cut at {length}"
+        );
     }
-    let mut altered = bytes.clone();
-    for at in (0..bytes.len())
+    let mut altered_bytes = bytes.clone();
+    for offset in (0..bytes.len())
         .step_by(5003)
         .chain(0..16)
         .chain(bytes.len() - 40..bytes.len())
     {
-        altered[at] ^= 0x10;
-        assert!(rejected(&altered), "altered at {at}");
-        altered[at] ^= 0x10;
+        altered_bytes[offset] ^= 0x10;
+        assert!(
+            is_rejected_without_changes(&altered_bytes),
+            "altered at {offset}"
+        );
+        altered_bytes[offset] ^= 0x10;
     }
     let summary = store.install(&mut bytes.as_slice()).unwrap();
     assert_eq!(summary.bytes, bytes.len() as u64);
@@ -113,14 +119,14 @@ fn truncated_or_altered_snapshot_is_rejected_without_changes() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_the_snapshot_reader_panic(tail in prop::collection::vec(any::<u8>(), 0..200), at in 0..3000usize) {
+    fn snapshot_reader_does_not_panic_on_arbitrary_bytes(tail in prop::collection::vec(any::<u8>(), 0..200), offset in 0..3000usize) {
         let store = MemoryStore::new();
         let mut bytes = snapshot_bytes(&MemoryTable::default());
         bytes.extend_from_slice(&tail);
         // Bytes after the end belong to another stream.
         prop_assert!(store.install(&mut bytes.as_slice()).is_ok());
-        let mut bytes = snapshot_bytes(&sample())[..3000].to_vec();
-        bytes.splice(at.., tail);
+        let mut bytes = snapshot_bytes(&sample_table())[..3000].to_vec();
+        bytes.splice(offset.., tail);
         prop_assert!(store.install(&mut bytes.as_slice()).is_err());
     }
 }
@@ -129,9 +135,9 @@ proptest! {
 fn rejected_snapshot_leaves_fjall_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let bytes = snapshot_bytes(&sample());
+    let bytes = snapshot_bytes(&sample_table());
     store.install(&mut bytes.as_slice()).unwrap();
-    let old = store.freeze().unwrap();
+    let old_view = store.freeze().unwrap();
     store.install(&mut &bytes[..bytes.len() / 2]).unwrap_err();
     assert_eq!(
         store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
@@ -141,13 +147,13 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
     store
         .install(&mut snapshot_bytes(&MemoryTable::default()).as_slice())
         .unwrap();
-    assert_eq!(snapshot_bytes(&*old), bytes);
+    assert_eq!(snapshot_bytes(&*old_view), bytes);
     assert!(
         store
-            .read(|table| Ok(rows(table, Space::Objects, &[]).is_empty()))
+            .read(|table| Ok(scan_rows(table, Space::Objects, &[]).is_empty()))
             .unwrap()
     );
-    drop(old);
+    drop(old_view);
     let generations = std::fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(generations, 2, "CURRENT and one generation");
 }
@@ -156,15 +162,15 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
 fn view_stays_readable_across_snapshot_installs() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (bytes, empty) = (
-        snapshot_bytes(&sample()),
+    let (bytes, empty_snapshot) = (
+        snapshot_bytes(&sample_table()),
         snapshot_bytes(&MemoryTable::default()),
     );
     store.install(&mut bytes.as_slice()).unwrap();
     // Simulate an export that has not read its first row yet.
     let view = store.freeze().unwrap();
     for _ in 0..2 {
-        store.install(&mut empty.as_slice()).unwrap();
+        store.install(&mut empty_snapshot.as_slice()).unwrap();
     }
     assert!(dir.path().join("gen-2").exists());
     assert!(snapshot_bytes(&*view) == bytes);
@@ -176,13 +182,13 @@ fn view_stays_readable_across_snapshot_installs() {
     );
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let to = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to);
+            copy_dir(&entry.path(), &to);
         } else {
             std::fs::copy(entry.path(), to).unwrap();
         }
@@ -191,15 +197,17 @@ fn copy(from: &Path, to: &Path) {
 
 /// Builds commit `number`, which inserts, replaces and removes rows in several spaces, and records
 /// its own number.
-fn commit(number: u64) -> Changes {
+fn commit_changes(number: u64) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
     let key = |number: u64| number.to_be_bytes().to_vec();
-    for (at, space) in (0u64..).zip([Space::Objects, Space::Stripes, Space::Replies, Space::Past]) {
-        overlay.put(space, key(number), vec![at as u8; 300]);
+    for (position, space) in
+        (0u64..).zip([Space::Objects, Space::Stripes, Space::Replies, Space::Past])
+    {
+        overlay.put(space, key(number), vec![position as u8; 300]);
         overlay.put(space, key(number % 7), key(number));
-        if let Some(old) = number.checked_sub(9) {
-            overlay.remove(space, &key(old));
+        if let Some(old_number) = number.checked_sub(9) {
+            overlay.remove(space, &key(old_number));
         }
     }
     overlay.put(Space::Raft, b"applied".to_vec(), key(number));
@@ -209,104 +217,123 @@ fn commit(number: u64) -> Changes {
 #[test]
 fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let live = dir.path().join("live");
-    let store = FjallStore::open(&live).unwrap();
-    let (mut model, mut states, mut checkpoint) = (MemoryTable::default(), BTreeMap::new(), 0);
-    states.insert(0, snapshot_bytes(&model));
-    let mut seen = Vec::new();
+    let live_dir = dir.path().join("live");
+    let store = FjallStore::open(&live_dir).unwrap();
+    let (mut model, mut snapshot_by_commit, mut checkpointed_commit) =
+        (MemoryTable::default(), BTreeMap::new(), 0);
+    snapshot_by_commit.insert(0, snapshot_bytes(&model));
+    let mut lost_commit_counts = Vec::new();
     for number in 1..=240u64 {
-        store.commit(commit(number)).unwrap();
-        model.apply(commit(number));
-        states.insert(number, snapshot_bytes(&model));
+        store.commit(commit_changes(number)).unwrap();
+        model.apply(commit_changes(number));
+        snapshot_by_commit.insert(number, snapshot_bytes(&model));
         if number % 50 == 0 {
             store.checkpoint().unwrap();
-            checkpoint = number;
+            checkpointed_commit = number;
         }
         if number % 30 == 17 {
             // Simulate a killed process: copy its files, without anything that is still in memory.
             let image = dir.path().join(format!("image-{number}"));
-            copy(&live, &image);
-            let reopened = FjallStore::open(&image).unwrap();
-            let applied = reopened
+            copy_dir(&live_dir, &image);
+            let reopened_store = FjallStore::open(&image).unwrap();
+            let last_applied = reopened_store
                 .read(|table| table.get(Space::Raft, b"applied"))
                 .unwrap();
-            let applied = applied.map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
+            let last_applied =
+                last_applied.map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
             assert!(
-                (checkpoint..=number).contains(&applied),
-                "{applied} after {checkpoint}"
+                (checkpointed_commit..=number).contains(&last_applied),
+                "{last_applied} after {checkpointed_commit}"
             );
             assert!(
-                reopened.read(|table| Ok(snapshot_bytes(table))).unwrap() == states[&applied],
-                "the state is exactly that of commit {applied}"
+                reopened_store
+                    .read(|table| Ok(snapshot_bytes(table)))
+                    .unwrap()
+                    == snapshot_by_commit[&last_applied],
+                "the state is exactly that of commit {last_applied}"
             );
             // Replaying the log from there gives the same state as without the crash.
-            for replayed in applied + 1..=number {
-                reopened.commit(commit(replayed)).unwrap();
+            for commit_number in last_applied + 1..=number {
+                reopened_store
+                    .commit(commit_changes(commit_number))
+                    .unwrap();
             }
-            assert!(reopened.read(|table| Ok(snapshot_bytes(table))).unwrap() == states[&number]);
-            seen.push(number - applied);
+            assert!(
+                reopened_store
+                    .read(|table| Ok(snapshot_bytes(table)))
+                    .unwrap()
+                    == snapshot_by_commit[&number]
+            );
+            lost_commit_counts.push(number - last_applied);
         }
     }
-    assert_eq!(seen.len(), 8);
+    assert_eq!(lost_commit_counts.len(), 8);
     assert!(
-        seen.iter().any(|&lost| lost > 0),
-        "the test needs at least one lost commit: {seen:?}"
+        lost_commit_counts
+            .iter()
+            .any(|&lost_commits| lost_commits > 0),
+        "the test needs at least one lost commit: {lost_commit_counts:?}"
     );
 }
 
 #[test]
 fn lost_pages_lose_only_commits_since_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let live = dir.path().join("live");
-    let (mut model, mut states) = (MemoryTable::default(), Vec::new());
-    states.push(snapshot_bytes(&model));
-    let store = FjallStore::open(&live).unwrap();
+    let live_dir = dir.path().join("live");
+    let (mut model, mut snapshot_by_commit) = (MemoryTable::default(), Vec::new());
+    snapshot_by_commit.push(snapshot_bytes(&model));
+    let store = FjallStore::open(&live_dir).unwrap();
     let mut synced_bytes = 0;
     for number in 1..=60u64 {
-        store.commit(commit(number)).unwrap();
-        model.apply(commit(number));
-        states.push(snapshot_bytes(&model));
+        store.commit(commit_changes(number)).unwrap();
+        model.apply(commit_changes(number));
+        snapshot_by_commit.push(snapshot_bytes(&model));
         if number == 40 {
             store.checkpoint().unwrap();
-            let journal = std::fs::read(live.join("gen-1/0.jnl")).unwrap();
+            let journal = std::fs::read(live_dir.join("gen-1/0.jnl")).unwrap();
             synced_bytes = journal.iter().rposition(|&byte| byte != 0).unwrap();
         }
     }
     drop(store);
-    let intact = std::fs::read(live.join("gen-1/0.jnl")).unwrap();
-    let end = intact.iter().rposition(|&byte| byte != 0).unwrap();
-    let mut applied_after = Vec::new();
-    for hole in (synced_bytes + 1..end).step_by(1777) {
-        let image = dir.path().join(format!("image-{hole}"));
-        copy(&live, &image);
-        let mut torn = intact.clone();
-        torn[hole..end.min(hole + 700)].fill(0);
-        std::fs::write(image.join("gen-1/0.jnl"), torn).unwrap();
-        let reopened = FjallStore::open(&image).unwrap();
-        let applied = reopened
+    let intact_journal = std::fs::read(live_dir.join("gen-1/0.jnl")).unwrap();
+    let end = intact_journal.iter().rposition(|&byte| byte != 0).unwrap();
+    let mut recovered_commits = Vec::new();
+    for hole_offset in (synced_bytes + 1..end).step_by(1777) {
+        let image = dir.path().join(format!("image-{hole_offset}"));
+        copy_dir(&live_dir, &image);
+        let mut torn_journal = intact_journal.clone();
+        torn_journal[hole_offset..end.min(hole_offset + 700)].fill(0);
+        std::fs::write(image.join("gen-1/0.jnl"), torn_journal).unwrap();
+        let reopened_store = FjallStore::open(&image).unwrap();
+        let last_applied = reopened_store
             .read(|table| table.get(Space::Raft, b"applied"))
             .unwrap()
             .unwrap();
-        let applied = u64::from_be_bytes(applied.try_into().unwrap());
-        assert!((40..60).contains(&applied), "{applied}");
+        let last_applied = u64::from_be_bytes(last_applied.try_into().unwrap());
+        assert!((40..60).contains(&last_applied), "{last_applied}");
         assert!(
-            reopened.read(|table| Ok(snapshot_bytes(table))).unwrap() == states[applied as usize]
-        );
-        reopened.commit(commit(applied + 1)).unwrap();
-        drop(reopened);
-        let reopened_again = FjallStore::open(&image).unwrap();
-        assert!(
-            reopened_again
+            reopened_store
                 .read(|table| Ok(snapshot_bytes(table)))
                 .unwrap()
-                == states[applied as usize + 1]
+                == snapshot_by_commit[last_applied as usize]
+        );
+        reopened_store
+            .commit(commit_changes(last_applied + 1))
+            .unwrap();
+        drop(reopened_store);
+        let restarted_store = FjallStore::open(&image).unwrap();
+        assert!(
+            restarted_store
+                .read(|table| Ok(snapshot_bytes(table)))
+                .unwrap()
+                == snapshot_by_commit[last_applied as usize + 1]
         );
         std::fs::remove_dir_all(&image).unwrap();
-        applied_after.push(applied);
+        recovered_commits.push(last_applied);
     }
     assert!(
-        applied_after.len() > 5 && applied_after.is_sorted(),
-        "{applied_after:?}"
+        recovered_commits.len() > 5 && recovered_commits.is_sorted(),
+        "{recovered_commits:?}"
     );
 }
 
@@ -328,7 +355,7 @@ fn large_values_survive_sled_and_shrink_again() {
         overlay.put(
             Space::State,
             vec![1],
-            (0..bytes).map(|at| at as u8).collect(),
+            (0..bytes).map(|offset| offset as u8).collect(),
         );
         overlay.put(Space::State, vec![1, 0, 0], vec![3]);
         store.commit(overlay.into_changes()).unwrap();
@@ -339,11 +366,11 @@ fn large_values_survive_sled_and_shrink_again() {
         assert_eq!(value.map(|value| value.len()), Some(bytes));
     }
     store.checkpoint().unwrap();
-    let before = store.read(|table| Ok(snapshot_bytes(table))).unwrap();
+    let expected_snapshot = store.read(|table| Ok(snapshot_bytes(table))).unwrap();
     drop(store);
     assert_eq!(
         open().read(|table| Ok(snapshot_bytes(table))).unwrap(),
-        before
+        expected_snapshot
     );
 }
 
@@ -363,19 +390,23 @@ fn row_in_each(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
 fn memtables_are_flushed_despite_busy_worker() {
     let dir = tempfile::tempdir().unwrap();
     let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
-    let (first, others) = (&Space::ALL[..1], &Space::ALL[1..]);
+    let (first_space, other_spaces) = (&Space::ALL[..1], &Space::ALL[1..]);
     // Commit on another thread, since a blocked worker would make commits hang.
     let (done, done_receiver) = std::sync::mpsc::channel();
     let writer = std::thread::spawn({
         let store = std::sync::Arc::clone(&store);
         move || {
-            store.commit(row_in_each(others, 0, 7_900_000)).unwrap();
+            store
+                .commit(row_in_each(other_spaces, 0, 7_900_000))
+                .unwrap();
             // While this memtable is flushed, all others are full, and each small commit finds them
             // full.
-            store.commit(row_in_each(first, 0, 9_000_000)).unwrap();
-            store.commit(row_in_each(others, 1, 600_000)).unwrap();
+            store
+                .commit(row_in_each(first_space, 0, 9_000_000))
+                .unwrap();
+            store.commit(row_in_each(other_spaces, 1, 600_000)).unwrap();
             for number in 2..5_000 {
-                store.commit(row_in_each(others, number, 1)).unwrap();
+                store.commit(row_in_each(other_spaces, number, 1)).unwrap();
             }
             let _ = done.send(());
         }
@@ -384,13 +415,13 @@ fn memtables_are_flushed_despite_busy_worker() {
         .recv_timeout(Duration::from_secs(100))
         .expect("the commits should not block");
     writer.join().unwrap();
-    let (started, mut flush_wait) = (Instant::now(), Duration::MAX);
-    while flush_wait > Duration::ZERO || store.unwritten_bytes() > 9 << 20 {
+    let (started, mut flush_stall) = (Instant::now(), Duration::MAX);
+    while flush_stall > Duration::ZERO || store.memtable_bytes() > 9 << 20 {
         assert!(
             started.elapsed() < Duration::from_secs(100),
-            "not flushed for {flush_wait:?}"
+            "not flushed for {flush_stall:?}"
         );
-        flush_wait = store.flush_wait(Instant::now());
+        flush_stall = store.flush_stall_duration(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -399,12 +430,12 @@ fn memtables_are_flushed_despite_busy_worker() {
 fn commits_are_atomic_to_readers_during_flush() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (first, last) = (Space::Raft, Space::Released);
+    let (first_space, last_space) = (Space::Raft, Space::Released);
     let write = || {
         for number in 0..25u8 {
             let base = MemoryTable::default();
             let mut overlay = Overlay::new(&base);
-            overlay.put(first, vec![0], vec![number]);
+            overlay.put(first_space, vec![0], vec![number]);
             // More than a memtable holds, so it is flushed during the next commits.
             for row in 0..10_000u64 {
                 overlay.put(
@@ -413,43 +444,44 @@ fn commits_are_atomic_to_readers_during_flush() {
                     vec![number; 1000],
                 );
             }
-            overlay.put(last, vec![0], vec![number]);
+            overlay.put(last_space, vec![0], vec![number]);
             store.commit(overlay.into_changes()).unwrap();
         }
     };
     std::thread::scope(|scope| {
         let writer = scope.spawn(write);
         while !writer.is_finished() {
-            let read = store.read(|table| Ok((table.get(first, &[0])?, table.get(last, &[0])?)));
-            let (first_value, last_value) = read.unwrap();
+            let result = store
+                .read(|table| Ok((table.get(first_space, &[0])?, table.get(last_space, &[0])?)));
+            let (first_value, last_value) = result.unwrap();
             assert_eq!(first_value, last_value);
         }
     });
 }
 
 /// Flips eight bytes of every table file of a space, in its first block.
-fn damage(store: &Path, space: Space) {
+fn corrupt_table_files(store_dir: &Path, space: Space) {
     // fjall numbers keyspaces from 1, in order of creation.
-    let tables = store.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
-    let mut damaged = 0;
-    for table in std::fs::read_dir(tables).unwrap() {
+    let tables_dir = store_dir.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
+    let mut damaged_files = 0;
+    for table in std::fs::read_dir(tables_dir).unwrap() {
         let path = table.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
         std::fs::write(path, bytes).unwrap();
-        damaged += 1;
+        damaged_files += 1;
     }
-    assert!(damaged > 0);
+    assert!(damaged_files > 0);
 }
 
 #[test]
 fn damaged_table_is_detected_recorded_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let bytes = snapshot_bytes(&sample());
+    let bytes = snapshot_bytes(&sample_table());
     let store = FjallStore::open(dir.path()).unwrap();
     store.install(&mut bytes.as_slice()).unwrap();
     drop(store);
-    damage(dir.path(), Space::Stripes);
+    corrupt_table_files(dir.path(), Space::Stripes);
     let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(
         store.damage(),
@@ -458,16 +490,16 @@ fn damaged_table_is_detected_recorded_and_replaced() {
     );
     assert_eq!(
         store
-            .read(|table| Ok(rows(table, Space::Objects, &[]).len()))
+            .read(|table| Ok(scan_rows(table, Space::Objects, &[]).len()))
             .unwrap(),
         200
     );
     let key = [6u32.to_be_bytes(), 0u32.to_be_bytes()].concat();
-    let read = |store: &FjallStore| store.read(|table| table.get(Space::Stripes, &key));
+    let read_stripe_row = |store: &FjallStore| store.read(|table| table.get(Space::Stripes, &key));
     assert!(
-        matches!(read(&store), Err(TableError::Damaged(_))),
+        matches!(read_stripe_row(&store), Err(TableError::Damaged(_))),
         "{:?}",
-        read(&store)
+        read_stripe_row(&store)
     );
     let reason = store.damage().unwrap();
     drop(store);
@@ -496,7 +528,7 @@ fn damaged_table_is_detected_recorded_and_replaced() {
 #[test]
 fn damaged_table_list_deletes_no_tables() {
     let dir = tempfile::tempdir().unwrap();
-    let bytes = snapshot_bytes(&sample());
+    let bytes = snapshot_bytes(&sample_table());
     FjallStore::open(dir.path())
         .unwrap()
         .install(&mut bytes.as_slice())
@@ -504,22 +536,22 @@ fn damaged_table_list_deletes_no_tables() {
     let keyspace = dir
         .path()
         .join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
-    let tables = || std::fs::read_dir(keyspace.join("tables")).unwrap().count();
-    let current = std::fs::read(keyspace.join("current")).unwrap();
-    let list = keyspace.join(format!("v{}", current[0]));
-    let (intact, before) = (std::fs::read(&list).unwrap(), tables());
-    for at in (0..intact.len()).step_by(41) {
-        let mut flipped = intact.clone();
-        flipped[at] ^= 1;
-        std::fs::write(&list, flipped).unwrap();
-        let opened = FjallStore::open(dir.path()).map(drop);
+    let table_count = || std::fs::read_dir(keyspace.join("tables")).unwrap().count();
+    let current_file_bytes = std::fs::read(keyspace.join("current")).unwrap();
+    let list_path = keyspace.join(format!("v{}", current_file_bytes[0]));
+    let (intact_list, original_table_count) = (std::fs::read(&list_path).unwrap(), table_count());
+    for offset in (0..intact_list.len()).step_by(41) {
+        let mut corrupted_list = intact_list.clone();
+        corrupted_list[offset] ^= 1;
+        std::fs::write(&list_path, corrupted_list).unwrap();
+        let result = FjallStore::open(dir.path()).map(drop);
         assert!(
-            matches!(opened, Err(TableError::Damaged(_))),
-            "{at}: {opened:?}"
+            matches!(result, Err(TableError::Damaged(_))),
+            "{offset}: {result:?}"
         );
-        assert_eq!(tables(), before);
+        assert_eq!(table_count(), original_table_count);
     }
-    std::fs::write(&list, intact).unwrap();
+    std::fs::write(&list_path, intact_list).unwrap();
     assert!(
         FjallStore::open(dir.path())
             .unwrap()
@@ -540,7 +572,7 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
         .commit(row_in_each(&[Space::State], 9, 9_000_000))
         .unwrap();
     let started = Instant::now();
-    while store.unwritten_bytes() > 1 << 20 {
+    while store.memtable_bytes() > 1 << 20 {
         assert!(
             started.elapsed() < Duration::from_secs(100),
             "the memtable was not flushed"
@@ -552,20 +584,20 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
     assert_eq!(store.damage(), None);
     drop(store);
     let journal = dir.path().join("gen-1/0.jnl");
-    let intact = std::fs::read(&journal).unwrap();
+    let intact_journal = std::fs::read(&journal).unwrap();
     // Corrupt the first batch, a later batch, and an item's tag.
-    for at in [60, 3_000, 13] {
-        let image = dir.path().join(format!("image-{at}"));
+    for offset in [60, 3_000, 13] {
+        let image = dir.path().join(format!("image-{offset}"));
         std::fs::create_dir(&image).unwrap();
-        copy(&dir.path().join("gen-1"), &image.join("gen-1"));
+        copy_dir(&dir.path().join("gen-1"), &image.join("gen-1"));
         std::fs::copy(dir.path().join("CURRENT"), image.join("CURRENT")).unwrap();
-        let mut corrupted = intact.clone();
-        corrupted[at] ^= 0x40;
-        std::fs::write(image.join("gen-1/0.jnl"), corrupted).unwrap();
+        let mut corrupted_journal = intact_journal.clone();
+        corrupted_journal[offset] ^= 0x40;
+        std::fs::write(image.join("gen-1/0.jnl"), corrupted_journal).unwrap();
         let reason = FjallStore::open(&image).unwrap().damage();
         assert!(
             reason.is_some_and(|reason| reason.contains("rows are missing")),
-            "at {at}"
+            "at {offset}"
         );
         assert!(
             FjallStore::open(&image).unwrap().damage().is_some(),
@@ -579,14 +611,14 @@ fn tables_are_verified_after_worker_failure() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     store
-        .install(&mut snapshot_bytes(&sample()).as_slice())
+        .install(&mut snapshot_bytes(&sample_table()).as_slice())
         .unwrap();
     drop(store);
     let suspect_marker = dir.path().join("gen-2.doubted");
     std::fs::write(&suspect_marker, "").unwrap();
     assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), None);
     assert!(!suspect_marker.exists());
-    damage(dir.path(), Space::Released);
+    corrupt_table_files(dir.path(), Space::Released);
     std::fs::write(&suspect_marker, "").unwrap();
     assert!(FjallStore::open(dir.path()).unwrap().damage().is_some());
     assert!(!suspect_marker.exists());
@@ -598,7 +630,7 @@ fn table_shrinks_after_half_is_deleted() {
     let store = FjallStore::open(dir.path()).unwrap();
     let wait_for_flush = || {
         let started = Instant::now();
-        while store.unwritten_bytes() > 1 << 20 {
+        while store.memtable_bytes() > 1 << 20 {
             assert!(
                 started.elapsed() < Duration::from_secs(100),
                 "the memtable was not flushed"
@@ -607,16 +639,16 @@ fn table_shrinks_after_half_is_deleted() {
         }
     };
     // A large row under the last key fills the memtable, and forces a flush.
-    let (rows_each, last) = (1000_u64, u64::MAX);
+    let (rows_per_commit, last_key) = (1000_u64, u64::MAX);
     let is_removed = |key: u64| key.is_multiple_of(2);
-    for remove in [false, true] {
-        for first in (0..30 * rows_each).step_by(rows_each as usize) {
+    for is_removal_pass in [false, true] {
+        for first_key in (0..30 * rows_per_commit).step_by(rows_per_commit as usize) {
             let base = MemoryTable::default();
             let mut overlay = Overlay::new(&base);
-            for key in first..first + rows_each {
+            for key in first_key..first_key + rows_per_commit {
                 let mut value = vec![0; 1000];
                 rand::fill(&mut value[..]);
-                match remove {
+                match is_removal_pass {
                     false => overlay.put(Space::Objects, key.to_be_bytes().to_vec(), value),
                     true if is_removed(key) => overlay.remove(Space::Objects, &key.to_be_bytes()),
                     true => {}
@@ -625,32 +657,32 @@ fn table_shrinks_after_half_is_deleted() {
             store.commit(overlay.into_changes()).unwrap();
         }
         store
-            .commit(row_in_each(&[Space::Objects], last, 9_000_000))
+            .commit(row_in_each(&[Space::Objects], last_key, 9_000_000))
             .unwrap();
         wait_for_flush();
     }
     let view = store.freeze().unwrap();
-    let before = rows(&*view, Space::Objects, &[]);
-    assert_eq!(before.len() as u64, 15 * rows_each + 1);
+    let expected_rows = scan_rows(&*view, Space::Objects, &[]);
+    assert_eq!(expected_rows.len() as u64, 15 * rows_per_commit + 1);
     drop(view);
     let thresholds = CompactionThresholds {
-        tombstones: 1000,
+        min_tombstones: 1000,
         level_bytes: 1 << 20,
         free_bytes: 1 << 30,
     };
-    let full = CompactionThresholds {
+    let low_space_thresholds = CompactionThresholds {
         free_bytes: 1 << 20,
         ..thresholds
     };
     assert!(
-        !store.compact_deleted(&full).unwrap(),
+        !store.compact_deleted(&low_space_thresholds).unwrap(),
         "not enough free space for the merge"
     );
-    let (started, mut merged, mut idle_rounds) = (Instant::now(), 0, 0);
+    let (started, mut merge_count, mut idle_rounds) = (Instant::now(), 0, 0);
     // Keep trying for a while, since nothing is merged during fjall's own compactions.
     while idle_rounds < 20 {
         if store.compact_deleted(&thresholds).unwrap() {
-            (merged, idle_rounds) = (merged + 1, 0);
+            (merge_count, idle_rounds) = (merge_count + 1, 0);
         } else {
             idle_rounds += 1;
             std::thread::sleep(Duration::from_millis(20));
@@ -660,27 +692,27 @@ fn table_shrinks_after_half_is_deleted() {
             "compaction does not finish"
         );
     }
-    assert!(merged > 0);
+    assert!(merge_count > 0);
     assert!(
         store
-            .read(|table| Ok(rows(table, Space::Objects, &[])))
+            .read(|table| Ok(scan_rows(table, Space::Objects, &[])))
             .unwrap()
-            == before
+            == expected_rows
     );
     drop(store);
     // Reopening deletes the obsolete files.
     let store = FjallStore::open(dir.path()).unwrap();
     assert!(
         store
-            .read(|table| Ok(rows(table, Space::Objects, &[])))
+            .read(|table| Ok(scan_rows(table, Space::Objects, &[])))
             .unwrap()
-            == before
+            == expected_rows
     );
-    let tables = dir.path().join(format!(
+    let tables_dir = dir.path().join(format!(
         "gen-1/keyspaces/{}/tables",
         Space::Objects as usize + 1
     ));
-    let bytes: u64 = std::fs::read_dir(tables)
+    let bytes: u64 = std::fs::read_dir(tables_dir)
         .unwrap()
         .map(|table| table.unwrap().metadata().unwrap().len())
         .sum();

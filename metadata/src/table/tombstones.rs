@@ -23,7 +23,7 @@ const LEVEL_RATIO: f32 = 0.01;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
     /// Minimum number of tombstones, beyond those that could not be compacted before.
-    pub(super) tombstones: u64,
+    pub(super) min_tombstones: u64,
     /// Maximum size of each level above the last. It is kept small because up to
     /// [`MERGE_TABLES_MAX`] times this is merged at once. Flushed tables pile up in the first level
     /// during a merge, and commits stall when that level has 20 tables.
@@ -36,7 +36,7 @@ impl CompactionThresholds {
     /// Returns the default thresholds for a disk with `free_bytes` free.
     pub(crate) fn with_free_space(free_bytes: u64) -> Self {
         Self {
-            tombstones: 1_000_000,
+            min_tombstones: 1_000_000,
             level_bytes: 8 << 20,
             free_bytes,
         }
@@ -47,7 +47,7 @@ impl CompactionThresholds {
 #[derive(Default)]
 pub(super) struct TombstoneCompactor {
     /// For each keyspace, the tombstones left when compaction last made no progress.
-    remaining: [u64; Space::COUNT],
+    remaining_tombstones: [u64; Space::COUNT],
     /// Whether a merge has left obsolete files.
     has_old_files: bool,
 }
@@ -55,7 +55,7 @@ pub(super) struct TombstoneCompactor {
 impl TombstoneCompactor {
     /// Returns whether merges since the last call left files that can be deleted once the open
     /// views are dropped, and resets the flag.
-    pub(super) fn take_old_files(&mut self) -> bool {
+    pub(super) fn take_has_old_files(&mut self) -> bool {
         std::mem::take(&mut self.has_old_files)
     }
 
@@ -68,13 +68,13 @@ impl TombstoneCompactor {
         keyspace: &Keyspace,
         thresholds: &CompactionThresholds,
     ) -> fjall::Result<bool> {
-        let (tree, tombstones) = (&keyspace.tree, keyspace.tree.tombstone_count());
-        let Some(remaining) = self.remaining.get_mut(space as usize) else {
+        let (tree, tombstone_count) = (&keyspace.tree, keyspace.tree.tombstone_count());
+        let Some(remaining_tombstones) = self.remaining_tombstones.get_mut(space as usize) else {
             return Ok(false);
         };
-        *remaining = tombstones.min(*remaining);
-        if tombstones < *remaining + thresholds.tombstones
-            || tombstones * TOMBSTONE_RATIO_DIVISOR < keyspace.approximate_len() as u64
+        *remaining_tombstones = tombstone_count.min(*remaining_tombstones);
+        if tombstone_count < *remaining_tombstones + thresholds.min_tombstones
+            || tombstone_count * TOMBSTONE_RATIO_DIVISOR < keyspace.approximate_len() as u64
         {
             return Ok(false);
         }
@@ -102,7 +102,7 @@ impl TombstoneCompactor {
         // and leave its partial output on disk until the next start.
         let is_busy = was_busy || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !is_busy) {
-            *remaining = tombstones;
+            *remaining_tombstones = tombstone_count;
         }
         self.has_old_files |= has_merged;
         result?;

@@ -13,15 +13,15 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     cluster.stop(3).await;
 
     // If only the log is lost, the replica detects the loss from its own directory.
-    let (log, aside) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
-    std::fs::rename(&log, &aside).unwrap();
-    let error = cluster.start_one(3).await.unwrap_err();
+    let (log, moved_log) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
+    std::fs::rename(&log, &moved_log).unwrap();
+    let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
 
     // If the whole directory is lost, the replica learns of the loss from its peers.
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
-    let error = cluster.start_one(3).await.unwrap_err();
+    let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::LostStore { id: 3 }), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     let bootstrap_config = MetadataServerConfig {
@@ -62,20 +62,26 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
     assert!(matches!(error, StartError::ClusterExists { .. }), "{error}");
 
     cluster.stop(2).await;
-    let foreign = MetadataServerConfig {
+    let foreign_dir_config = MetadataServerConfig {
         dir: cluster.dir(2),
         ..new_replica_config(&cluster, 5)
     };
-    let error = MetadataServer::start(foreign).await.err().unwrap();
+    let error = MetadataServer::start(foreign_dir_config)
+        .await
+        .err()
+        .unwrap();
     assert!(
         error.to_string().contains("belongs to replica 2"),
         "{error}"
     );
-    let port_in_use = MetadataServerConfig {
+    let port_in_use_config = MetadataServerConfig {
         listen: cluster.addresses[&1],
         ..cluster.config(2)
     };
-    let error = MetadataServer::start(port_in_use).await.err().unwrap();
+    let error = MetadataServer::start(port_in_use_config)
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, StartError::Listen { .. }), "{error}");
 }
 
@@ -103,8 +109,8 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     }
     // Without `bootstrap`, every replica reports the loss, and none becomes ready.
     let start_futures = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
-    for rejected in futures::future::join_all(start_futures).await {
-        let error = rejected
+    for result in futures::future::join_all(start_futures).await {
+        let error = result
             .err()
             .expect("a replica started although it lost all its data");
         assert!(
@@ -114,13 +120,13 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     }
 
     // Now set `bootstrap` on a different replica.
-    let others = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
+    let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
     let config = MetadataServerConfig {
         bootstrap: true,
         ..cluster.config(2)
     };
     let markers = cluster.bootstrap_markers(2);
-    let rejected = async |expected: &[PathBuf]| {
+    let assert_rejected = async |expected: &[PathBuf]| {
         let error = MetadataServer::start(config.clone()).await.err().unwrap();
         assert!(
             !error.is_retryable() && error.to_string().contains("restore-metadata"),
@@ -131,18 +137,18 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         };
         assert_eq!(markers, expected);
     };
-    rejected(&markers).await;
+    assert_rejected(&markers).await;
     std::fs::remove_file(&markers[0]).unwrap();
     // An unreadable marker counts as present.
     std::fs::remove_file(&markers[1]).unwrap();
     std::fs::create_dir(&markers[1]).unwrap();
-    rejected(&markers[1..]).await;
+    assert_rejected(&markers[1..]).await;
     std::fs::remove_dir(&markers[1]).unwrap();
     cluster
         .servers
         .insert(2, MetadataServer::start(config).await.unwrap());
-    for (id, other) in [1, 3].into_iter().zip(others) {
-        cluster.servers.insert(id, other.await.unwrap());
+    for (id, start_task) in [1, 3].into_iter().zip(start_tasks) {
+        cluster.servers.insert(id, start_task.await.unwrap());
     }
     cluster.connect().await;
 }
@@ -179,11 +185,11 @@ async fn only_bootstrap_requires_root_user() {
 
     // Interrupt the bootstrap, usually before it completes. Resuming it also requires the root
     // user.
-    cluster.start_one(1).await.unwrap();
+    cluster.start_replica(1).await.unwrap();
     cluster.stop(1).await;
     match MetadataServer::start(config_without_root.clone()).await {
         Ok(server) => drop(cluster.servers.insert(1, server)),
-        Err(StartError::NoRootUser) => cluster.start_one(1).await.unwrap(),
+        Err(StartError::NoRootUser) => cluster.start_replica(1).await.unwrap(),
         Err(error) => panic!("{error}"),
     }
     assert!(cluster.connect().await.config().users.contains_key(ROOT));
@@ -198,13 +204,14 @@ async fn only_bootstrap_requires_root_user() {
     }
     cluster.stop(1).await;
     // Without markers, the store is enough to show that the cluster exists.
-    let without_markers = MetadataServerConfig {
+    let config_without_markers = MetadataServerConfig {
         bootstrap_markers: Vec::new(),
         ..config_without_root
     };
-    cluster
-        .servers
-        .insert(1, MetadataServer::start(without_markers).await.unwrap());
+    cluster.servers.insert(
+        1,
+        MetadataServer::start(config_without_markers).await.unwrap(),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -223,7 +230,7 @@ async fn flipped_bit_in_log_is_detected() {
         .expect("the entry is in the log");
     bytes[offset + 4] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    let error = cluster.start_one(2).await.unwrap_err();
+    let error = cluster.start_replica(2).await.unwrap_err();
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     writer.write("key-20", 99).await;
     assert_eq!(writer.read_tag("key-20").await, Some(99));

@@ -21,7 +21,7 @@ async fn set_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> Clust
             ..IdentityChange::default()
         };
         metadata
-            .cluster(ClusterCommand::ChangeIdentities { change })
+            .cluster_command(ClusterCommand::ChangeIdentities { change })
             .await
     })
     .await
@@ -45,9 +45,9 @@ async fn paged_config_load_is_consistent_under_changes() {
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     write_large_config(&metadata).await;
-    let too_large = "x".repeat(IDENTITY_BYTES_MAX);
+    let oversized_text = "x".repeat(IDENTITY_BYTES_MAX);
     assert_eq!(
-        set_documents(&metadata, &[("m/0", &too_large)]).await,
+        set_documents(&metadata, &[("m/0", &oversized_text)]).await,
         Err(ClusterRejection::IdentityTooLarge)
     );
 
@@ -61,21 +61,21 @@ async fn paged_config_load_is_consistent_under_changes() {
         .unwrap()
     };
     write(0).await;
-    let (acknowledged, is_done) = (Cell::new(0), Cell::new(false));
+    let (last_acknowledged, is_done) = (Cell::new(0), Cell::new(false));
     let writer_loop = async {
         while !is_done.get() {
-            write(acknowledged.get() + 1).await;
-            acknowledged.set(acknowledged.get() + 1);
+            write(last_acknowledged.get() + 1).await;
+            last_acknowledged.set(last_acknowledged.get() + 1);
         }
     };
     let loader_loop = async {
-        while acknowledged.get() < 10 {
-            let before = acknowledged.get();
+        while last_acknowledged.get() < 10 {
+            let min_expected = last_acknowledged.get();
             let config = cluster.connect().await.config();
             let documents = &config.identities.documents;
             assert_eq!((documents.len(), &documents["a"]), (27, &documents["z"]));
             assert!(
-                documents["a"].parse::<u32>().unwrap() >= before,
+                documents["a"].parse::<u32>().unwrap() >= min_expected,
                 "an acknowledged change is missing"
             );
         }
@@ -83,18 +83,21 @@ async fn paged_config_load_is_consistent_under_changes() {
     };
     tokio::join!(writer_loop, loader_loop);
 
-    let full = retry_until_decided(async || metadata.refresh_config().await).await;
-    let slots = retry_until_decided(async || {
-        Metadata::connect_with(cluster.client_config(), ConfigScope::Slots).await
+    let full_config = retry_until_decided(async || metadata.refresh_config().await).await;
+    let slots_config = retry_until_decided(async || {
+        Metadata::connect_with(cluster.client_config(), ConfigScope::RoutingOnly).await
     })
     .await
     .config();
-    assert_eq!((slots.version, &slots.slots), (full.version, &full.slots));
-    assert!(slots.users.is_empty() && slots.identities.documents.is_empty());
+    assert_eq!(
+        (slots_config.version, &slots_config.slots),
+        (full_config.version, &full_config.slots)
+    );
+    assert!(slots_config.users.is_empty() && slots_config.identities.documents.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn returning_replica_catches_up_and_clients_keep_entries() {
+async fn returning_replica_catches_up_and_unchanged_config_entries_are_not_resent() {
     let mut cluster = Cluster::prepare(1).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
@@ -103,19 +106,22 @@ async fn returning_replica_catches_up_and_clients_keep_entries() {
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&metadata, 3).await;
-    let before = retry_until_decided(async || metadata.refresh_config().await).await;
+    let old_config = retry_until_decided(async || metadata.refresh_config().await).await;
 
     cluster.stop(1).await;
     set_documents(&metadata, &[("a", "new")]).await.unwrap();
-    let after = retry_until_decided(async || metadata.refresh_config().await).await;
+    let new_config = retry_until_decided(async || metadata.refresh_config().await).await;
     assert!(
         std::ptr::eq(
-            &before.identities.documents["m/7"],
-            &after.identities.documents["m/7"]
+            &old_config.identities.documents["m/7"],
+            &new_config.identities.documents["m/7"]
         ),
         "an unchanged entry was sent again"
     );
-    assert!(after == cluster.connect().await.config() && after.identities.documents.len() == 26);
+    assert!(
+        new_config == cluster.connect().await.config()
+            && new_config.identities.documents.len() == 26
+    );
 }

@@ -1,8 +1,8 @@
 //! Tests recovery of a replica whose tables are damaged on disk.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, leader_of, status_of};
-use crate::members::{purge, wait_until_caught_up};
-use crate::splits::{begin_split, splits, wait_for_split};
+use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status, wait_for_leader};
+use crate::members::{purge_logs, wait_until_caught_up};
+use crate::splits::{fetch_splits, start_split, wait_for_split};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
@@ -13,12 +13,12 @@ const OBJECTS_KEYSPACE: &str = "4";
 
 /// Returns a cluster and the writer of its data. The third replica is stopped, and has its rows in
 /// table files because it installed snapshots.
-async fn with_tables() -> (Cluster, Writer) {
+async fn cluster_with_table_files() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
     let config = MetadataConfig {
-        deadline: TIMEOUT,
+        timeout: TIMEOUT,
         ..cluster.client_config()
     };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
@@ -26,8 +26,8 @@ async fn with_tables() -> (Cluster, Writer) {
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    purge(&cluster, &writer.metadata).await;
-    cluster.start_one(3).await.unwrap();
+    purge_logs(&cluster, &writer.metadata).await;
+    cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
     (cluster, writer)
@@ -35,27 +35,26 @@ async fn with_tables() -> (Cluster, Writer) {
 
 /// Flips eight bytes in each table file of one of a group's keyspaces, or of all its keyspaces if
 /// `keyspace` is `None`.
-fn damage(replica: &Path, group: MetaGroupId, keyspace: Option<&str>) {
-    let files = |dir: PathBuf| {
+fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<&str>) {
+    let list_dir = |dir: PathBuf| {
         std::fs::read_dir(dir)
             .unwrap()
             .map(|entry| entry.unwrap().path())
     };
-    let store = replica.join(format!("group-{}", group.0));
-    let generation = files(store)
+    let store_dir = replica_dir.join(format!("group-{}", group.0));
+    let generation = list_dir(store_dir)
         .find(|path| path.join("keyspaces").is_dir())
         .unwrap();
-    let keyspaces = files(generation.join("keyspaces")).filter(|path| {
-        keyspace.is_none_or(|requested| path.ends_with(requested)) && !path.ends_with("0")
-    });
-    let mut damaged = 0;
-    for table in keyspaces.flat_map(|keyspace| files(keyspace.join("tables"))) {
+    let keyspaces = list_dir(generation.join("keyspaces"))
+        .filter(|path| keyspace.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0"));
+    let mut damaged_files = 0;
+    for table in keyspaces.flat_map(|keyspace| list_dir(keyspace.join("tables"))) {
         let mut bytes = std::fs::read(&table).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
         std::fs::write(table, bytes).unwrap();
-        damaged += 1;
+        damaged_files += 1;
     }
-    assert!(damaged > 0);
+    assert!(damaged_files > 0);
 }
 
 /// Waits until all replicas hold the same rows, and checks that they kept their ids.
@@ -71,7 +70,7 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
                 digests
                     .iter()
                     .find(|(replica_address, ..)| *replica_address == host_port)
-                    .map(|(_, index, rows)| (index, rows))
+                    .map(|(_, index, digest)| (index, digest))
             };
             let replica_digests: Vec<_> = cluster.addresses.values().map(digest_at).collect();
             if replica_digests
@@ -84,7 +83,7 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
-            status_of(metadata).await.group(group).unwrap().voters,
+            fetch_status(metadata).await.group(group).unwrap().voters,
             [1, 2, 3]
         );
     }
@@ -92,13 +91,13 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
-    let (mut cluster, writer) = with_tables().await;
-    damage(
+    let (mut cluster, writer) = cluster_with_table_files().await;
+    corrupt_table_files(
         &cluster.dir(3),
         writer.group("key-7"),
         Some(OBJECTS_KEYSPACE),
     );
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     writer.write("key-7", 99).await;
     wait_until_identical(&mut cluster, &writer.metadata).await;
     // If no table is readable, the damage is detected at startup.
@@ -107,9 +106,9 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
         .metadata
         .index_groups()
         .into_iter()
-        .for_each(|group| damage(&cluster.dir(3), group, None));
+        .for_each(|group| corrupt_table_files(&cluster.dir(3), group, None));
     writer.write("key-8", 98).await;
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     wait_until_identical(&mut cluster, &writer.metadata).await;
     cluster.stop(1).await;
     for (key, tag) in [("key-7", 99), ("key-8", 98), ("key-9", 9)] {
@@ -119,14 +118,14 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_damaged_table_steps_down() {
-    let (mut cluster, writer) = with_tables().await;
+    let (mut cluster, writer) = cluster_with_table_files().await;
     let group = writer.group("key-7");
-    damage(&cluster.dir(3), group, Some(OBJECTS_KEYSPACE));
-    cluster.start_one(3).await.unwrap();
+    corrupt_table_files(&cluster.dir(3), group, Some(OBJECTS_KEYSPACE));
+    cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         wait_until_caught_up(&writer.metadata, 3).await;
-        let leader = leader_of(&writer.metadata, group).await;
+        let leader = wait_for_leader(&writer.metadata, group).await;
         if leader == 3 {
             break;
         }
@@ -135,15 +134,15 @@ async fn leader_with_damaged_table_steps_down() {
             "replica 3 did not become the leader"
         );
         cluster.stop(leader).await;
-        while leader_of(&writer.metadata, group).await == leader {
+        while wait_for_leader(&writer.metadata, group).await == leader {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        cluster.start_one(leader).await.unwrap();
+        cluster.start_replica(leader).await.unwrap();
     }
-    let mut read = std::pin::pin!(writer.read_tag("key-7"));
+    let mut read_future = std::pin::pin!(writer.read_tag("key-7"));
     let tag = loop {
         tokio::select! {
-            tag = &mut read => break tag,
+            tag = &mut read_future => break tag,
             () = tokio::time::sleep(Duration::from_millis(50)) => cluster.supervise().await,
         }
     };
@@ -156,7 +155,7 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
     let config = MetadataConfig {
-        deadline: TIMEOUT,
+        timeout: TIMEOUT,
         ..cluster.client_config()
     };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
@@ -166,17 +165,23 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
     // The split cannot finish until this replica has a copy too.
     cluster.stop(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
-    let child = begin_split(metadata, writer.group("key-7")).await;
-    while splits(metadata).await.current.unwrap().copied != [1, 2].into() {
+    let child = start_split(metadata, writer.group("key-7")).await;
+    while fetch_splits(metadata)
+        .await
+        .current
+        .unwrap()
+        .replicas_with_copy
+        != [1, 2].into()
+    {
         assert!(Instant::now() < deadline, "the group is not copied");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop(1).await;
-    damage(&cluster.dir(1), child, Some(OBJECTS_KEYSPACE));
-    cluster.start_one(1).await.unwrap();
+    corrupt_table_files(&cluster.dir(1), child, Some(OBJECTS_KEYSPACE));
+    cluster.start_replica(1).await.unwrap();
     // The damaged copy cannot apply this write.
     writer.write("key-7", 99).await;
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     wait_for_split(&mut cluster, metadata).await;
     // A majority now requires the first replica.
     cluster.stop(2).await;

@@ -1,7 +1,9 @@
 //! Tests leader loss, partitions and full restarts: no acknowledged write is lost or applied twice,
 //! and no read is stale.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, group_with_cluster_leader, leader_of, status_of};
+use crate::harness::{
+    Cluster, TIMEOUT, Writer, fetch_status, group_sharing_leader_with_group_0, wait_for_leader,
+};
 use crate::members::wait_until_caught_up;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +18,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let group = writer.group("0/0");
-    let stop = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::new(AtomicBool::new(false));
     // Each task's write count, and the longest write in milliseconds.
     let (write_counts, max_latency_ms) = (
         Arc::<[AtomicU64; 4]>::default(),
@@ -24,14 +26,14 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     );
     let tasks: Vec<_> = (0..4u8)
         .map(|task| {
-            let (writer, stop, write_counts) = (
+            let (writer, should_stop, write_counts) = (
                 Arc::clone(&writer),
-                Arc::clone(&stop),
+                Arc::clone(&should_stop),
                 Arc::clone(&write_counts),
             );
             let max_latency_ms = Arc::clone(&max_latency_ms);
             tokio::spawn(async move {
-                while !stop.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     let started = Instant::now();
                     let count = write_counts[usize::from(task)].load(Ordering::Relaxed);
                     writer.write(&format!("{task}/0"), count as u8).await;
@@ -43,7 +45,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         })
         .collect();
     // Commit a command before the leader is lost, to resend it afterwards.
-    let ticket = writer.lease.command();
+    let ticket = writer.lease.allocate_command();
     let envelope = writer.put_command(ticket.id(), "twice", 1, Precondition::Absent);
     let resend_group = writer.group("twice");
     assert_eq!(
@@ -61,16 +63,18 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let mut fast_failovers = 0;
     for round in 1.. {
         max_latency_ms.store(0, Ordering::Relaxed);
-        let lost = leader_of(&writer.metadata, group).await;
-        cluster.stop(lost).await;
-        let before = write_counts
+        let stopped_leader = wait_for_leader(&writer.metadata, group).await;
+        cluster.stop(stopped_leader).await;
+        let initial_counts = write_counts
             .each_ref()
-            .map(|write_counts| write_counts.load(Ordering::Relaxed));
+            .map(|write_count| write_count.load(Ordering::Relaxed));
         // Wait for the write that was in flight, and one more.
         while write_counts
             .iter()
-            .zip(before)
-            .any(|(write_counts, before)| write_counts.load(Ordering::Relaxed) < before + 2)
+            .zip(initial_counts)
+            .any(|(write_count, initial_count)| {
+                write_count.load(Ordering::Relaxed) < initial_count + 2
+            })
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -83,20 +87,23 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         if fast_failovers == 2 {
             break;
         }
-        assert!(round < 20, "failover is repeatedly slow: a write took {elapsed_ms} ms");
-        cluster.start_one(lost).await.unwrap();
+        assert!(
+            round < 20,
+            "failover is repeatedly slow: a write took {elapsed_ms} ms"
+        );
+        cluster.start_replica(stopped_leader).await.unwrap();
     }
-    stop.store(true, Ordering::Relaxed);
+    should_stop.store(true, Ordering::Relaxed);
     for (task, result) in futures::future::join_all(tasks)
         .await
         .into_iter()
         .enumerate()
     {
         result.unwrap();
-        let last = write_counts[task].load(Ordering::Relaxed) - 1;
+        let last_tag = write_counts[task].load(Ordering::Relaxed) - 1;
         assert_eq!(
             writer.read_tag(&format!("{task}/0")).await,
-            Some(last as u8)
+            Some(last_tag as u8)
         );
     }
     assert_eq!(
@@ -109,7 +116,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     );
     assert_eq!(writer.read_tag("twice").await, Some(2));
     assert_eq!(
-        status_of(&writer.metadata).await.tolerated_failures(),
+        fetch_status(&writer.metadata).await.tolerated_failures(),
         Some(0)
     );
 }
@@ -119,7 +126,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let (cluster, writer, group, old_leader) = loop {
         let mut cluster = Cluster::start().await;
         let writer = Writer::new(cluster.connect().await).await;
-        if let Some((group, old_leader)) = group_with_cluster_leader(&writer.metadata).await {
+        if let Some((group, old_leader)) = group_sharing_leader_with_group_0(&writer.metadata).await
+        {
             break (cluster, writer, group, old_leader);
         }
         // Leaders have moved on a busy machine, so start again.
@@ -132,57 +140,58 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let key = key.as_str();
     writer.write(key, 1).await;
     // A client that knows only the old leader.
-    let old_leader_client = MetadataConfig {
+    let old_leader_config = MetadataConfig {
         peers: vec![cluster.addresses[&old_leader].into()],
         ..cluster.client_config()
     };
     let old_leader_client = Metadata::connect(MetadataConfig {
-        deadline: Duration::from_secs(2),
-        ..old_leader_client
+        timeout: Duration::from_secs(2),
+        ..old_leader_config
     })
     .await
     .unwrap();
 
     cluster.set_partitioned(old_leader, true);
-    let ticket = writer.lease.command();
-    let lost = writer.put_command(ticket.id(), key, 66, Precondition::None);
+    let ticket = writer.lease.allocate_command();
+    let unacknowledged_put = writer.put_command(ticket.id(), key, 66, Precondition::None);
     let commit_task = tokio::spawn({
-        let (old_leader_client, lost) = (old_leader_client.clone(), lost.clone());
-        async move { old_leader_client.commit(group, lost).await }
+        let (old_leader_client, unacknowledged_put) =
+            (old_leader_client.clone(), unacknowledged_put.clone());
+        async move { old_leader_client.commit(group, unacknowledged_put).await }
     });
-    let others = cluster
+    let other_addresses = cluster
         .addresses
         .iter()
         .filter(|(id, _)| **id != old_leader)
         .map(|(_, address)| (*address).into());
-    let others = MetadataConfig {
-        peers: others.collect(),
+    let majority_config = MetadataConfig {
+        peers: other_addresses.collect(),
         ..cluster.client_config()
     };
     let deadline = Instant::now() + TIMEOUT;
-    let majority = loop {
-        match Metadata::connect(others.clone()).await {
+    let majority_client = loop {
+        match Metadata::connect(majority_config.clone()).await {
             Ok(metadata) => break metadata,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
     };
-    let majority = Writer {
-        metadata: majority,
+    let majority_writer = Writer {
+        metadata: majority_client,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
     };
-    majority.write(key, 2).await;
-    assert_eq!(majority.read_tag(key).await, Some(2));
+    majority_writer.write(key, 2).await;
+    assert_eq!(majority_writer.read_tag(key).await, Some(2));
     let query = IndexQuery::IsEmpty {
         bucket: writer.bucket.id,
     };
-    let read = old_leader_client.query(group, query.clone()).await;
+    let read_result = old_leader_client.query(group, query.clone()).await;
     assert!(
-        matches!(read, Err(MetadataError::Unavailable(_))),
-        "{read:?}"
+        matches!(read_result, Err(MetadataError::Unavailable(_))),
+        "{read_result:?}"
     );
-    let written = commit_task.await.unwrap();
-    assert_eq!(written, Err(MetadataError::OutcomeUnknown));
+    let write_result = commit_task.await.unwrap();
+    assert_eq!(write_result, Err(MetadataError::OutcomeUnknown));
 
     // The old leader must stop accepting heartbeats, or the new leader would mark those nodes down.
     while old_leader_client
@@ -200,20 +209,24 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     cluster.set_partitioned(old_leader, false);
     // An unacknowledged command can be resent, and then takes effect exactly once.
     assert_eq!(
-        majority.metadata.commit(group, lost).await.unwrap(),
+        majority_writer
+            .metadata
+            .commit(group, unacknowledged_put)
+            .await
+            .unwrap(),
         Ok(IndexDone::Done)
     );
-    assert_eq!(majority.read_tag(key).await, Some(66));
+    assert_eq!(majority_writer.read_tag(key).await, Some(66));
     ticket.mark_decided();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_partitioned_past_log_purge_can_lead_again() {
+async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
     let config = MetadataConfig {
-        deadline: TIMEOUT,
+        timeout: TIMEOUT,
         ..cluster.client_config()
     };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
@@ -223,7 +236,7 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
         .filter(|key| writer.group(key) == group);
     let mut write = async |tag| writer.write(&keys.next().unwrap(), tag).await;
     write(1).await;
-    let old_leader = leader_of(&writer.metadata, group).await;
+    let old_leader = wait_for_leader(&writer.metadata, group).await;
 
     // The first write is in flight at the old leader when the others elect a new one.
     cluster.set_partitioned(old_leader, true);
@@ -235,7 +248,7 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = status_of(&writer.metadata).await;
+        let status = fetch_status(&writer.metadata).await;
         let views = status.replicas.iter().flat_map(|(_, replica)| {
             replica
                 .groups
@@ -243,13 +256,13 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
                 .filter(|view| view.group == group)
                 .map(|view| (replica.replica, view))
         });
-        let (old_leader_views, others): (Vec<_>, Vec<_>) =
+        let (old_leader_views, other_views): (Vec<_>, Vec<_>) =
             views.partition(|(id, _)| *id == old_leader);
         let old_last_index = old_leader_views
             .first()
             .map_or(u64::MAX, |(_, view)| view.last_log_index);
-        if others.len() == 2
-            && others
+        if other_views.len() == 2
+            && other_views
                 .iter()
                 .all(|(_, view)| view.purged_index > old_last_index)
         {
@@ -265,15 +278,15 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
     cluster.set_partitioned(old_leader, false);
     wait_until_caught_up(&writer.metadata, old_leader).await;
 
-    let new = leader_of(&writer.metadata, group).await;
-    if new != old_leader {
+    let new_leader = wait_for_leader(&writer.metadata, group).await;
+    if new_leader != old_leader {
         // Only the old and the new leader will have the last entry, so the old leader is elected
         // when the new one stops.
-        let third = 6 - old_leader - new;
-        cluster.set_partitioned(third, true);
+        let third_replica = 6 - old_leader - new_leader;
+        cluster.set_partitioned(third_replica, true);
         write(3).await;
-        cluster.stop(new).await;
-        cluster.set_partitioned(third, false);
+        cluster.stop(new_leader).await;
+        cluster.set_partitioned(third_replica, false);
     }
     write(4).await;
 }
@@ -298,19 +311,21 @@ async fn returning_replica_catches_up_from_log_archive() {
         let groups = status.groups().filter(|view| view.group.0 > 0);
         groups.map(|view| view.last_log_index).collect()
     };
-    let before = last_log_indexes(&status_of(&writer.metadata).await);
+    let initial_log_indexes = last_log_indexes(&fetch_status(&writer.metadata).await);
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = status_of(&writer.metadata).await;
+        let status = fetch_status(&writer.metadata).await;
         let views = status
             .replicas
             .iter()
             .flat_map(|(_, replica)| &replica.groups);
-        let mut index_groups = views.filter(|view| view.group.0 > 0);
-        if index_groups.all(|view| view.purged_index + 10 > before[usize::from(view.group.0) - 1]) {
+        let mut group_views = views.filter(|view| view.group.0 > 0);
+        if group_views
+            .all(|view| view.purged_index + 10 > initial_log_indexes[usize::from(view.group.0) - 1])
+        {
             break;
         }
         assert!(
@@ -319,10 +334,10 @@ async fn returning_replica_catches_up_from_log_archive() {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
     assert_eq!(
-        *cluster.snapshots.started.borrow(),
+        *cluster.snapshot_gate.started_count.borrow(),
         0,
         "no table was copied"
     );
@@ -371,7 +386,7 @@ async fn removing_log_directory_is_fatal() {
     writer.write("key", 1).await;
     while std::fs::remove_dir_all(cluster.dir(3).join("log")).is_err() {}
     writer.write("key", 2).await;
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal())
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
         .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");

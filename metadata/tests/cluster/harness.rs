@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::index::IndexResponse;
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, ObjectView, Precondition, User,
@@ -27,7 +27,7 @@ use tokio::sync::{Notify, watch};
 pub const CLUSTER: ClusterId = ClusterId(*b"a test's cluster");
 pub const ROOT: &str = "root";
 
-pub fn key() -> ClusterKey {
+pub fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([7; 32])
 }
 
@@ -36,7 +36,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 
-static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// Returns an address that stays free while nothing listens on it: a loopback IP unique to this
 /// process, with a port not handed out before.
@@ -48,7 +48,7 @@ pub fn free_address() -> SocketAddr {
             .unwrap()
             .local_addr()
             .unwrap();
-        if PORTS.lock().unwrap().insert(address.port()) {
+        if USED_PORTS.lock().unwrap().insert(address.port()) {
             return address;
         }
     }
@@ -61,7 +61,7 @@ pub struct Cluster {
     proxies: BTreeMap<(u64, u64), Proxy>,
     pub servers: BTreeMap<u64, MetadataServer>,
     /// Controls snapshot transfers between replicas.
-    pub snapshots: Arc<SnapshotGate>,
+    pub snapshot_gate: Arc<SnapshotGate>,
     pub log_retained_entries: u64,
     pub log_archive_bytes: u64,
     pub replace_lost: bool,
@@ -81,15 +81,15 @@ impl Cluster {
         Self::prepare_replicas(3, log_retained_entries).await
     }
 
-    pub async fn prepare_replicas(replicas: u64, log_retained_entries: u64) -> Self {
+    pub async fn prepare_replicas(replica_count: u64, log_retained_entries: u64) -> Self {
         let addresses: BTreeMap<u64, SocketAddr> =
-            (1..=replicas).map(|id| (id, free_address())).collect();
-        let (mut proxies, snapshots) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
-        for from in 1..=replicas {
-            for to in (1..=replicas).filter(|to| *to != from) {
+            (1..=replica_count).map(|id| (id, free_address())).collect();
+        let (mut proxies, snapshot_gate) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
+        for from in 1..=replica_count {
+            for to in (1..=replica_count).filter(|to| *to != from) {
                 proxies.insert(
                     (from, to),
-                    Proxy::start(addresses[&to], Arc::clone(&snapshots)).await,
+                    Proxy::start(addresses[&to], Arc::clone(&snapshot_gate)).await,
                 );
             }
         }
@@ -105,7 +105,7 @@ impl Cluster {
             addresses,
             proxies,
             servers,
-            snapshots,
+            snapshot_gate,
             log_retained_entries,
             log_archive_bytes,
             replace_lost,
@@ -134,7 +134,7 @@ impl Cluster {
         let mut config = MetadataServerConfig::new(
             id,
             CLUSTER,
-            key(),
+            cluster_key(),
             peers.collect(),
             self.addresses[&id],
             self.dir(id),
@@ -143,7 +143,7 @@ impl Cluster {
         config.node_down_after = NODE_DOWN_AFTER;
         config.log_retained_entries = self.log_retained_entries;
         config.log_archive_bytes = self.log_archive_bytes;
-        config.index_groups = 3;
+        config.index_group_count = 3;
         config.replace_lost = self.replace_lost;
         config.bootstrap_markers = self.bootstrap_markers(id);
         config.root_user = Some(User {
@@ -162,19 +162,19 @@ impl Cluster {
     }
 
     pub async fn start_together(&mut self, ids: &[u64], bootstrap: bool) {
-        let started = futures::future::join_all(ids.iter().map(|&id| {
+        let start_futures = futures::future::join_all(ids.iter().map(|&id| {
             let config = MetadataServerConfig {
                 bootstrap: bootstrap && id == 1,
                 ..self.config(id)
             };
             async move { (id, MetadataServer::start(config).await.unwrap()) }
         }));
-        self.servers.extend(started.await);
+        self.servers.extend(start_futures.await);
     }
 
     /// Starts a replica with its usual configuration, in which replica 1 always has `bootstrap`
     /// set.
-    pub async fn start_one(&mut self, id: u64) -> Result<(), StartError> {
+    pub async fn start_replica(&mut self, id: u64) -> Result<(), StartError> {
         let config = MetadataServerConfig {
             bootstrap: id == 1,
             ..self.config(id)
@@ -191,16 +191,17 @@ impl Cluster {
     /// Restarts replicas that have reported a fatal error, as a supervisor would. Call it while
     /// waiting.
     pub async fn supervise(&mut self) {
-        let has_failed = |server: &MetadataServer| server.fatal().now_or_never().is_some();
-        let failed: Vec<u64> = self
+        let has_failed =
+            |server: &MetadataServer| server.wait_for_fatal_error().now_or_never().is_some();
+        let failed_ids: Vec<u64> = self
             .servers
             .iter()
             .filter(|(_, server)| has_failed(server))
             .map(|(id, _)| *id)
             .collect();
-        for id in failed {
+        for id in failed_ids {
             self.stop(id).await;
-            while let Err(error) = self.start_one(id).await {
+            while let Err(error) = self.start_replica(id).await {
                 assert!(error.is_retryable(), "{error}");
             }
         }
@@ -214,10 +215,10 @@ impl Cluster {
 
     /// Partitions a replica from its peers, or heals the partition, which delivers the held data.
     /// Clients can still reach it.
-    pub fn set_partitioned(&self, id: u64, partitioned: bool) {
+    pub fn set_partitioned(&self, id: u64, is_partitioned: bool) {
         for ((from, to), proxy) in &self.proxies {
             if *from == id || *to == id {
-                proxy.partitioned.send_replace(partitioned);
+                proxy.partition_flag.send_replace(is_partitioned);
             }
         }
     }
@@ -228,7 +229,7 @@ impl Cluster {
             .proxies
             .iter()
             .filter(|((from, to), _)| *from == id || *to == id);
-        proxies.for_each(|(_, proxy)| proxy.reset.notify_waiters());
+        proxies.for_each(|(_, proxy)| proxy.reset_signal.notify_waiters());
     }
 
     /// Limits what each peer sends to a replica, over all its connections together.
@@ -242,7 +243,7 @@ impl Cluster {
     /// Bytes that its peers have sent to a replica.
     pub fn bytes_sent_to(&self, id: u64) -> u64 {
         self.links_to(id)
-            .map(|link| link.bytes.load(Ordering::Relaxed))
+            .map(|link| link.bytes_sent.load(Ordering::Relaxed))
             .sum()
     }
 
@@ -254,14 +255,18 @@ impl Cluster {
     }
 
     /// Starts a proxy for a replica that was added later, so that its snapshots can be held back.
-    pub async fn proxy_for(&self, address: SocketAddr) -> SocketAddr {
-        Proxy::start(address, Arc::clone(&self.snapshots))
+    pub async fn start_proxy_for(&self, address: SocketAddr) -> SocketAddr {
+        Proxy::start(address, Arc::clone(&self.snapshot_gate))
             .await
             .address
     }
 
     pub fn client_config(&self) -> MetadataConfig {
-        MetadataConfig::new(CLUSTER, key(), self.addresses.values().copied().collect())
+        MetadataConfig::new(
+            CLUSTER,
+            cluster_key(),
+            self.addresses.values().copied().collect(),
+        )
     }
 
     pub async fn connect(&self) -> Metadata {
@@ -277,10 +282,10 @@ impl Cluster {
 }
 
 /// Returns a metadata group that has the same leader as group 0, and that leader.
-pub async fn group_with_cluster_leader(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
-    let leader = leader_of(metadata, MetaGroupId(0)).await;
+pub async fn group_sharing_leader_with_group_0(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
+    let leader = wait_for_leader(metadata, MetaGroupId(0)).await;
     for group in metadata.index_groups() {
-        if leader_of(metadata, group).await == leader {
+        if wait_for_leader(metadata, group).await == leader {
             return Some((group, leader));
         }
     }
@@ -288,7 +293,7 @@ pub async fn group_with_cluster_leader(metadata: &Metadata) -> Option<(MetaGroup
 }
 
 /// Returns the replicas' status, retrying until one responds.
-pub async fn status_of(metadata: &Metadata) -> MetadataStatus {
+pub async fn fetch_status(metadata: &Metadata) -> MetadataStatus {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match metadata.status().await {
@@ -298,10 +303,10 @@ pub async fn status_of(metadata: &Metadata) -> MetadataStatus {
     }
 }
 
-pub async fn leader_of(metadata: &Metadata, group: MetaGroupId) -> u64 {
+pub async fn wait_for_leader(metadata: &Metadata, group: MetaGroupId) -> u64 {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(leader) = status_of(metadata)
+        if let Some(leader) = fetch_status(metadata)
             .await
             .group(group)
             .and_then(|view| view.leader)
@@ -320,23 +325,29 @@ pub struct Writer {
     pub bucket: Bucket,
 }
 
-static BUCKETS: AtomicU64 = AtomicU64::new(0);
+static NEXT_BUCKET_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 impl Writer {
     pub async fn new(metadata: Metadata) -> Self {
-        let name = format!("bucket-{}", BUCKETS.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "bucket-{}",
+            NEXT_BUCKET_NUMBER.fetch_add(1, Ordering::Relaxed)
+        );
         let name = BucketName::new(&name).unwrap();
         let command = ClusterCommand::CreateBucket {
             name,
             owner: ROOT.to_owned(),
             created_ms: 1,
         };
-        let bucket = match metadata.cluster(command).await.unwrap().unwrap() {
-            ClusterDone::Bucket(bucket) => bucket,
+        let bucket = match metadata.cluster_command(command).await.unwrap().unwrap() {
+            ClusterSuccess::Bucket(bucket) => bucket,
             other => panic!("{other:?}"),
         };
         metadata.refresh_config().await.unwrap();
-        let lease = metadata.lease(&bucket.name.to_string()).await.unwrap();
+        let lease = metadata
+            .acquire_lease(&bucket.name.to_string())
+            .await
+            .unwrap();
         Self {
             metadata,
             lease,
@@ -385,7 +396,7 @@ impl Writer {
     }
 
     pub async fn write(&self, key: &str, tag: u8) {
-        let ticket = self.lease.command();
+        let ticket = self.lease.allocate_command();
         let envelope = self.put_command(ticket.id(), key, tag, Precondition::None);
         self.metadata
             .commit(self.group(key), envelope)
@@ -420,16 +431,16 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
 
 /// Counts snapshot transfers between replicas as they start, and admits them in that order.
 pub struct SnapshotGate {
-    pub started: watch::Sender<u64>,
+    pub started_count: watch::Sender<u64>,
     /// Number of transfers allowed to proceed.
-    pub allowed: watch::Sender<u64>,
+    pub allowed_count: watch::Sender<u64>,
 }
 
 impl Default for SnapshotGate {
     fn default() -> Self {
         Self {
-            started: watch::Sender::new(0),
-            allowed: watch::Sender::new(u64::MAX),
+            started_count: watch::Sender::new(0),
+            allowed_count: watch::Sender::new(u64::MAX),
         }
     }
 }
@@ -438,15 +449,15 @@ impl SnapshotGate {
     /// If `bytes` contains the start of a snapshot, waits until that snapshot is allowed.
     async fn wait_for_turn(&self, bytes: &[u8]) {
         if bytes.windows(8).any(|window| window == b"10-4snap") {
-            let mut number = 0;
-            self.started.send_modify(|started| {
-                *started += 1;
-                number = *started;
+            let mut transfer_number = 0;
+            self.started_count.send_modify(|started_count| {
+                *started_count += 1;
+                transfer_number = *started_count;
             });
             let _ = self
-                .allowed
+                .allowed_count
                 .subscribe()
-                .wait_for(|allowed_count| *allowed_count >= number)
+                .wait_for(|allowed_count| *allowed_count >= transfer_number)
                 .await;
         }
     }
@@ -457,15 +468,15 @@ impl SnapshotGate {
 struct Link {
     /// 0: unlimited.
     bytes_per_second: AtomicU64,
-    bytes: AtomicU64,
-    busy: tokio::sync::Mutex<()>,
+    bytes_sent: AtomicU64,
+    transmit_lock: tokio::sync::Mutex<()>,
 }
 
 impl Link {
     async fn transmit(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
         if let rate @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
-            let _busy = self.busy.lock().await;
+            let _guard = self.transmit_lock.lock().await;
             tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
         }
     }
@@ -474,14 +485,14 @@ impl Link {
 /// Forwards connections, and holds their data while partitioned.
 struct Proxy {
     address: SocketAddr,
-    partitioned: Arc<watch::Sender<bool>>,
-    reset: Arc<Notify>,
+    partition_flag: Arc<watch::Sender<bool>>,
+    reset_signal: Arc<Notify>,
     /// The direction towards the replica.
     link: Arc<Link>,
 }
 
 impl Proxy {
-    async fn start(to: SocketAddr, snapshots: Arc<SnapshotGate>) -> Self {
+    async fn start(upstream_address: SocketAddr, snapshot_gate: Arc<SnapshotGate>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let partitioned = Arc::new(watch::Sender::new(false));
@@ -493,21 +504,22 @@ impl Proxy {
             Arc::clone(&link),
         );
         tokio::spawn(async move {
-            while let Ok((from, _)) = listener.accept().await {
-                let (partition_flag, reset_signal, snapshots) = (
+            while let Ok((client, _)) = listener.accept().await {
+                let (partition_flag, reset_signal, snapshot_gate) = (
                     partition_flag.subscribe(),
                     Arc::clone(&reset_signal),
-                    Arc::clone(&snapshots),
+                    Arc::clone(&snapshot_gate),
                 );
                 let (outbound, inbound) = (Arc::clone(&outbound), Link::default());
                 tokio::spawn(async move {
-                    let Ok(to) = TcpStream::connect(to).await else {
+                    let Ok(upstream) = TcpStream::connect(upstream_address).await else {
                         return;
                     };
-                    let ((a, b), (c, d)) = (from.into_split(), to.into_split());
+                    let ((client_reader, client_writer), (upstream_reader, upstream_writer)) =
+                        (client.into_split(), upstream.into_split());
                     tokio::select! {
-                        () = forward(a, d, partition_flag.clone(), &snapshots, &outbound) => {}
-                        () = forward(c, b, partition_flag, &snapshots, &inbound) => {}
+                        () = forward(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &outbound) => {}
+                        () = forward(upstream_reader, client_writer, partition_flag, &snapshot_gate, &inbound) => {}
                         () = reset_signal.notified() => {}
                     }
                 });
@@ -515,31 +527,31 @@ impl Proxy {
         });
         Self {
             address,
-            partitioned,
-            reset,
+            partition_flag: partitioned,
+            reset_signal: reset,
             link,
         }
     }
 }
 
 async fn forward(
-    mut from: tokio::net::tcp::OwnedReadHalf,
-    mut to: tokio::net::tcp::OwnedWriteHalf,
-    mut partitioned: watch::Receiver<bool>,
-    snapshots: &SnapshotGate,
+    mut reader: tokio::net::tcp::OwnedReadHalf,
+    mut writer: tokio::net::tcp::OwnedWriteHalf,
+    mut partition_flag: watch::Receiver<bool>,
+    snapshot_gate: &SnapshotGate,
     link: &Link,
 ) {
     let mut buffer = vec![0; 64 << 10];
-    while let Ok(count @ 1..) = from.read(&mut buffer).await {
-        snapshots.wait_for_turn(&buffer[..count]).await;
+    while let Ok(count @ 1..) = reader.read(&mut buffer).await {
+        snapshot_gate.wait_for_turn(&buffer[..count]).await;
         // Send small packets, so that connections share a slow link.
         for packet in buffer[..count].chunks(8 << 10) {
             link.transmit(packet.len()).await;
-            if partitioned
-                .wait_for(|partitioned| !partitioned)
+            if partition_flag
+                .wait_for(|is_partitioned| !is_partitioned)
                 .await
                 .is_err()
-                || to.write_all(packet).await.is_err()
+                || writer.write_all(packet).await.is_err()
             {
                 return;
             }

@@ -1,6 +1,6 @@
 //! Tests joining by machines that have a token but not the cluster key.
 
-use crate::harness::{Cluster, key};
+use crate::harness::{Cluster, cluster_key};
 use std::sync::Arc;
 use tenfour_metadata::{JoinHandler, JoinRequest, MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::{JoinError, JoinToken, request_join};
@@ -14,7 +14,7 @@ async fn valid_token_receives_join_handler_payload() {
     let payload = vec![7; 3 << 20];
     let expected = payload.clone();
     let handler: JoinHandler = Arc::new(move |join_request: &JoinRequest| {
-        match (join_request.token, &join_request.request[..]) {
+        match (join_request.token_id, &join_request.body[..]) {
             (7, b"node") if !join_request.config.users.is_empty() => Ok(payload.clone()),
             _ => Err("it was revoked".into()),
         }
@@ -33,15 +33,17 @@ async fn valid_token_receives_join_handler_payload() {
     let join = async |key: ClusterKey, token| {
         request_join(&address, &JoinToken::new(&key, token), b"node").await
     };
-    let welcome = join(key(), 7).await.expect("joining should be allowed");
-    assert!(welcome.payload == expected && welcome.local_address.is_loopback());
+    let join_response = join(cluster_key(), 7)
+        .await
+        .expect("joining should be allowed");
+    assert!(join_response.payload == expected && join_response.local_address.is_loopback());
     assert_eq!(
-        join(key(), 8).await.err(),
+        join(cluster_key(), 8).await.err(),
         Some(JoinError::Rejected("it was revoked".to_owned()))
     );
-    let foreign = ClusterKey::from_bytes([8; 32]);
+    let foreign_key = ClusterKey::from_bytes([8; 32]);
     assert_eq!(
-        join(foreign, 7).await.err(),
+        join(foreign_key, 7).await.err(),
         Some(JoinError::UnknownToken(address.clone()))
     );
 }

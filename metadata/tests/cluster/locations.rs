@@ -1,8 +1,8 @@
 //! Tests moving groups between replicas under client load, and while their leaders restart.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, leader_of, status_of};
-use crate::members::{purge, start_new_replica};
-use crate::splits::{Load, begin_split, listed, splits, wait_for_split};
+use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status, wait_for_leader};
+use crate::members::{purge_logs, start_new_replica};
+use crate::splits::{WriteLoad, fetch_splits, list_keys, start_split, wait_for_split};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,18 +15,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are
 /// disabled.
-async fn start_with_extra_host() -> (Cluster, MetadataServer, Arc<Writer>) {
+async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<Writer>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
-    let (host, listen) = start_new_replica(&cluster, 4).await;
+    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
     writer.metadata.add_host(4, listen).await.unwrap();
     writer
         .metadata
-        .cluster(ClusterCommand::SpreadGroups { is_enabled: false })
+        .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
         .await
         .unwrap()
         .unwrap();
-    (cluster, host, writer)
+    (cluster, fourth_replica, writer)
 }
 
 fn move_command(group: MetaGroupId, from: u64, to: u64) -> ClusterCommand {
@@ -36,8 +36,8 @@ fn move_command(group: MetaGroupId, from: u64, to: u64) -> ClusterCommand {
 /// Waits until no move is in progress.
 async fn wait_for_moves(metadata: &Metadata) {
     let started = Instant::now();
-    while let Some(current) = metadata.locations().await.unwrap().unwrap().current {
-        assert!(started.elapsed() < TIMEOUT, "{current:?}");
+    while let Some(current_move) = metadata.locations().await.unwrap().unwrap().current_move {
+        assert!(started.elapsed() < TIMEOUT, "{current_move:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -49,7 +49,7 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
         BTreeSet::from_iter(replicas.iter().copied()),
     );
     loop {
-        let status = status_of(metadata).await;
+        let status = fetch_status(metadata).await;
         let hosts = status
             .replicas
             .iter()
@@ -72,22 +72,22 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_moves_and_returns_under_load_without_leftovers() {
-    let (mut cluster, host, writer) = start_with_extra_host().await;
+    let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
-    let load = Load::start(&writer);
+    let load = WriteLoad::start(&writer);
     // Move the group off its current leader.
-    let leader = leader_of(&metadata, group).await;
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let leader = wait_for_leader(&metadata, group).await;
+    let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     metadata
-        .cluster(move_command(group, leader, 4))
+        .cluster_command(move_command(group, leader, 4))
         .await
         .unwrap()
         .unwrap();
     wait_for_moves(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
-    let tables = cluster.dir(leader).join("group-2");
+    wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
+    let group_dir = cluster.dir(leader).join("group-2");
     let started = Instant::now();
-    while tables.exists() {
+    while group_dir.exists() {
         assert!(
             started.elapsed() < TIMEOUT,
             "the group's directory was not removed"
@@ -96,63 +96,63 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     }
     // A replica remembers across a restart that it has left a group.
     cluster.stop(leader).await;
-    cluster.start_one(leader).await.unwrap();
-    assert!(!tables.exists());
-    wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
+    cluster.start_replica(leader).await.unwrap();
+    assert!(!group_dir.exists());
+    wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
 
     let repeated_move = metadata
-        .cluster(move_command(group, leader, 4))
+        .cluster_command(move_command(group, leader, 4))
         .await
         .unwrap();
     assert_eq!(repeated_move, Err(ClusterRejection::CannotMove(group)));
     metadata
-        .cluster(move_command(group, others[0], leader))
+        .cluster_command(move_command(group, followers[0], leader))
         .await
         .unwrap()
         .unwrap();
     wait_for_moves(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[others[1], leader, 4]).await;
+    wait_until_hosted_on(&metadata, group, &[followers[1], leader, 4]).await;
     // The returned replica is a voter again: a majority now requires it.
-    cluster.stop(others[1]).await;
-    let written = load.stop().await;
-    assert_eq!(listed(&writer).await, written);
-    host.shutdown().await;
+    cluster.stop(followers[1]).await;
+    let written_keys = load.stop().await;
+    assert_eq!(list_keys(&writer).await, written_keys);
+    fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_resumes_after_replica_restarts() {
-    let (mut cluster, host, writer) = start_with_extra_host().await;
+    let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(1));
-    let load = Load::start(&writer);
+    let load = WriteLoad::start(&writer);
     metadata
-        .cluster(move_command(group, 1, 4))
+        .cluster_command(move_command(group, 1, 4))
         .await
         .unwrap()
         .unwrap();
     for round in 0..4 {
         // Alternately restart the leader of group 0, which drives the move, and the group's own
         // leader.
-        let id = leader_of(&metadata, MetaGroupId(round % 2)).await;
+        let id = wait_for_leader(&metadata, MetaGroupId(round % 2)).await;
         if cluster.servers.contains_key(&id) {
             cluster.stop(id).await;
-            cluster.start_one(id).await.unwrap();
+            cluster.start_replica(id).await.unwrap();
         }
     }
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
     // A moved group splits on its new replicas, and automatic moves then even out the load.
-    let child = begin_split(&metadata, group).await;
+    let child = start_split(&metadata, group).await;
     wait_for_split(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child, &[2, 3, 4]).await;
     metadata
-        .cluster(ClusterCommand::SpreadGroups { is_enabled: true })
+        .cluster_command(ClusterCommand::SpreadGroups { is_enabled: true })
         .await
         .unwrap()
         .unwrap();
     let started = Instant::now();
-    let hosted_count = async |replica| {
+    let count_hosted_groups = async |replica| {
         let locations = metadata.locations().await.unwrap().unwrap();
         locations
             .groups
@@ -160,7 +160,7 @@ async fn move_resumes_after_replica_restarts() {
             .filter(|location| location.replicas.contains(&replica))
             .count()
     };
-    while hosted_count(4).await != 3 {
+    while count_hosted_groups(4).await != 3 {
         assert!(
             started.elapsed() < TIMEOUT,
             "{:?}",
@@ -168,59 +168,69 @@ async fn move_resumes_after_replica_restarts() {
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let written = load.stop().await;
-    assert_eq!(listed(&writer).await, written);
-    host.shutdown().await;
+    let written_keys = load.stop().await;
+    assert_eq!(list_keys(&writer).await, written_keys);
+    fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_moved_away_before_starting_leaves_no_data() {
-    let (mut cluster, host, writer) = start_with_extra_host().await;
+    let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let metadata = writer.metadata.clone();
     cluster.stop(3).await;
-    let child = begin_split(&metadata, MetaGroupId(1)).await;
+    let child = start_split(&metadata, MetaGroupId(1)).await;
     let started = Instant::now();
-    while splits(&metadata).await.current.unwrap().copied != [1, 2].into() {
-        assert!(started.elapsed() < TIMEOUT, "{:?}", splits(&metadata).await);
+    while fetch_splits(&metadata)
+        .await
+        .current
+        .unwrap()
+        .replicas_with_copy
+        != [1, 2].into()
+    {
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{:?}",
+            fetch_splits(&metadata).await
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // Replica 2 has a copy of the new group. It stays down from before the keys are divided until
     // that group has moved.
     cluster.stop(2).await;
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     // Wait for a majority.
     drop(cluster.connect().await);
     wait_for_split(&mut cluster, &metadata).await;
     metadata
-        .cluster(move_command(child, 2, 4))
+        .cluster_command(move_command(child, 2, 4))
         .await
         .unwrap()
         .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, child, &[1, 3, 4]).await;
-    let tables = cluster.dir(2).join(format!("group-{}", child.0));
-    assert!(tables.exists());
+    let group_dir = cluster.dir(2).join(format!("group-{}", child.0));
+    assert!(group_dir.exists());
 
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     let started = Instant::now();
-    while tables.exists() {
+    while group_dir.exists() {
         assert!(started.elapsed() < TIMEOUT, "the copy is still there");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     writer.write("after", 1).await;
     assert_eq!(writer.read_tag("after").await, Some(1));
-    host.shutdown().await;
+    fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_to_dead_replica_can_be_cancelled() {
-    let (mut cluster, host, writer) = start_with_extra_host().await;
+    let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(3));
-    host.shutdown().await;
+    fourth_replica.shutdown().await;
     metadata
-        .cluster(move_command(group, 2, 4))
+        .cluster_command(move_command(group, 2, 4))
         .await
         .unwrap()
         .unwrap();
@@ -232,11 +242,11 @@ async fn move_to_dead_replica_can_be_cancelled() {
             .await
             .unwrap()
             .unwrap()
-            .current
+            .current_move
             .is_some()
     );
     metadata
-        .cluster(ClusterCommand::CancelMove)
+        .cluster_command(ClusterCommand::CancelMove)
         .await
         .unwrap()
         .unwrap();
@@ -247,7 +257,7 @@ async fn move_to_dead_replica_can_be_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_group_survives_replica_loss_while_learner_is_empty() {
+async fn moving_group_survives_replica_loss_while_its_learner_is_empty() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
@@ -255,48 +265,51 @@ async fn new_group_survives_replica_loss_while_learner_is_empty() {
     for number in 0..60 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    purge(&cluster, &metadata).await;
-    let (host, listen) = start_new_replica(&cluster, 4).await;
+    purge_logs(&cluster, &metadata).await;
+    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
     metadata
-        .cluster(ClusterCommand::SpreadGroups { is_enabled: false })
+        .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
         .await
         .unwrap()
         .unwrap();
     metadata
-        .add_host(4, cluster.proxy_for(listen).await)
+        .add_host(4, cluster.start_proxy_for(listen).await)
         .await
         .unwrap();
 
     // The learner needs a snapshot, which is held back.
-    let started = *cluster.snapshots.started.borrow();
-    cluster.snapshots.allowed.send_replace(started);
-    let leader = leader_of(&metadata, group).await;
-    let from = leader % 3 + 1;
+    let initial_snapshot_count = *cluster.snapshot_gate.started_count.borrow();
+    cluster
+        .snapshot_gate
+        .allowed_count
+        .send_replace(initial_snapshot_count);
+    let leader = wait_for_leader(&metadata, group).await;
+    let source_replica = leader % 3 + 1;
     metadata
-        .cluster(move_command(group, from, 4))
+        .cluster_command(move_command(group, source_replica, 4))
         .await
         .unwrap()
         .unwrap();
-    let mut snapshots = cluster.snapshots.started.subscribe();
+    let mut snapshot_count_watch = cluster.snapshot_gate.started_count.subscribe();
     tokio::time::timeout(
         TIMEOUT,
-        snapshots.wait_for(|started_count| *started_count > started),
+        snapshot_count_watch.wait_for(|started_count| *started_count > initial_snapshot_count),
     )
     .await
     .unwrap()
     .unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(
-        status_of(&metadata).await.group(group).unwrap().voters,
+        fetch_status(&metadata).await.group(group).unwrap().voters,
         [1, 2, 3]
     );
     cluster.stop(leader).await;
     writer.write("key", 1).await;
 
-    cluster.snapshots.allowed.send_replace(u64::MAX);
-    cluster.start_one(leader).await.unwrap();
+    cluster.snapshot_gate.allowed_count.send_replace(u64::MAX);
+    cluster.start_replica(leader).await.unwrap();
     wait_for_moves(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[leader, from % 3 + 1, 4]).await;
-    host.shutdown().await;
+    wait_until_hosted_on(&metadata, group, &[leader, source_replica % 3 + 1, 4]).await;
+    fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }

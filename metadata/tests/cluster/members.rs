@@ -1,6 +1,6 @@
 //! Tests replicas that fall behind, join and leave.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, free_address, status_of};
+use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status, free_address};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
@@ -17,8 +17,8 @@ async fn lagging_replica_catches_up_by_snapshot() {
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    purge(&cluster, &writer.metadata).await;
-    cluster.start_one(3).await.unwrap();
+    purge_logs(&cluster, &writer.metadata).await;
+    cluster.start_replica(3).await.unwrap();
     // A majority now requires the replica that was down.
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(1).await;
@@ -38,27 +38,30 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
     cluster.stop(3).await;
-    let write = async || {
+    let write_keys = async || {
         for number in 0..60u8 {
             writer.write(&format!("key-{number}"), number).await;
         }
     };
-    write().await;
-    purge(&cluster, &writer.metadata).await;
-    cluster.snapshots.allowed.send_replace(0);
-    cluster.start_one(3).await.unwrap();
+    write_keys().await;
+    purge_logs(&cluster, &writer.metadata).await;
+    cluster.snapshot_gate.allowed_count.send_replace(0);
+    cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
-    while !has_caught_up(&status_of(&writer.metadata).await, 3) {
+    while !has_caught_up(&fetch_status(&writer.metadata).await, 3) {
         assert!(
             Instant::now() < deadline,
             "the replica keeps needing new snapshots"
         );
-        let started = *cluster.snapshots.started.borrow();
-        if started > *cluster.snapshots.allowed.borrow() {
-            let before = status_of(&writer.metadata).await;
-            write().await;
-            purge_past(&cluster, &writer.metadata, &before).await;
-            cluster.snapshots.allowed.send_replace(started);
+        let started_count = *cluster.snapshot_gate.started_count.borrow();
+        if started_count > *cluster.snapshot_gate.allowed_count.borrow() {
+            let earlier_status = fetch_status(&writer.metadata).await;
+            write_keys().await;
+            purge_logs_past(&cluster, &writer.metadata, &earlier_status).await;
+            cluster
+                .snapshot_gate
+                .allowed_count
+                .send_replace(started_count);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -72,18 +75,18 @@ async fn lost_replica_is_replaced() {
     for number in 0..40u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    purge(&cluster, &writer.metadata).await;
+    purge_logs(&cluster, &writer.metadata).await;
     cluster.stop(3).await;
 
-    let (fourth, listen) = start_new_replica(&cluster, 4).await;
+    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
     writer.metadata.add_replica(4, listen).await.unwrap();
-    assert_repeat_is_noop(&writer.metadata, 4, listen).await;
+    assert_repeated_add_is_noop(&writer.metadata, 4, listen).await;
     writer
         .metadata
         .change_voters(Some(4), Some(3))
         .await
         .unwrap();
-    let status = status_of(&writer.metadata).await;
+    let status = fetch_status(&writer.metadata).await;
     for group in writer.metadata.index_groups() {
         assert_eq!(status.group(group).unwrap().voters, [1, 2, 4]);
     }
@@ -108,16 +111,16 @@ async fn lost_replica_is_replaced() {
     }
     new_writer.write("after", 1).await;
     assert_eq!(new_writer.read_tag("after").await, Some(1));
-    fourth.shutdown().await;
+    fourth_replica.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
-    let (mut cluster, writer) = replaceable_cluster().await;
+async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
+    let (mut cluster, writer) = start_cluster_with_replace_lost().await;
 
     // Remove the directory under the running replica, retrying since it may be creating files.
     while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal())
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
         .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
@@ -126,14 +129,14 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     // Simulate bit rot in another replica's log.
     writer.write("the newest", 7).await;
     let file = cluster.dir(2).join("log/db");
-    let find = || {
+    let find_entry_offset = || {
         std::fs::read(&file)
             .unwrap()
             .windows(10)
             .position(|window| window == b"the newest")
     };
     let deadline = Instant::now() + TIMEOUT;
-    while find().is_none() {
+    while find_entry_offset().is_none() {
         assert!(
             Instant::now() < deadline,
             "the entry did not reach the replica's log"
@@ -142,9 +145,9 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     }
     cluster.stop(2).await;
     let mut bytes = std::fs::read(&file).unwrap();
-    bytes[find().unwrap() + 4] ^= 1;
+    bytes[find_entry_offset().unwrap() + 4] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
     assert!(
         cluster.dir(2).join("lost/log/db").exists(),
@@ -153,7 +156,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
 
     // After a restart, the replica keeps its new id.
     cluster.stop(2).await;
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop(1).await;
     assert_eq!(writer.read_tag("the newest").await, Some(7));
@@ -170,7 +173,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     // replica is still rejected.
     cluster.stop(2).await;
     cluster.replace_lost = false;
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop(2).await;
     let mut config = cluster.config(2);
@@ -191,12 +194,12 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
         "{error}"
     );
     cluster.replace_lost = true;
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
 
     // Replica 1 always starts with `bootstrap`, and now knows none of its peers' ids.
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
-    cluster.start_one(1).await.unwrap();
+    cluster.start_replica(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
     assert_eq!(writer.read_tag("after").await, Some(1));
 }
@@ -223,41 +226,46 @@ async fn client_survives_migration_of_all_replicas() {
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
     writer.write("before", 1).await;
-    let (mut members, mut moved) = (cluster.config(1).peers, Vec::new());
-    for old in 1..=3u64 {
-        let (new, listen) = (old + 3, free_address());
-        members.insert(new, listen.into());
-        let dir = cluster.dir(new);
+    let (mut members, mut new_replicas) = (cluster.config(1).peers, Vec::new());
+    for old_id in 1..=3u64 {
+        let (new_id, listen) = (old_id + 3, free_address());
+        members.insert(new_id, listen.into());
+        let dir = cluster.dir(new_id);
         let config = MetadataServerConfig {
-            id: new,
+            id: new_id,
             listen,
             dir,
             peers: members.clone(),
-            ..cluster.config(old)
+            ..cluster.config(old_id)
         };
-        moved.push(MetadataServer::start(config).await.unwrap());
-        assert_eq!(writer.metadata.replica_at(listen).await.unwrap(), new);
-        writer.metadata.add_replica(new, listen).await.unwrap();
-        members.remove(&old);
+        new_replicas.push(MetadataServer::start(config).await.unwrap());
+        assert_eq!(writer.metadata.replica_id_at(listen).await.unwrap(), new_id);
+        writer.metadata.add_replica(new_id, listen).await.unwrap();
+        members.remove(&old_id);
         writer
             .metadata
-            .change_voters(Some(new), Some(old))
+            .change_voters(Some(new_id), Some(old_id))
             .await
             .unwrap();
-        writer.write(&format!("moved-{old}"), 1).await;
+        writer.write(&format!("moved-{old_id}"), 1).await;
         // A client that has seen a later change has also learned the new membership.
-        let access_key = format!("user-{old}");
+        let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
             ..cluster.config(1).root_user.unwrap()
         };
-        let change = ClusterCommand::PutUser {
+        let put_user = ClusterCommand::PutUser {
             user: User {
                 root: false,
                 ..user
             },
         };
-        writer.metadata.cluster(change).await.unwrap().unwrap();
+        writer
+            .metadata
+            .cluster_command(put_user)
+            .await
+            .unwrap()
+            .unwrap();
         let deadline = Instant::now() + TIMEOUT;
         while !writer.metadata.config().users.contains_key(&access_key) {
             assert!(
@@ -266,12 +274,12 @@ async fn client_survives_migration_of_all_replicas() {
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        cluster.stop(old).await;
-        writer.write(&format!("stopped-{old}"), 1).await;
+        cluster.stop(old_id).await;
+        writer.write(&format!("stopped-{old_id}"), 1).await;
     }
     // No replica is left at the client's initial addresses. The client must also survive losing one
     // of the replicas that it discovered.
-    moved.remove(0).shutdown().await;
+    new_replicas.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
         assert_eq!(writer.read_tag(key).await, Some(1), "{key}");
@@ -282,28 +290,34 @@ async fn client_survives_migration_of_all_replicas() {
 async fn rejoining_replica_finds_moved_peers() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let mut moved = Vec::new();
-    for (old, new) in [(1, 4), (2, 5)] {
-        let (server, listen) = start_new_replica(&cluster, new).await;
-        metadata.add_replica(new, listen).await.unwrap();
-        metadata.change_voters(Some(new), Some(old)).await.unwrap();
-        cluster.stop(old).await;
-        moved.push((server, listen));
+    let mut new_replicas = Vec::new();
+    for (old_id, new_id) in [(1, 4), (2, 5)] {
+        let (server, listen) = start_new_replica(&cluster, new_id).await;
+        metadata.add_replica(new_id, listen).await.unwrap();
+        metadata
+            .change_voters(Some(new_id), Some(old_id))
+            .await
+            .unwrap();
+        cluster.stop(old_id).await;
+        new_replicas.push((server, listen));
     }
     let mut replicas_watch = metadata.replicas();
-    let updated =
+    let membership_update =
         replicas_watch.wait_for(|replicas| replicas.addresses.keys().copied().eq([3, 4, 5]));
-    tokio::time::timeout(TIMEOUT, updated)
+    tokio::time::timeout(TIMEOUT, membership_update)
         .await
         .unwrap()
         .unwrap();
 
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
-    let learned = moved.iter().map(|(_, listen)| (*listen).into()).collect();
+    let discovered_peers = new_replicas
+        .iter()
+        .map(|(_, listen)| (*listen).into())
+        .collect();
     let config = MetadataServerConfig {
         replace_lost: true,
-        discovered_peers: learned,
+        discovered_peers,
         ..cluster.config(3)
     };
     cluster
@@ -316,14 +330,14 @@ async fn rejoining_replica_finds_moved_peers() {
 async fn lost_learner_does_not_block_rejoin() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let (fourth, listen) = start_new_replica(&cluster, 4).await;
+    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
     metadata.add_replica(4, listen).await.unwrap();
-    fourth.shutdown().await;
+    fourth_replica.shutdown().await;
 
     cluster.replace_lost = true;
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     // Removing the lost learner does not remove a replica that is joining concurrently.
     metadata.change_voters(None, Some(4)).await.unwrap();
     wait_for_voters(&mut cluster, &metadata, &[1, 2, 5]).await;
@@ -331,17 +345,17 @@ async fn lost_learner_does_not_block_rejoin() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
-    let (mut cluster, writer) = replaceable_cluster().await;
+    let (mut cluster, writer) = start_cluster_with_replace_lost().await;
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
 
     // Let the replica join group 0, but hold back the snapshot of the next metadata group.
-    cluster.snapshots.allowed.send_replace(0);
-    cluster.start_one(3).await.unwrap();
+    cluster.snapshot_gate.allowed_count.send_replace(0);
+    cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let started = *cluster.snapshots.started.borrow();
-        let status = status_of(&writer.metadata).await;
+        let started_count = *cluster.snapshot_gate.started_count.borrow();
+        let status = fetch_status(&writer.metadata).await;
         if status
             .group(MetaGroupId(0))
             .is_some_and(|view| view.voters == [1, 2, 4])
@@ -352,11 +366,14 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
             Instant::now() < deadline,
             "the replica did not become a voter of group 0: {status:?}"
         );
-        cluster.snapshots.allowed.send_replace(started);
+        cluster
+            .snapshot_gate
+            .allowed_count
+            .send_replace(started_count);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     writer.metadata.change_voters(None, Some(3)).await.unwrap();
-    cluster.snapshots.allowed.send_replace(u64::MAX);
+    cluster.snapshot_gate.allowed_count.send_replace(u64::MAX);
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 }
 
@@ -364,13 +381,13 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
 async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let (_fourth, listen) = start_new_replica(&cluster, 4).await;
+    let (_fourth_replica, listen) = start_new_replica(&cluster, 4).await;
     metadata.add_replica(4, listen).await.unwrap();
     metadata.change_voters(Some(4), Some(1)).await.unwrap();
     // Replica 1 is still running, and does not know the replicas added next.
-    let (_fifth, listen) = start_new_replica(&cluster, 5).await;
+    let (_fifth_replica, listen) = start_new_replica(&cluster, 5).await;
     metadata.add_replica(5, listen).await.unwrap();
-    let (_sixth, listen) = start_new_replica(&cluster, 6).await;
+    let (_sixth_replica, listen) = start_new_replica(&cluster, 6).await;
     metadata.add_replica(6, listen).await.unwrap();
     cluster
         .connect()
@@ -389,7 +406,7 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
 
 /// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a
 /// snapshot.
-async fn replaceable_cluster() -> (Cluster, Writer) {
+async fn start_cluster_with_replace_lost() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
@@ -397,7 +414,7 @@ async fn replaceable_cluster() -> (Cluster, Writer) {
     for number in 0..40u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    purge(&cluster, &writer.metadata).await;
+    purge_logs(&cluster, &writer.metadata).await;
     (cluster, writer)
 }
 
@@ -421,9 +438,9 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
 
 /// Asserts that adding a replica again writes nothing. A new membership would restart replication,
 /// so a snapshot slower than the client's timeout would never finish.
-async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
-    let logs = async || {
-        let status = status_of(metadata).await;
+async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
+    let log_positions = async || {
+        let status = fetch_status(metadata).await;
         let groups = metadata
             .index_groups()
             .into_iter()
@@ -434,9 +451,9 @@ async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr
     };
     // Retry, since other writes may interfere.
     for _ in 0..100 {
-        let before = logs().await;
+        let initial_positions = log_positions().await;
         metadata.add_replica(id, address).await.unwrap();
-        if logs().await == before {
+        if log_positions().await == initial_positions {
             return;
         }
     }
@@ -448,7 +465,7 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
     let deadline = Instant::now() + TIMEOUT;
     loop {
         cluster.supervise().await;
-        let status = status_of(metadata).await;
+        let status = fetch_status(metadata).await;
         let groups = metadata.index_groups().into_iter().chain([MetaGroupId(0)]);
         let has_exact_voters =
             |view: &GroupStatus| view.voters == voters && view.learners.is_empty();
@@ -467,13 +484,13 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
 }
 
 /// Triggers a purge of all logs, and waits for it.
-pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
+pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = status_of(metadata).await;
+        let status = fetch_status(metadata).await;
         if status
             .replicas
             .iter()
@@ -489,24 +506,24 @@ pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
 
 /// Waits until a follower of each metadata group has purged its log past the position in
 /// `earlier_status`.
-async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataStatus) {
+async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = status_of(metadata).await;
-        let is_past = |group: MetaGroupId| {
-            let last_index = before.group(group).unwrap().last_log_index;
+        let status = fetch_status(metadata).await;
+        let is_purged_past = |group: MetaGroupId| {
+            let last_index = earlier_status.group(group).unwrap().last_log_index;
             let mut views = status.replicas.iter().flat_map(|(_, replica)| {
-                let follows = |view: &&GroupStatus| {
+                let is_follower = |view: &&GroupStatus| {
                     view.group == group && view.leader != Some(replica.replica)
                 };
-                replica.groups.iter().filter(follows)
+                replica.groups.iter().filter(is_follower)
             });
             views.any(|view| view.purged_index > last_index)
         };
-        if metadata.index_groups().into_iter().all(is_past) {
+        if metadata.index_groups().into_iter().all(is_purged_past) {
             return;
         }
         assert!(
@@ -520,7 +537,7 @@ async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataSta
 pub async fn wait_until_caught_up(metadata: &Metadata, id: u64) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = status_of(metadata).await;
+        let status = fetch_status(metadata).await;
         if has_caught_up(&status, id) {
             return;
         }

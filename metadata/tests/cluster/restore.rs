@@ -1,16 +1,16 @@
 //! Tests taking a consistent snapshot of all groups while they change, and restoring a cluster from
 //! it.
 
-use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, read, status_of};
+use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, fetch_status, read};
 use crate::members::{wait_for_voters, wait_until_caught_up};
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::time::Instant;
 use tenfour_metadata::restore::{
-    ReplicaLocation, RestoreError, RestoreFrom, RestoreInput, Survivor, restore, resume,
+    ReplicaLocation, RestoreError, RestoreInput, RestoreSource, Survivor, find_interrupted, restore,
 };
-use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone, ObjectLock};
-use tenfour_metadata_client::api::index::{Conditions, IndexDone, IndexResponse, NewVersion};
+use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess, ObjectLock};
+use tenfour_metadata_client::api::index::{DeleteConditions, IndexDone, IndexResponse, NewVersion};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, IndexCommand, IndexQuery, IndexRejection,
     Precondition,
@@ -24,22 +24,22 @@ use tenfour_types::{
 
 /// Takes a full backup, and returns its catalogue and snapshots.
 async fn back_up(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
-    store(metadata.export_all().await.unwrap(), 4).await
+    collect_exports(metadata.export_all().await.unwrap(), 4).await
 }
 
-async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
-    let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
+async fn collect_exports(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
+    let (mut group_snapshots, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in exports {
         let mut snapshot = Vec::new();
-        while let Some(chunk) = export.next().await.unwrap() {
+        while let Some(chunk) = export.next_chunk().await.unwrap() {
             snapshot.extend(chunk);
         }
         let bytes = snapshot.len() as u64;
-        parts.push(GroupSnapshot {
+        group_snapshots.push(GroupSnapshot {
             group: export.group,
             applied: export.applied,
             first_chunk: 1,
-            chunks: 1,
+            chunk_count: 1,
             bytes,
         });
         snapshots.push(snapshot);
@@ -48,8 +48,8 @@ async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
         Catalogue {
             cluster: CLUSTER,
             number,
-            taken_ms: 1,
-            parts,
+            created_ms: 1,
+            snapshots: group_snapshots,
         },
         snapshots,
     )
@@ -58,27 +58,27 @@ async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
 /// Returns a backup's log position in each metadata group other than group 0.
 fn log_positions(catalogue: &Catalogue) -> LogPositions {
     catalogue
-        .parts
+        .snapshots
         .iter()
         .skip(1)
-        .map(|part| (part.group, part.applied))
+        .map(|snapshot| (snapshot.group, snapshot.applied))
         .collect()
 }
 
-const FOREVER: Retention = Retention {
+const PERMANENT_RETENTION: Retention = Retention {
     mode: RetentionMode::Compliance,
     until_ms: u64::MAX,
 };
 
 /// Adds a version that is retained for ever.
-async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
-    let ticket = writer.lease.command();
+async fn put_retained_version(writer: &Writer, key: &str, tag: u8) -> VersionId {
+    let ticket = writer.lease.allocate_command();
     let mut envelope = writer.put_command(ticket.id(), key, tag, Precondition::None);
     let attributes = Attributes {
-        retention: Some(FOREVER),
+        retention: Some(PERMANENT_RETENTION),
         ..Attributes::default()
     };
-    let new = NewVersion {
+    let new_version = NewVersion {
         versioning: Versioning::Enabled,
         nonce: 7,
         attributes,
@@ -98,7 +98,7 @@ async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
             precondition,
             manifest,
             stripes,
-            new,
+            new_version,
         };
     }
     let result = writer
@@ -116,14 +116,14 @@ async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
 
 /// Returns the first byte of a version's ETag, and the version's attributes.
 async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, Attributes) {
-    let (bucket, name, version) = (
+    let (bucket, object_key, version) = (
         writer.bucket.id,
         ObjectKey::new(key).unwrap(),
         VersionRef::Id(version),
     );
     let query = IndexQuery::Version {
         bucket,
-        key: name,
+        key: object_key,
         version: Some(version),
         range: None,
         part: None,
@@ -155,21 +155,21 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         };
         locked_writer
             .metadata
-            .cluster(change)
+            .cluster_command(change)
             .await
             .unwrap()
             .unwrap();
     }
     locked_writer.metadata.refresh_config().await.unwrap();
-    let retained = [
-        put_retained(&locked_writer, "kept", 1).await,
-        put_retained(&locked_writer, "kept", 2).await,
+    let retained_versions = [
+        put_retained_version(&locked_writer, "kept", 1).await,
+        put_retained_version(&locked_writer, "kept", 2).await,
     ];
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
     // Create buckets, and so fences, while the snapshot is taken.
-    let (stop, stopped) = tokio::sync::watch::channel(false);
+    let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
         async move {
@@ -180,8 +180,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                     owner: ROOT.to_owned(),
                     created_ms: 1,
                 };
-                metadata.cluster(command).await.unwrap().unwrap();
-                if *stopped.borrow() {
+                metadata.cluster_command(command).await.unwrap().unwrap();
+                if *stop_rx.borrow() {
                     return;
                 }
                 tokio::time::sleep(std::time::Duration::from_millis(30)).await;
@@ -189,11 +189,11 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         }
     });
     let (catalogue, snapshots) = back_up(&writer.metadata).await;
-    stop.send_replace(true);
+    stop_tx.send_replace(true);
     bucket_creator.await.unwrap();
     writer.write("key-1", 99).await;
     writer.write("late", 1).await;
-    let late_lease = writer.metadata.lease("late").await.unwrap().id();
+    let late_lease = writer.metadata.acquire_lease("late").await.unwrap().id();
     cluster.stop_all().await;
 
     let locations: BTreeMap<u64, ReplicaLocation> = (1..=3)
@@ -207,36 +207,36 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             )
         })
         .collect();
-    let in_place = locations.clone();
-    let in_use = UsedIds {
+    let original_locations = locations.clone();
+    let used_ids = UsedIds {
         lease: late_lease,
         backup: 6,
-        targets: Vec::new(),
+        disks: Vec::new(),
     };
-    let run_restore = move |truncate: bool| {
+    let run_restore = move |is_truncated: bool| {
         let (locations, catalogue) = (locations.clone(), catalogue.clone());
-        let (snapshots, in_use) = (snapshots.clone(), in_use.clone());
+        let (snapshots, used_ids) = (snapshots.clone(), used_ids.clone());
         tokio::task::spawn_blocking(move || {
-            assert!(truncate || resume(&locations).unwrap().is_none());
-            let mut open = |_: u64, part: &GroupSnapshot| {
-                let mut snapshot = snapshots[usize::from(part.group.0)].clone();
-                if truncate && part.group.0 == 2 {
+            assert!(is_truncated || find_interrupted(&locations).unwrap().is_none());
+            let mut open_snapshot = |_: u64, group_snapshot: &GroupSnapshot| {
+                let mut snapshot = snapshots[usize::from(group_snapshot.group.0)].clone();
+                if is_truncated && group_snapshot.group.0 == 2 {
                     snapshot.truncate(snapshot.len() / 2);
                 }
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
-            let source = RestoreInput {
-                state: RestoreFrom::Backup {
+            let restore_input = RestoreInput {
+                source: RestoreSource::Backup {
                     chain: &Chain::from(Backup::from(catalogue)),
-                    open: &mut open,
+                    open_snapshot: &mut open_snapshot,
                 },
-                others: &BTreeMap::new(),
-                in_use: &in_use,
+                other_replicas: &BTreeMap::new(),
+                used_ids: &used_ids,
                 shards: Some(&mut std::iter::empty()),
                 on_mismatch: &mut |_| panic!("there are no stripes"),
             };
-            let (restored, comparison) = restore(&locations, source)?;
-            restored.publish().map(|()| comparison)
+            let (staged_restore, comparison) = restore(&locations, restore_input)?;
+            staged_restore.install().map(|()| comparison)
         })
     };
     assert!(
@@ -246,11 +246,11 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         ),
         "the directories are occupied"
     );
-    let staged = resume(&in_place)
+    let staged_restore = find_interrupted(&original_locations)
         .unwrap()
         .expect("the restored replicas should be staged next to the occupied directories");
-    assert_eq!(staged.occupied_dirs().unwrap().len(), 3);
-    drop(staged);
+    assert_eq!(staged_restore.occupied_dirs().unwrap().len(), 3);
+    drop(staged_restore);
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
@@ -276,31 +276,31 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     // Versions, settings and object locks are restored.
     let locked_writer = Writer {
         metadata: metadata.clone(),
-        lease: metadata.lease("vault").await.unwrap(),
+        lease: metadata.acquire_lease("vault").await.unwrap(),
         ..locked_writer
     };
     let settings = metadata
         .refresh_config()
         .await
         .unwrap()
-        .settings_of(locked_writer.bucket.id);
+        .bucket_settings(locked_writer.bucket.id);
     assert_eq!(
         (settings.versioning, settings.object_lock.is_some()),
         (Versioning::Enabled, true)
     );
-    for (version, tag) in retained.into_iter().zip(1..) {
-        let (found_tag, attributes) = read_version(&locked_writer, "kept", version).await;
+    for (version, tag) in retained_versions.into_iter().zip(1..) {
+        let (actual_tag, attributes) = read_version(&locked_writer, "kept", version).await;
         assert_eq!(
-            (found_tag, attributes.id, attributes.retention),
-            (tag, version, Some(FOREVER))
+            (actual_tag, attributes.id, attributes.retention),
+            (tag, version, Some(PERMANENT_RETENTION))
         );
-        let ticket = locked_writer.lease.command();
+        let ticket = locked_writer.lease.allocate_command();
         let mut delete = locked_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
         delete.command = IndexCommand::DeleteVersion {
             bucket: locked_writer.bucket.id,
             key: ObjectKey::new("kept").unwrap(),
             version: Some(VersionRef::Id(version)),
-            conditions: Conditions::default(),
+            conditions: DeleteConditions::default(),
             marker: NewVersion {
                 versioning: Versioning::Enabled,
                 ..NewVersion::default()
@@ -308,19 +308,28 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             deleted_ms: 1,
             bypass_governance: true,
         };
-        let rejected = metadata
+        let reply = metadata
             .commit(locked_writer.group("kept"), delete)
             .await
             .unwrap();
-        assert_eq!(rejected, Err(IndexRejection::Locked));
+        assert_eq!(reply, Err(IndexRejection::Locked));
         ticket.mark_decided();
     }
     // An old lease is rejected once the group has seen its end, and new leases get ids that were
     // never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let old = writer.put_command(writer.lease.command().id(), "key-1", 7, Precondition::None);
-        match metadata.commit(writer.group("key-1"), old).await.unwrap() {
+        let old_lease_put = writer.put_command(
+            writer.lease.allocate_command().id(),
+            "key-1",
+            7,
+            Precondition::None,
+        );
+        match metadata
+            .commit(writer.group("key-1"), old_lease_put)
+            .await
+            .unwrap()
+        {
             Err(error) => break assert_eq!(error, IndexRejection::LeaseEnded),
             Ok(_) => assert!(Instant::now() < deadline, "an old lease is still accepted"),
         }
@@ -331,10 +340,12 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     assert_eq!(writer.read_tag("after").await, Some(3));
     assert_eq!(
         metadata
-            .cluster(ClusterCommand::BeginBackup { after: 6 })
+            .cluster_command(ClusterCommand::StartBackup {
+                last_known_number: 6
+            })
             .await
             .unwrap(),
-        Ok(ClusterDone::Backup(7)),
+        Ok(ClusterSuccess::Backup(7)),
         "backup numbers are never reused"
     );
     // The restored replicas work without further setup.
@@ -351,11 +362,12 @@ async fn incremental_chain_restores_any_point_across_failovers() {
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
-    let (first, snapshots) = store(writer.metadata.export_all().await.unwrap(), 1).await;
-    let mut stored = BTreeMap::from([(1, snapshots)]);
+    let (full_catalogue, snapshots) =
+        collect_exports(writer.metadata.export_all().await.unwrap(), 1).await;
+    let mut stored_snapshots = BTreeMap::from([(1, snapshots)]);
     let mut backups = vec![Backup {
         series: 7,
-        ..Backup::from(first)
+        ..Backup::from(full_catalogue)
     }];
     for number in 2..=4u64 {
         for key in 0..10u8 {
@@ -365,32 +377,33 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         }
         writer.write(&format!("new-{number}"), number as u8).await;
         // Restart each replica in turn, including the leader.
-        let restarted = number - 1;
-        cluster.stop(restarted).await;
+        let restarted_id = number - 1;
+        cluster.stop(restarted_id).await;
         writer.write("meanwhile", number as u8).await;
-        cluster.start_one(restarted).await.unwrap();
+        cluster.start_replica(restarted_id).await.unwrap();
         wait_until_caught_up(&writer.metadata, 3).await;
-        let before = backups.last().unwrap();
-        let since = log_positions(&before.catalogue);
+        let previous_backup = backups.last().unwrap();
+        let previous_positions = log_positions(&previous_backup.catalogue);
         let exports = writer
             .metadata
-            .export_since(&since)
+            .export_since(&previous_positions)
             .await
             .unwrap()
             .expect("a replica has the change log");
-        let (catalogue, increments) = store(exports, number).await;
-        let length = |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
+        let (catalogue, increments) = collect_exports(exports, number).await;
+        let total_bytes =
+            |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
         assert!(
-            length(&increments) < length(&stored[&1]),
+            total_bytes(&increments) < total_bytes(&stored_snapshots[&1]),
             "an increment has only the changes"
         );
-        stored.insert(number, increments);
-        let after = before.catalogue.number;
+        stored_snapshots.insert(number, increments);
+        let parent_number = previous_backup.catalogue.number;
         backups.push(Backup {
             catalogue,
             series: 7,
-            parent: after,
-            since: since.into_iter().collect(),
+            parent: parent_number,
+            base_log_indexes: previous_positions.into_iter().collect(),
         });
     }
     writer
@@ -422,28 +435,30 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             );
         }
         let chain = Chains::new(&backups).chain_to(number).unwrap();
-        let stored = stored.clone();
-        let restored = tokio::task::spawn_blocking(move || {
-            let mut open = |number: u64, part: &GroupSnapshot| {
-                let snapshot = stored[&number][usize::from(part.group.0)].clone();
+        let stored_snapshots = stored_snapshots.clone();
+        let restore_task = tokio::task::spawn_blocking(move || {
+            let mut open_snapshot = |number: u64, group_snapshot: &GroupSnapshot| {
+                let snapshot =
+                    stored_snapshots[&number][usize::from(group_snapshot.group.0)].clone();
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
-            let source = RestoreInput {
-                state: RestoreFrom::Backup {
+            let restore_input = RestoreInput {
+                source: RestoreSource::Backup {
                     chain: &chain,
-                    open: &mut open,
+                    open_snapshot: &mut open_snapshot,
                 },
-                others: &BTreeMap::new(),
-                in_use: &UsedIds::default(),
+                other_replicas: &BTreeMap::new(),
+                used_ids: &UsedIds::default(),
                 shards: None,
                 on_mismatch: &mut |_| panic!("nothing is compared"),
             };
-            restore(&locations, source).and_then(|(restored, _)| restored.publish())
+            restore(&locations, restore_input)
+                .and_then(|(staged_restore, _)| staged_restore.install())
         });
-        restored.await.unwrap().unwrap();
+        restore_task.await.unwrap().unwrap();
         cluster.start_all(true).await;
         let metadata = cluster.connect().await;
-        let tag = async |key: String| {
+        let read_tag = async |key: String| {
             let view = read(&metadata, &writer.bucket, &key).await;
             view.map(|view| view.manifest.etag.md5[0])
         };
@@ -454,13 +469,13 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                 key
             };
             assert_eq!(
-                tag(format!("key-{key}")).await,
+                read_tag(format!("key-{key}")).await,
                 Some(expected),
                 "key {key} at {number}"
             );
         }
-        assert_eq!(tag("meanwhile".to_owned()).await, Some(number as u8));
-        assert_eq!(tag("new-4".to_owned()).await.is_some(), number == 4);
+        assert_eq!(read_tag("meanwhile".to_owned()).await, Some(number as u8));
+        assert_eq!(read_tag("new-4".to_owned()).await.is_some(), number == 4);
         // A restore ends the series, so that no increment builds on the lost state.
         let series = match metadata
             .cluster_query(ClusterQuery::BackupSeries)
@@ -475,7 +490,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             (0, number)
         );
         assert!(
-            (1..=number).all(|needed| !series.is_obsolete(needed)),
+            (1..=number).all(|backup_number| !series.is_obsolete(backup_number)),
             "{series:?}"
         );
         cluster.stop_all().await;
@@ -490,7 +505,7 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
         writer.write(&format!("key-{key}"), key).await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
-    let status = status_of(&writer.metadata).await;
+    let status = fetch_status(&writer.metadata).await;
     cluster.stop_all().await;
     for id in [1, 2] {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
@@ -503,11 +518,11 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
             dir: cluster.dir(3),
         },
     )]);
-    let others = BTreeMap::from([1, 2].map(|id| (id, address(id))));
-    let (dir, lost) = (cluster.dir(3), cluster.dir(1));
-    let restored_task = tokio::task::spawn_blocking(move || {
+    let other_members = BTreeMap::from([1, 2].map(|id| (id, address(id))));
+    let (dir, lost_dir) = (cluster.dir(3), cluster.dir(1));
+    let restore_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(
-            Survivor::open(&lost, CLUSTER),
+            Survivor::open(&lost_dir, CLUSTER),
             Err(RestoreError::NoReplica(_))
         ));
         let survivor = Survivor::open(&dir, CLUSTER)?;
@@ -516,32 +531,34 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
             .iter()
             .find(|(_, replica)| replica.replica == 3)
             .unwrap();
-        for ((group, end), group_status) in survivor.log_ends().zip(&survivor_status.groups) {
+        for ((group, log_end), group_status) in
+            survivor.last_log_indexes().zip(&survivor_status.groups)
+        {
             assert!(
-                group == group_status.group && end >= group_status.applied_index,
+                group == group_status.group && log_end >= group_status.applied_index,
                 "{group_status:?}"
             );
         }
         assert!(survivor.other_members()?.keys().eq(&[1, 2]));
-        let source = RestoreInput {
-            state: RestoreFrom::Replica(&survivor),
-            others: &others,
-            in_use: &UsedIds::default(),
+        let restore_input = RestoreInput {
+            source: RestoreSource::Replica(&survivor),
+            other_replicas: &other_members,
+            used_ids: &UsedIds::default(),
             shards: None,
             on_mismatch: &mut |_| panic!("nothing is compared"),
         };
-        let (restored, _) = restore(&locations, source)?;
+        let (staged_restore, _) = restore(&locations, restore_input)?;
         drop(survivor);
-        assert!(restored.is_from_replica());
-        assert_eq!(restored.occupied_dirs()?, [&dir]);
-        let aside = restored.move_aside(&dir, 7)?;
-        restored.publish()?;
-        assert!(aside.join("log/db").exists() && dir.join("log/db").exists());
+        assert!(staged_restore.is_from_replica());
+        assert_eq!(staged_restore.occupied_dirs()?, [&dir]);
+        let moved_dir = staged_restore.move_aside(&dir, 7)?;
+        staged_restore.install()?;
+        assert!(moved_dir.join("log/db").exists() && dir.join("log/db").exists());
         Ok::<_, RestoreError>(())
     });
-    restored_task.await.unwrap().unwrap();
+    restore_task.await.unwrap().unwrap();
 
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     let metadata = cluster.connect().await;
     for key in 0..40u8 {
         let view = read(&metadata, &writer.bucket, &format!("key-{key}"))

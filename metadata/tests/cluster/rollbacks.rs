@@ -8,60 +8,64 @@ use std::process::Command;
 use std::time::Duration;
 use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
-const OBJECTS: u8 = 50;
+const OBJECT_COUNT: u8 = 50;
 
 /// Returns a cluster in which only replica 1 is running, and only it has the acknowledged objects:
 /// replica 3 was down when they were written, and replica 2 has been rolled back.
 async fn roll_back_replica_2() -> (Cluster, Writer) {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
-    let (directory, copy) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
+    let (directory, backup_dir) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(2).await;
     assert!(
         Command::new("cp")
             .arg("-a")
-            .args([&directory, &copy])
+            .args([&directory, &backup_dir])
             .status()
             .unwrap()
             .success()
     );
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
     drop(cluster.connect().await);
-    for number in 0..OBJECTS {
+    for number in 0..OBJECT_COUNT {
         writer.write(&format!("key-{number}"), number).await;
     }
     wait_until_caught_up(&writer.metadata, 1).await;
     cluster.stop(2).await;
     fs::remove_dir_all(&directory).unwrap();
-    fs::rename(&copy, &directory).unwrap();
+    fs::rename(&backup_dir, &directory).unwrap();
     (cluster, writer)
 }
 
 async fn assert_nothing_lost(cluster: &Cluster, writer: &Writer) {
     drop(cluster.connect().await);
-    for number in 0..OBJECTS {
+    for number in 0..OBJECT_COUNT {
         assert_eq!(
             writer.read_tag(&format!("key-{number}")).await,
             Some(number)
         );
     }
     for (id, server) in &cluster.servers {
-        assert_eq!(server.fatal().now_or_never(), None, "replica {id}");
+        assert_eq!(
+            server.wait_for_fatal_error().now_or_never(),
+            None,
+            "replica {id}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolled_back_follower_is_replicated_again() {
+async fn rolled_back_follower_catches_up_again() {
     let (mut cluster, writer) = roll_back_replica_2().await;
-    cluster.start_one(2).await.unwrap();
+    cluster.start_replica(2).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
     writer.write("after", 1).await;
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(1).await;
-    cluster.start_one(3).await.unwrap();
+    cluster.start_replica(3).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
     assert_eq!(writer.read_tag("after").await, Some(1));
     cluster.stop_all().await;
@@ -74,7 +78,7 @@ async fn stale_replicas_do_not_outvote_up_to_date_replica() {
     // Replicas 2 and 3 stand for election long before replica 1 does.
     for (id, election_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
         let timing = RaftTiming {
-            heartbeat: Duration::from_millis(700),
+            heartbeat_interval: Duration::from_millis(700),
             election_min: Duration::from_millis(election_ms),
             election_max: Duration::from_millis(election_ms + 500),
         };
@@ -102,8 +106,8 @@ async fn replica_stops_if_majority_lost_its_writes() {
         None,
         "no running replica has the write"
     );
-    cluster.start_one(1).await.unwrap();
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].fatal())
+    cluster.start_replica(1).await.unwrap();
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].wait_for_fatal_error())
         .await
         .unwrap();
     assert!(

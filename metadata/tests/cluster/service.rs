@@ -1,11 +1,13 @@
 //! Tests the client's guarantees in the absence of failures.
 
-use crate::harness::{Cluster, NODE_DOWN_AFTER, ROOT, TIMEOUT, Writer, key, read, status_of};
+use crate::harness::{
+    Cluster, NODE_DOWN_AFTER, ROOT, TIMEOUT, Writer, cluster_key, fetch_status, read,
+};
 use futures::StreamExt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
-    BucketSettings, ClusterDone, GcProgress, Heartbeat, ObjectLock, RepairProgress,
+    BucketSettings, ClusterSuccess, GcProgress, Heartbeat, ObjectLock, RepairProgress,
 };
 use tenfour_metadata_client::api::index::{IndexDone, IndexResponse, StripeSelector};
 use tenfour_metadata_client::api::{
@@ -15,18 +17,18 @@ use tenfour_metadata_client::api::{
 use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_rdma::ClusterKey;
-use tenfour_types::{BucketName, ClusterId, ConfigVersion, ETag, NodeId, TargetId, Versioning};
+use tenfour_types::{BucketName, ClusterId, ConfigVersion, DiskId, ETag, NodeId, Versioning};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commit_is_immediately_visible_to_other_client() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
-    let other = cluster.connect().await;
+    let other_client = cluster.connect().await;
     for round in 0..50u8 {
         let key = format!("key-{}", round % 5);
         writer.write(&key, round).await;
-        let seen = read(&other, &writer.bucket, &key).await.unwrap();
-        assert_eq!(seen.manifest.etag.md5[0], round);
+        let view = read(&other_client, &writer.bucket, &key).await.unwrap();
+        assert_eq!(view.manifest.etag.md5[0], round);
     }
     let request = ListRequest {
         bucket: writer.bucket.id,
@@ -35,7 +37,7 @@ async fn commit_is_immediately_visible_to_other_client() {
         after: Some("key-0".to_owned()),
         limit: 3,
     };
-    let (_, page) = other.list(request).await.unwrap();
+    let (_, page) = other_client.list(request).await.unwrap();
     assert_eq!(
         page.entries
             .iter()
@@ -50,24 +52,33 @@ async fn commit_is_immediately_visible_to_other_client() {
 async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
-    let ticket = writer.lease.command();
+    let ticket = writer.lease.allocate_command();
     let envelope = writer.put_command(ticket.id(), "key", 1, Precondition::Absent);
     let group = writer.group("key");
-    let first = writer
+    let first_reply = writer
         .metadata
         .commit(group, envelope.clone())
         .await
         .unwrap();
-    assert_eq!(first, Ok(IndexDone::Done));
+    assert_eq!(first_reply, Ok(IndexDone::Done));
     writer.write("key", 2).await;
     assert_eq!(
         writer.metadata.commit(group, envelope).await.unwrap(),
-        first
+        first_reply
     );
     assert_eq!(writer.read_tag("key").await, Some(2));
-    let rejected = writer.put_command(writer.lease.command().id(), "key", 3, Precondition::Absent);
+    let conflicting_put = writer.put_command(
+        writer.lease.allocate_command().id(),
+        "key",
+        3,
+        Precondition::Absent,
+    );
     assert_eq!(
-        writer.metadata.commit(group, rejected).await.unwrap(),
+        writer
+            .metadata
+            .commit(group, conflicting_put)
+            .await
+            .unwrap(),
         Err(IndexRejection::PreconditionFailed)
     );
 }
@@ -76,7 +87,7 @@ async fn duplicate_command_applies_once() {
 async fn concurrent_commands_share_log_entries() {
     let cluster = Cluster::start().await;
     let writer = std::sync::Arc::new(Writer::new(cluster.connect().await).await);
-    let before = applied(&writer.metadata).await;
+    let initial_entries = total_applied_entries(&writer.metadata).await;
     let tasks = (0..64).map(|task| {
         let writer = std::sync::Arc::clone(&writer);
         tokio::spawn(async move {
@@ -91,7 +102,7 @@ async fn concurrent_commands_share_log_entries() {
     for task in 0..64 {
         assert_eq!(writer.read_tag(&format!("{task}/7")).await, Some(task));
     }
-    let entries = applied(&writer.metadata).await - before;
+    let entries = total_applied_entries(&writer.metadata).await - initial_entries;
     assert!(entries < 400, "512 commands took {entries} entries");
 }
 
@@ -122,20 +133,20 @@ async fn secondary_index_is_built_automatically() {
             limit: 99,
         };
         let started = Instant::now();
-        let listed = loop {
+        let indexed_rows = loop {
             match query_group(query.clone()).await {
-                IndexResponse::StripesAt(Some(listed)) => break listed.items,
+                IndexResponse::StripesAt(Some(page)) => break page.items,
                 IndexResponse::StripesAt(None) => assert!(started.elapsed() < TIMEOUT),
                 other => panic!("{other:?}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
-        assert_eq!(listed, rows);
+        assert_eq!(indexed_rows, rows);
     }
 }
 
-async fn applied(metadata: &Metadata) -> u64 {
-    let status = status_of(metadata).await;
+async fn total_applied_entries(metadata: &Metadata) -> u64 {
+    let status = fetch_status(metadata).await;
     metadata
         .index_groups()
         .iter()
@@ -153,7 +164,9 @@ async fn bucket_command_returns_after_all_fences_commit() {
         owner: "root".to_owned(),
         created_ms: 1,
     };
-    let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create.clone()).await.unwrap() else {
+    let Ok(ClusterSuccess::Bucket(bucket)) =
+        metadata.cluster_command(create.clone()).await.unwrap()
+    else {
         panic!()
     };
     let ClusterResponse::Status(status) =
@@ -165,9 +178,11 @@ async fn bucket_command_returns_after_all_fences_commit() {
     let config = metadata.refresh_config().await.unwrap();
     assert_eq!(config.buckets.values().next(), Some(&bucket));
     // An unchanged configuration is not sent again.
-    let config_since = async |entry| {
+    let config_since = async |version| {
         metadata
-            .cluster_query(ClusterQuery::ConfigSince { known: entry })
+            .cluster_query(ClusterQuery::ConfigSince {
+                known_version: version,
+            })
             .await
             .unwrap()
     };
@@ -175,8 +190,11 @@ async fn bucket_command_returns_after_all_fences_commit() {
         config_since(config.version).await,
         ClusterResponse::ConfigUpToDate
     );
-    let older = ConfigVersion(config.version.0 - 1);
-    assert_eq!(config_since(older).await, ClusterResponse::ConfigIsPaged);
+    let older_version = ConfigVersion(config.version.0 - 1);
+    assert_eq!(
+        config_since(older_version).await,
+        ClusterResponse::ConfigIsPaged
+    );
     assert!(std::sync::Arc::ptr_eq(
         &metadata.refresh_config().await.unwrap(),
         &metadata.config()
@@ -190,7 +208,7 @@ async fn bucket_command_returns_after_all_fences_commit() {
     }
     let expected_rejection = ClusterRejection::BucketOwnedByYou;
     assert_eq!(
-        metadata.cluster(create).await.unwrap(),
+        metadata.cluster_command(create).await.unwrap(),
         Err(expected_rejection)
     );
 }
@@ -200,16 +218,16 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
     let cluster = Cluster::start().await;
     cluster.connect().await;
     let valid_config = cluster.client_config();
-    let other_key = MetadataConfig {
+    let wrong_key_config = MetadataConfig {
         cluster_key: ClusterKey::from_bytes([8; 32]),
         ..valid_config.clone()
     };
-    let other_cluster = MetadataConfig {
+    let wrong_cluster_config = MetadataConfig {
         cluster: ClusterId([9; 16]),
         ..valid_config.clone()
     };
-    for wrong in [other_key, other_cluster] {
-        let error = Metadata::connect(wrong).await.err();
+    for wrong_config in [wrong_key_config, wrong_cluster_config] {
+        let error = Metadata::connect(wrong_config).await.err();
         assert!(
             matches!(error, Some(MetadataError::ClusterMismatch(_))),
             "{error:?}"
@@ -217,7 +235,7 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
     }
     assert!(
         Metadata::connect(MetadataConfig {
-            cluster_key: key(),
+            cluster_key: cluster_key(),
             ..valid_config
         })
         .await
@@ -234,22 +252,26 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         node,
         endpoints: vec!["tcp:127.0.0.1:1".to_owned()],
         rack: "r".to_owned(),
-        targets: vec![(TargetId(1), 1)],
+        disks: vec![(DiskId(1), 1)],
     };
-    metadata.cluster(register.clone()).await.unwrap().unwrap();
-    let repair = RepairProgress {
+    metadata
+        .cluster_command(register.clone())
+        .await
+        .unwrap()
+        .unwrap();
+    let repair_progress = RepairProgress {
         shards_left: 3,
         ..RepairProgress::default()
     };
-    let collect = GcProgress {
-        copies_buried: 7,
+    let gc_progress = GcProgress {
+        copies_tombstoned: 7,
         ..GcProgress::default()
     };
     let heartbeat = || Heartbeat {
         node,
         epoch: metadata.map().epoch,
-        repair,
-        collect,
+        repair: repair_progress,
+        gc: gc_progress,
         ..Heartbeat::default()
     };
     // The client learns the state from its background map updates.
@@ -284,14 +306,18 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
     assert!(reaches_state(NodeState::Down, false).await);
     loop {
         let started = Instant::now();
-        let up = metadata.cluster(register.clone()).await.unwrap().unwrap();
+        let register_reply = metadata
+            .cluster_command(register.clone())
+            .await
+            .unwrap()
+            .unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
         // On a busy machine, it may already have been marked down again.
         if started.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
-                (map.nodes[&node].state, ClusterDone::Epoch(map.epoch)),
-                (NodeState::Up, up)
+                (map.nodes[&node].state, ClusterSuccess::Epoch(map.epoch)),
+                (NodeState::Up, register_reply)
             );
             return;
         }
@@ -303,18 +329,18 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     for node in 1..=3 {
-        let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(node), 1)]);
+        let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(node), 1)]);
         let register = ClusterCommand::RegisterNode {
             node: NodeId(node),
             endpoints,
             rack,
-            targets,
+            disks,
         };
-        metadata.cluster(register).await.unwrap().unwrap();
+        metadata.cluster_command(register).await.unwrap().unwrap();
     }
     // One node's clock is ten years ahead.
     let (correct_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
-    let heartbeat = async || {
+    let send_heartbeats = async || {
         for (node, clock_ms) in (1..).map(NodeId).zip([correct_ms, ahead_ms, correct_ms]) {
             let _ = metadata
                 .heartbeat(Heartbeat {
@@ -326,7 +352,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    let time = async |group| match metadata
+    let cluster_time = async |group| match metadata
         .query(group, IndexQuery::Time)
         .await
         .unwrap()
@@ -337,9 +363,13 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     };
     let groups = metadata.index_groups();
     for _ in 0..20 {
-        heartbeat().await;
+        send_heartbeats().await;
     }
-    assert_eq!(time(groups[0]).await, 0, "no bucket needs the cluster time yet");
+    assert_eq!(
+        cluster_time(groups[0]).await,
+        0,
+        "no bucket needs the cluster time yet"
+    );
     let name = BucketName::new("vault").unwrap();
     let object_lock = Some(ObjectLock::default());
     let settings = BucketSettings {
@@ -353,51 +383,51 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         created_ms: 1,
         settings,
     };
-    metadata.cluster(create).await.unwrap().unwrap();
+    metadata.cluster_command(create).await.unwrap().unwrap();
     let deadline = Instant::now() + TIMEOUT;
     for group in groups {
-        while time(group).await == 0 {
+        while cluster_time(group).await == 0 {
             assert!(
                 Instant::now() < deadline,
                 "the cluster time was not committed"
             );
-            heartbeat().await;
+            send_heartbeats().await;
         }
-        assert!((correct_ms..correct_ms + 120_000).contains(&time(group).await));
+        assert!((correct_ms..correct_ms + 120_000).contains(&cluster_time(group).await));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opening_node_is_down_but_not_silent() {
+async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let cluster = Cluster::start().await;
     let (metadata, node) = (cluster.connect().await, NodeId(1));
-    let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(1), 1)]);
+    let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
     let register = ClusterCommand::RegisterNode {
         node,
         endpoints,
         rack,
-        targets,
+        disks,
     };
-    metadata.cluster(register).await.unwrap().unwrap();
+    metadata.cluster_command(register).await.unwrap().unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let opening = Heartbeat {
+        let heartbeat = Heartbeat {
             node,
             is_opening: true,
             ..Heartbeat::default()
         };
-        let _ = metadata.heartbeat(opening).await;
+        let _ = metadata.heartbeat(heartbeat).await;
         let response = metadata.cluster_query(ClusterQuery::Status).await.unwrap();
         let ClusterResponse::Status(status) = response else {
             panic!("{response:?}")
         };
         // A recent heartbeat shows that the node is down because it is opening its disks, not
         // because it is silent.
-        let silent = status
+        let silence = status
             .silent_ms
             .get(&node)
-            .map(|silent| Duration::from_millis(*silent));
-        let has_recent_heartbeat = silent.is_some_and(|silent| silent < NODE_DOWN_AFTER);
+            .map(|silent_ms| Duration::from_millis(*silent_ms));
+        let has_recent_heartbeat = silence.is_some_and(|silence| silence < NODE_DOWN_AFTER);
         if status.map.nodes[&node].state == NodeState::Down && has_recent_heartbeat {
             return;
         }
@@ -407,11 +437,11 @@ async fn opening_node_is_down_but_not_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readmitted_node_gets_full_timeout() {
-    let (mut cluster, out_after) = (Cluster::prepare(2_000).await, Duration::from_secs(4));
-    let started = futures::future::join_all((1..=3).map(async |id| {
+async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
+    let (mut cluster, out_timeout) = (Cluster::prepare(2_000).await, Duration::from_secs(4));
+    let start_futures = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.config(id);
-        (config.bootstrap, config.node_out_after) = (id == 1, Some(out_after));
+        (config.bootstrap, config.node_out_after) = (id == 1, Some(out_timeout));
         (
             id,
             tenfour_metadata::MetadataServer::start(config)
@@ -419,16 +449,16 @@ async fn readmitted_node_gets_full_timeout() {
                 .unwrap(),
         )
     }));
-    cluster.servers = started.await.into_iter().collect();
+    cluster.servers = start_futures.await.into_iter().collect();
     let (metadata, node) = (cluster.connect().await, NodeId(1));
-    let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(1), 1)]);
+    let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
     let register = ClusterCommand::RegisterNode {
         node,
         endpoints,
         rack,
-        targets,
+        disks,
     };
-    metadata.cluster(register).await.unwrap().unwrap();
+    metadata.cluster_command(register).await.unwrap().unwrap();
     let wait_until_out = async || {
         let deadline = Instant::now() + TIMEOUT;
         while metadata.refresh_map().await.unwrap().nodes[&node].state != NodeState::Out {
@@ -442,10 +472,10 @@ async fn readmitted_node_gets_full_timeout() {
         node,
         state: NodeState::Up,
     };
-    metadata.cluster(readmit).await.unwrap().unwrap();
+    metadata.cluster_command(readmit).await.unwrap().unwrap();
     wait_until_out().await;
     assert!(
-        readmitted_at.elapsed() > out_after,
+        readmitted_at.elapsed() > out_timeout,
         "out again after {:?}",
         readmitted_at.elapsed()
     );
@@ -456,8 +486,8 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("key");
-    let first = writer.lease.command();
-    let envelope = writer.put_command(first.id(), "key", 1, Precondition::None);
+    let first_ticket = writer.lease.allocate_command();
+    let envelope = writer.put_command(first_ticket.id(), "key", 1, Precondition::None);
     assert_eq!(
         writer
             .metadata
@@ -476,16 +506,21 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
             .unwrap(),
         Ok(IndexDone::Done)
     );
-    first.mark_decided();
+    first_ticket.mark_decided();
     writer.lease.publish().await.unwrap();
     assert_eq!(
         writer.metadata.commit(group, envelope).await.unwrap(),
         Err(IndexRejection::BelowWatermark)
     );
-    let late = writer.put_command(writer.lease.command().id(), "key", 3, Precondition::None);
+    let late_put = writer.put_command(
+        writer.lease.allocate_command().id(),
+        "key",
+        3,
+        Precondition::None,
+    );
     writer.lease.clone().end().await.unwrap();
     assert_eq!(
-        writer.metadata.commit(group, late).await.unwrap(),
+        writer.metadata.commit(group, late_put).await.unwrap(),
         Err(IndexRejection::LeaseEnded)
     );
 }
@@ -503,7 +538,7 @@ async fn large_backlog_is_released_after_reader_ends() {
             .unwrap()
             .response
     };
-    let (_, reader) = writer
+    let (_, read_guard) = writer
         .lease
         .query(group, IndexQuery::PendingRelease)
         .await
@@ -515,7 +550,7 @@ async fn large_backlog_is_released_after_reader_ends() {
         pending_release().await,
         IndexResponse::PendingRelease(Some(_))
     ));
-    drop(reader);
+    drop(read_guard);
     // The number of rounds needed depends on the group's load.
     let deadline = Instant::now() + TIMEOUT;
     while pending_release().await != IndexResponse::PendingRelease(None) {
@@ -544,13 +579,13 @@ async fn command_size_is_limited_to_entry_size() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("large");
-    let with_etags = |count: usize| {
+    let put_with_etags = |count: usize| {
         let etag = ETag {
             md5: [9; 16],
             parts: Some(1),
         };
         writer.put_command(
-            writer.lease.command().id(),
+            writer.lease.allocate_command().id(),
             "large",
             1,
             Precondition::Match(vec![etag; count]),
@@ -558,26 +593,27 @@ async fn command_size_is_limited_to_entry_size() {
     };
     // Commands of the maximum size take one log entry each, and replicate to all replicas.
     for _ in 0..6 {
-        let reply =
-            retry_until_decided(async || writer.metadata.commit(group, with_etags(57_000)).await)
-                .await;
+        let reply = retry_until_decided(async || {
+            writer.metadata.commit(group, put_with_etags(57_000)).await
+        })
+        .await;
         assert_eq!(reply, Err(IndexRejection::NoSuchKey));
     }
-    let error = writer.metadata.commit(group, with_etags(60_000)).await;
+    let error = writer.metadata.commit(group, put_with_etags(60_000)).await;
     assert!(
         matches!(error, Err(MetadataError::Rejected(_))),
         "{error:?}"
     );
     writer.write("large", 2).await;
     assert_eq!(writer.read_tag("large").await, Some(2));
-    let has_all = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
+    let has_all_entries = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let status = status_of(&writer.metadata).await;
+        let status = fetch_status(&writer.metadata).await;
         if status
             .replicas
             .iter()
-            .all(|(_, replica)| replica.groups.iter().any(has_all))
+            .all(|(_, replica)| replica.groups.iter().any(has_all_entries))
         {
             return;
         }
@@ -593,21 +629,21 @@ async fn command_size_is_limited_to_entry_size() {
 async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let lease = metadata.lease("quiet").await.unwrap();
+    let lease = metadata.acquire_lease("quiet").await.unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let before = Instant::now();
+    let published_at = Instant::now();
     lease.publish().await.unwrap();
     let ClusterResponse::Status(status) =
         metadata.cluster_query(ClusterQuery::Status).await.unwrap()
     else {
         panic!()
     };
-    let silent = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
-    assert!(silent <= before.elapsed(), "{silent:?}");
+    let silence = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
+    assert!(silence <= published_at.elapsed(), "{silence:?}");
     assert!(!lease.is_ended());
     // The holder writes nothing, so no rejection tells it that the lease has ended.
-    let end = ClusterCommand::EndLease { lease: lease.id() };
-    metadata.cluster(end).await.unwrap().unwrap();
+    let end_lease = ClusterCommand::EndLease { lease: lease.id() };
+    metadata.cluster_command(end_lease).await.unwrap().unwrap();
     lease.publish().await.unwrap();
     assert!(lease.is_ended());
 }

@@ -1,17 +1,17 @@
 //! Tests replicas behind slow or partitioned links.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, status_of};
+use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status};
 use crate::members::wait_until_caught_up;
 use futures::StreamExt;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_types::Headers;
 
-const OBJECTS: u64 = 300;
+const OBJECT_COUNT: u64 = 300;
 const HEADER_BYTES: u64 = 7_000;
 
 async fn write_large_manifest(writer: &Writer, key: String) {
-    let ticket = writer.lease.command();
+    let ticket = writer.lease.allocate_command();
     let mut envelope = writer.put_command(ticket.id(), &key, 1, Precondition::None);
     let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else {
         unreachable!()
@@ -29,13 +29,13 @@ async fn write_large_manifest(writer: &Writer, key: String) {
     ticket.mark_decided();
 }
 
-async fn wait_for_tolerated_failures(writer: &Writer, losses: usize) {
+async fn wait_for_tolerated_failures(writer: &Writer, expected_failures: usize) {
     let deadline = Instant::now() + TIMEOUT;
-    while status_of(&writer.metadata).await.tolerated_failures() != Some(losses) {
+    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_failures) {
         assert!(
             Instant::now() < deadline,
             "{:?}",
-            status_of(&writer.metadata).await
+            fetch_status(&writer.metadata).await
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -49,19 +49,23 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
     drop(cluster.connect().await);
     // Concurrent commands share log entries, so a single entry takes longer to send than openraft's
     // timeout.
-    let writes = (0..OBJECTS).map(|number| write_large_manifest(&writer, format!("key-{number}")));
+    let writes =
+        (0..OBJECT_COUNT).map(|number| write_large_manifest(&writer, format!("key-{number}")));
     futures::stream::iter(writes)
         .buffer_unordered(100)
         .count()
         .await;
     cluster.throttle(3, 300_000);
-    let before = cluster.bytes_sent_to(3);
-    cluster.start_one(3).await.unwrap();
+    let initial_bytes = cluster.bytes_sent_to(3);
+    cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
-    let (sent, backlog) = (cluster.bytes_sent_to(3) - before, OBJECTS * HEADER_BYTES);
+    let (sent_bytes, backlog_bytes) = (
+        cluster.bytes_sent_to(3) - initial_bytes,
+        OBJECT_COUNT * HEADER_BYTES,
+    );
     assert!(
-        (backlog..2 * backlog).contains(&sent),
-        "{sent} bytes were sent for a backlog of {backlog}"
+        (backlog_bytes..2 * backlog_bytes).contains(&sent_bytes),
+        "{sent_bytes} bytes were sent for a backlog of {backlog_bytes}"
     );
     wait_for_tolerated_failures(&writer, 1).await;
     cluster.stop(2).await;
@@ -80,11 +84,11 @@ async fn voter_that_makes_no_progress_counts_as_behind() {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         // Clients still reach replica 3, so it counts as lagging rather than unreachable.
-        let status = status_of(&writer.metadata).await;
+        let status = fetch_status(&writer.metadata).await;
         assert_ne!(status.tolerated_failures(), Some(1), "{status:?}");
         if status
             .group(writer.group("key"))
-            .is_some_and(|group| status.voters(group) == (2, 1))
+            .is_some_and(|group| status.count_voters(group) == (2, 1))
         {
             break;
         }

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase, Splits};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitPhase, Splits};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, ListEntry, ListRequest,
 };
 use tenfour_types::MetaGroupId;
 
-const WRITERS: u64 = 4;
+const WRITER_COUNT: u64 = 4;
 
-pub async fn splits(metadata: &Metadata) -> Splits {
+pub async fn fetch_splits(metadata: &Metadata) -> Splits {
     match metadata.cluster_query(ClusterQuery::Splits).await.unwrap() {
         ClusterResponse::Splits(splits) => splits,
         other => panic!("{other:?}"),
@@ -22,35 +22,35 @@ pub async fn splits(metadata: &Metadata) -> Splits {
 }
 
 /// Starts splitting a group, and returns the new group's id.
-pub async fn begin_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
+pub async fn start_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
     match metadata
-        .cluster(ClusterCommand::SplitGroup { group })
+        .cluster_command(ClusterCommand::SplitGroup { group })
         .await
         .unwrap()
         .unwrap()
     {
-        ClusterDone::Group(child) => child,
+        ClusterSuccess::Group(child) => child,
         other => panic!("{other:?}"),
     }
 }
 
 pub async fn wait_for_split(cluster: &mut Cluster, metadata: &Metadata) {
     let started = Instant::now();
-    while let Some(split) = splits(metadata).await.current {
+    while let Some(split) = fetch_splits(metadata).await.current {
         assert!(started.elapsed() < TIMEOUT, "{split:?}");
         cluster.supervise().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-pub async fn listed(writer: &Writer) -> Vec<String> {
-    let (mut keys, mut after) = (Vec::new(), None);
+pub async fn list_keys(writer: &Writer) -> Vec<String> {
+    let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
         let request = ListRequest {
             bucket: writer.bucket.id,
             prefix: String::new(),
             delimiter: None,
-            after: after.clone(),
+            after: cursor.clone(),
             limit: 100,
         };
         let (_, page) = writer.metadata.list(request).await.unwrap();
@@ -63,63 +63,70 @@ pub async fn listed(writer: &Writer) -> Vec<String> {
         if !page.has_more {
             return keys;
         }
-        after = keys.last().cloned();
+        cursor = keys.last().cloned();
     }
 }
 
 /// Concurrent writers that each write their own keys, and immediately read them back.
-pub struct Load {
-    stop: Arc<AtomicBool>,
-    written: Vec<Arc<AtomicU64>>,
+pub struct WriteLoad {
+    should_stop: Arc<AtomicBool>,
+    write_counts: Vec<Arc<AtomicU64>>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
-impl Load {
+impl WriteLoad {
     pub fn start(writer: &Arc<Writer>) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let written: Vec<Arc<AtomicU64>> = (0..WRITERS).map(|_| Arc::default()).collect();
-        let tasks = (0..).zip(&written).map(|(number, written)| {
-            let (writer, stop, written) =
-                (Arc::clone(writer), Arc::clone(&stop), Arc::clone(written));
-            tokio::spawn(async move {
-                while !stop.load(Ordering::Relaxed) {
-                    let next = written.load(Ordering::Relaxed);
-                    let (key, tag) = (format!("{number}/{next:06}"), next as u8);
-                    write(&writer, &key, tag).await;
-                    assert_eq!(writer.read_tag(&key).await, Some(tag), "{key}");
-                    written.store(next + 1, Ordering::Relaxed);
-                }
-            })
-        });
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let write_counts: Vec<Arc<AtomicU64>> = (0..WRITER_COUNT).map(|_| Arc::default()).collect();
+        let tasks = (0..)
+            .zip(&write_counts)
+            .map(|(writer_number, write_count)| {
+                let (writer, should_stop, write_count) = (
+                    Arc::clone(writer),
+                    Arc::clone(&should_stop),
+                    Arc::clone(write_count),
+                );
+                tokio::spawn(async move {
+                    while !should_stop.load(Ordering::Relaxed) {
+                        let sequence = write_count.load(Ordering::Relaxed);
+                        let (key, tag) = (format!("{writer_number}/{sequence:06}"), sequence as u8);
+                        write_with_retries(&writer, &key, tag).await;
+                        assert_eq!(writer.read_tag(&key).await, Some(tag), "{key}");
+                        write_count.store(sequence + 1, Ordering::Relaxed);
+                    }
+                })
+            });
         let tasks = tasks.collect();
         Self {
-            stop,
-            written,
+            should_stop,
+            write_counts,
             tasks,
         }
     }
 
     /// Stops the writers, and returns all keys written.
     pub async fn stop(self) -> Vec<String> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await.unwrap();
         }
-        let keys = (0..WRITERS)
-            .zip(&self.written)
-            .flat_map(|(number, written)| {
-                (0..written.load(Ordering::Relaxed)).map(move |next| format!("{number}/{next:06}"))
-            });
+        let keys =
+            (0..WRITER_COUNT)
+                .zip(&self.write_counts)
+                .flat_map(|(writer_number, write_count)| {
+                    (0..write_count.load(Ordering::Relaxed))
+                        .map(move |sequence| format!("{writer_number}/{sequence:06}"))
+                });
         keys.collect()
     }
 }
 
 /// Writes as a gateway does: after a rejection, refreshes the configuration and retries with a new
 /// command id.
-async fn write(writer: &Writer, key: &str, tag: u8) {
+async fn write_with_retries(writer: &Writer, key: &str, tag: u8) {
     let started = Instant::now();
     loop {
-        let ticket = writer.lease.command();
+        let ticket = writer.lease.allocate_command();
         let envelope = writer.put_command(ticket.id(), key, tag, Default::default());
         match writer.metadata.commit(writer.group(key), envelope).await {
             Ok(Ok(_)) => return ticket.mark_decided(),
@@ -141,26 +148,30 @@ async fn write(writer: &Writer, key: &str, tag: u8) {
 async fn split_under_load_loses_and_duplicates_nothing() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
-    let load = Load::start(&writer);
+    let load = WriteLoad::start(&writer);
     let lister = {
-        let (writer, stop) = (Arc::clone(&writer), Arc::clone(&load.stop));
-        let written = load.written.clone();
+        let (writer, should_stop) = (Arc::clone(&writer), Arc::clone(&load.should_stop));
+        let write_counts = load.write_counts.clone();
         tokio::spawn(async move {
-            while !stop.load(Ordering::Relaxed) {
-                let before: Vec<u64> = written
+            while !should_stop.load(Ordering::Relaxed) {
+                let acknowledged_counts: Vec<u64> = write_counts
                     .iter()
-                    .map(|written| written.load(Ordering::Relaxed))
+                    .map(|write_count| write_count.load(Ordering::Relaxed))
                     .collect();
-                let listed = listed(&writer).await;
-                let all: BTreeSet<&String> = listed.iter().collect();
-                assert_eq!(all.len(), listed.len(), "a key is listed twice");
-                for (number, count) in before.into_iter().enumerate() {
-                    let listed_count = all
-                        .range(format!("{number}/")..format!("{number}0"))
+                let listed_keys = list_keys(&writer).await;
+                let unique_keys: BTreeSet<&String> = listed_keys.iter().collect();
+                assert_eq!(
+                    unique_keys.len(),
+                    listed_keys.len(),
+                    "a key is listed twice"
+                );
+                for (writer_number, count) in acknowledged_counts.into_iter().enumerate() {
+                    let listed_count = unique_keys
+                        .range(format!("{writer_number}/")..format!("{writer_number}0"))
                         .count();
                     assert!(
                         listed_count as u64 >= count,
-                        "{listed_count} of {count} keys of writer {number} are listed"
+                        "{listed_count} of {count} keys of writer {writer_number} are listed"
                     );
                 }
             }
@@ -168,16 +179,16 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     };
     let mut groups = writer.metadata.index_groups();
     for parent in [1, 2, 1] {
-        let child = begin_split(&writer.metadata, MetaGroupId(parent)).await;
+        let child = start_split(&writer.metadata, MetaGroupId(parent)).await;
         wait_for_split(&mut cluster, &writer.metadata).await;
         groups.push(child);
         writer.metadata.refresh_config().await.unwrap();
         assert_eq!(writer.metadata.index_groups(), groups);
     }
-    let written = load.stop().await;
+    let written_keys = load.stop().await;
     lister.await.unwrap();
-    assert_eq!(listed(&writer).await, written);
-    assert!(written.len() > 100, "{}", written.len());
+    assert_eq!(list_keys(&writer).await, written_keys);
+    assert!(written_keys.len() > 100, "{}", written_keys.len());
 
     // All data survives a full restart, including groups that are not in the configuration file.
     cluster.stop_all().await;
@@ -188,7 +199,7 @@ async fn split_under_load_loses_and_duplicates_nothing() {
         bucket: writer.bucket.clone(),
     };
     assert_eq!(writer.metadata.index_groups(), groups);
-    assert_eq!(listed(&writer).await, written);
+    assert_eq!(list_keys(&writer).await, written_keys);
     for group in &groups {
         assert_replicas_match(&writer.metadata, *group).await;
     }
@@ -201,7 +212,7 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let started = Instant::now();
     loop {
         let digests = metadata.digests(group).await;
-        let all: BTreeSet<_> = digests
+        let distinct_states: BTreeSet<_> = digests
             .iter()
             .map(|(_, index, digest)| (*index, *digest))
             .collect();
@@ -212,7 +223,7 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
             .len()
             == 1;
         if digests.len() >= 3 && is_same_index {
-            return assert_eq!(all.len(), 1, "{group}: the replicas differ");
+            return assert_eq!(distinct_states.len(), 1, "{group}: the replicas differ");
         }
         assert!(started.elapsed() < TIMEOUT, "{group}: {digests:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -223,27 +234,27 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
 async fn split_resumes_after_replica_restarts() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
-    let load = Load::start(&writer);
-    begin_split(&writer.metadata, MetaGroupId(1)).await;
+    let load = WriteLoad::start(&writer);
+    start_split(&writer.metadata, MetaGroupId(1)).await;
     let (mut round, started) = (0, Instant::now());
-    while let Some(split) = splits(&writer.metadata).await.current {
+    while let Some(split) = fetch_splits(&writer.metadata).await.current {
         assert!(started.elapsed() < TIMEOUT, "{split:?}");
         // Restart each replica in turn, at an arbitrary point in the split.
         round += 1;
         if round <= 6 {
             let id = round % 3 + 1;
             cluster.stop(id).await;
-            cluster.start_one(id).await.unwrap();
+            cluster.start_replica(id).await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let written = load.stop().await;
-    assert_eq!(listed(&writer).await, written);
+    let written_keys = load.stop().await;
+    assert_eq!(list_keys(&writer).await, written_keys);
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn returning_replica_gets_new_group_and_splits_are_serial() {
+async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     for number in 0..50 {
@@ -251,38 +262,47 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
     }
     cluster.stop(3).await;
     let metadata = &writer.metadata;
-    begin_split(metadata, MetaGroupId(2)).await;
-    let rejected = metadata
-        .cluster(ClusterCommand::SplitGroup {
+    start_split(metadata, MetaGroupId(2)).await;
+    let reply = metadata
+        .cluster_command(ClusterCommand::SplitGroup {
             group: MetaGroupId(1),
         })
         .await
         .unwrap();
-    assert!(rejected.is_err(), "{rejected:?}");
+    assert!(reply.is_err(), "{reply:?}");
     let started = Instant::now();
-    while splits(metadata).await.current.unwrap().copied != [1, 2].into() {
+    while fetch_splits(metadata)
+        .await
+        .current
+        .unwrap()
+        .replicas_with_copy
+        != [1, 2].into()
+    {
         assert!(started.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // The keys are not divided until every voter has a copy.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
-        splits(metadata).await.current.unwrap().phase,
+        fetch_splits(metadata).await.current.unwrap().phase,
         SplitPhase::Copying
     );
     metadata
-        .cluster(ClusterCommand::CancelSplit)
+        .cluster_command(ClusterCommand::CancelSplit)
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(splits(metadata).await.current, None);
-    let rejected = metadata.cluster(ClusterCommand::CancelSplit).await.unwrap();
-    assert!(rejected.is_err(), "{rejected:?}");
+    assert_eq!(fetch_splits(metadata).await.current, None);
+    let reply = metadata
+        .cluster_command(ClusterCommand::CancelSplit)
+        .await
+        .unwrap();
+    assert!(reply.is_err(), "{reply:?}");
 
     // The next split reuses the group number, although the copies left over from the cancelled
     // split are of a different parent.
-    begin_split(metadata, MetaGroupId(1)).await;
-    cluster.start_one(3).await.unwrap();
+    start_split(metadata, MetaGroupId(1)).await;
+    cluster.start_replica(3).await.unwrap();
     wait_for_split(&mut cluster, &writer.metadata).await;
     for number in 0..50 {
         assert_eq!(

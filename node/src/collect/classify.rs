@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::{MetaGroupId, ShardIndex, StripeId, TargetId};
+use tenfour_types::{DiskId, MetaGroupId, ShardIndex, StripeId};
 
 /// Selects the cluster map to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,30 +24,32 @@ pub(super) enum MapSource {
 
 /// The result of classifying copies.
 #[derive(Default, Debug)]
-pub(super) struct Classified {
+pub(super) struct Classification {
     pub(super) garbage: Vec<StoredCopy>,
     /// Copies of stripes that may still be committed.
-    pub(super) undecided: u64,
+    pub(super) undecided_count: u64,
     /// Copies of stripes that the metadata does not know.
-    pub(super) unknown: u64,
+    pub(super) unknown_count: u64,
     /// The log index that each metadata group had applied when it was queried.
-    pub(super) applied: BTreeMap<MetaGroupId, u64>,
+    pub(super) applied_indexes: BTreeMap<MetaGroupId, u64>,
 }
 
 impl Worker {
     /// Classifies a disk's copies, which must be sorted by stripe.
     pub(super) async fn classify(
         &self,
-        target: TargetId,
+        disk_id: DiskId,
         copies: &[StoredCopy],
         map_source: MapSource,
-    ) -> Result<Classified, CollectError> {
-        let mut classified = Classified::default();
+    ) -> Result<Classification, CollectError> {
+        let mut classification = Classification::default();
         let mut stripes: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
         stripes.dedup();
         let mut stripe_states = BTreeMap::new();
-        for group in stripes.chunk_by(|previous, next| previous.meta_group == next.meta_group) {
-            for batch in group.chunks(STRIPE_STATES_MAX) {
+        for group_stripes in
+            stripes.chunk_by(|previous, next| previous.meta_group == next.meta_group)
+        {
+            for batch in group_stripes.chunks(STRIPE_STATES_MAX) {
                 let Some(group) = batch.first().map(|stripe| stripe.meta_group) else {
                     continue;
                 };
@@ -70,7 +72,10 @@ impl Worker {
                     return Err(CollectError::UnexpectedResponse);
                 }
                 stripe_states.extend(batch.iter().copied().zip(states));
-                let applied = classified.applied.entry(group).or_insert(response.applied);
+                let applied = classification
+                    .applied_indexes
+                    .entry(group)
+                    .or_insert(response.applied);
                 *applied = response.applied.min(*applied);
             }
         }
@@ -86,15 +91,15 @@ impl Worker {
             match stripe_state {
                 #[cfg(feature = "planted-bugs")]
                 StripeState::Undecided if by_clock::is_expired(copy.key.stripe) => {
-                    classified.garbage.push(*copy);
+                    classification.garbage.push(*copy);
                 }
-                StripeState::Undecided => classified.undecided += 1,
-                StripeState::Unknown => classified.unknown += 1,
-                _ if is_needed(&map, stripe_state, copy.key.index, target) => {}
-                _ => classified.garbage.push(*copy),
+                StripeState::Undecided => classification.undecided_count += 1,
+                StripeState::Unknown => classification.unknown_count += 1,
+                _ if is_needed(&map, stripe_state, copy.key.index, disk_id) => {}
+                _ => classification.garbage.push(*copy),
             }
         }
-        Ok(classified)
+        Ok(classification)
     }
 }
 
@@ -105,7 +110,7 @@ fn is_needed(
     map: &ClusterMap,
     stripe_state: &StripeState,
     index: ShardIndex,
-    target: TargetId,
+    disk_id: DiskId,
 ) -> bool {
     match stripe_state {
         StripeState::Garbage => false,
@@ -113,13 +118,13 @@ fn is_needed(
         StripeState::Referenced { group, overrides } => {
             let is_override = overrides
                 .iter()
-                .any(|entry| (entry.index, entry.target) == (index, target));
+                .any(|entry| (entry.index, entry.disk) == (index, disk_id));
             is_override
-                || map.row(*group).is_none_or(|row| {
+                || map.placement_group(*group).is_none_or(|row| {
                     let slot = row.slot(index);
                     let has_override = || overrides.iter().any(|entry| entry.index == index);
-                    (slot.target == target && !(is_planted(Bug::NoPin) && has_override()))
-                        || slot.sources.contains(&target)
+                    (slot.disk == disk_id && !(is_planted(Bug::NoPin) && has_override()))
+                        || slot.sources.contains(&disk_id)
                 })
         }
     }
@@ -138,7 +143,7 @@ mod by_clock {
 
     /// The bug: assumes that a stripe first seen long ago will never be committed.
     pub(super) fn is_expired(stripe: StripeId) -> bool {
-        let elapsed_since = |seen: &SystemTime| seen.elapsed().unwrap_or_default();
+        let elapsed_since = |first_seen: &SystemTime| first_seen.elapsed().unwrap_or_default();
         is_planted(Bug::CollectByClock)
             && elapsed_since(
                 FIRST_SEEN
@@ -153,12 +158,12 @@ mod by_clock {
 mod tests {
     use super::*;
     use tenfour_placement::{PlacementGroup, Slot};
-    use tenfour_types::{GroupId, Override};
+    use tenfour_types::{Override, PlacementGroupId};
 
     #[test]
-    fn copy_is_needed_wherever_a_reader_may_look() {
+    fn copy_is_needed_on_every_disk_a_reader_may_try() {
         let slot = |id: usize| Slot {
-            target: TargetId(id as u32),
+            disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
@@ -167,21 +172,21 @@ mod tests {
             }],
             ..ClusterMap::default()
         };
-        map.groups[0].slots[3].sources = vec![TargetId(40), TargetId(41)];
+        map.groups[0].slots[3].sources = vec![DiskId(40), DiskId(41)];
         let shard_index = |index| ShardIndex::new(index).unwrap();
-        let entry = vec![Override {
+        let overrides = vec![Override {
             index: shard_index(5),
-            target: TargetId(50),
+            disk: DiskId(50),
         }];
-        let referenced = |group| StripeState::Referenced {
-            group: GroupId(group),
-            overrides: entry.clone(),
+        let referenced_in = |group| StripeState::Referenced {
+            group: PlacementGroupId(group),
+            overrides: overrides.clone(),
         };
-        let is_needed = |stripe_state: &StripeState, index, target| {
-            is_needed(&map, stripe_state, shard_index(index), TargetId(target))
+        let is_needed = |stripe_state: &StripeState, index, disk_id| {
+            is_needed(&map, stripe_state, shard_index(index), DiskId(disk_id))
         };
-        let row = referenced(0);
-        for (index, target, needed) in [
+        let stripe_state = referenced_in(0);
+        for (index, disk_id, expected) in [
             (3, 3, true),
             (3, 41, true),
             (4, 40, false),
@@ -191,13 +196,13 @@ mod tests {
             (6, 50, false),
         ] {
             assert_eq!(
-                is_needed(&row, index, target),
-                needed,
-                "{index} on {target}"
+                is_needed(&stripe_state, index, disk_id),
+                expected,
+                "{index} on {disk_id}"
             );
         }
         assert!(
-            is_needed(&referenced(9), 3, 77),
+            is_needed(&referenced_in(9), 3, 77),
             "a row of a placement group that the map does not know"
         );
         assert!(

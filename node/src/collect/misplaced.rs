@@ -12,31 +12,31 @@ use std::collections::{BTreeSet, HashMap};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::{GroupId, Level, ShardIndex, StripeId, TargetId};
+use tenfour_types::{DiskId, Level, PlacementGroupId, ShardIndex, StripeId};
 
 /// The slots of one disk.
-pub(super) struct TargetSlots(BTreeSet<(GroupId, ShardIndex)>);
+pub(super) struct DiskSlots(BTreeSet<(PlacementGroupId, ShardIndex)>);
 
-impl TargetSlots {
-    pub(super) fn new(map: &ClusterMap, target: TargetId) -> Self {
+impl DiskSlots {
+    pub(super) fn new(map: &ClusterMap, disk_id: DiskId) -> Self {
         let slots = (0..)
-            .map(GroupId)
+            .map(PlacementGroupId)
             .zip(&map.groups)
             .flat_map(|(group, row)| {
                 ShardIndex::all()
                     .zip(&row.slots)
-                    .map(move |(index, slot)| ((group, index), slot.target))
+                    .map(move |(index, slot)| ((group, index), slot.disk))
             });
         Self(
             slots
-                .filter(|(_, home)| *home == target)
-                .map(|(slot, _)| slot)
+                .filter(|(_, home)| *home == disk_id)
+                .map(|(slot_key, _)| slot_key)
                 .collect(),
         )
     }
 
-    fn groups(&self) -> Vec<GroupId> {
-        let mut groups: Vec<GroupId> = self.0.iter().map(|(group, _)| *group).collect();
+    fn groups(&self) -> Vec<PlacementGroupId> {
+        let mut groups: Vec<PlacementGroupId> = self.0.iter().map(|(group, _)| *group).collect();
         groups.dedup();
         groups
     }
@@ -45,9 +45,9 @@ impl TargetSlots {
 impl Worker {
     /// Returns the copies that are not on their home disk or have no stripe row. `copies` must be
     /// sorted by stripe.
-    pub(super) async fn misplaced(
+    pub(super) async fn find_misplaced(
         &self,
-        slots: &TargetSlots,
+        slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, CollectError> {
         // Older replicas do not support this query, and the planted bug affects only the per-stripe
@@ -55,7 +55,8 @@ impl Worker {
         if self.metadata.level() == Level::FIRST || is_planted(Bug::NoPin) {
             return Ok(copies);
         }
-        let (groups, mut referenced) = (slots.groups(), HashMap::<StripeId, GroupId>::new());
+        let (groups, mut placement_group_of) =
+            (slots.groups(), HashMap::<StripeId, PlacementGroupId>::new());
         for batch in copies
             .chunk_by(|previous, next| previous.key.stripe.meta_group == next.key.stripe.meta_group)
         {
@@ -66,24 +67,24 @@ impl Worker {
             if !self.metadata.index_groups().contains(&group) {
                 continue;
             }
-            let (after, limit) = (predecessor(first.key.stripe), 2 * batch.len() as u32);
-            for group in self.metadata.groups_of_stripes(group) {
+            let (cursor, limit) = (predecessor(first.key.stripe), 2 * batch.len() as u32);
+            for group in self.metadata.groups_with_stripes_of(group) {
                 let query = IndexQuery::StripeIds {
                     groups: groups.clone(),
-                    after,
+                    after: cursor,
                     up_to,
                     limit,
                 };
                 match self.metadata.query(group, query).await?.response {
                     IndexResponse::StripeIds(page) => {
-                        referenced.extend(page.into_iter().flat_map(|page| page.items));
+                        placement_group_of.extend(page.into_iter().flat_map(|page| page.items));
                     }
                     _ => return Err(CollectError::UnexpectedResponse),
                 }
             }
         }
         let is_home = |copy: &StoredCopy| {
-            referenced
+            placement_group_of
                 .get(&copy.key.stripe)
                 .is_some_and(|group| slots.0.contains(&(*group, copy.key.index)))
         };

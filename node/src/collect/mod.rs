@@ -25,13 +25,13 @@ mod progress;
 mod sweep;
 mod trust;
 
-pub(crate) use trust::unknown_to_metadata;
+pub(crate) use trust::find_disk_unknown_to_metadata;
 
-use crate::Targets;
+use crate::OpenDisks;
 use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::rate_limiter::RateLimiter;
-use crate::store::Target;
+use crate::store::DiskStore;
 use progress::{Counters, RoundStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{Epoch, MetaGroupId, Scaled, TargetId};
+use tenfour_types::{DiskId, Epoch, MetaGroupId, Scaled};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinError;
 use tokio::time::sleep;
@@ -50,19 +50,19 @@ use tokio::time::sleep;
 /// A node's garbage collector. Dropping it stops the task.
 pub struct Collector {
     counters: Arc<Counters>,
-    open_disks: watch::Receiver<Targets>,
+    open_disks: watch::Receiver<OpenDisks>,
     _task: BackgroundTask,
 }
 
 impl Collector {
     pub(crate) fn start(
         config: &NodeConfig,
-        open_disks: watch::Receiver<Targets>,
+        open_disks: watch::Receiver<OpenDisks>,
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<Counters>::default();
-        let limiter = RateLimiter::new(config.collect.copies_per_second);
-        let (pause, worker_counters) = (config.collect.pause, Arc::clone(&counters));
+        let limiter = RateLimiter::new(config.gc.copies_per_second);
+        let (pause, worker_counters) = (config.gc.pause, Arc::clone(&counters));
         let worker = Arc::new(Worker {
             metadata,
             limiter,
@@ -79,13 +79,12 @@ impl Collector {
 
     /// Returns the progress counters.
     pub fn progress(&self) -> GcProgress {
-        let targets = self.open_disks.borrow().clone();
-        let sum = |metric: fn(&Target<Buffer>) -> u64| {
-            targets.values().map(|target| metric(target)).sum()
-        };
+        let disks = self.open_disks.borrow().clone();
+        let sum =
+            |metric: fn(&DiskStore<Buffer>) -> u64| disks.values().map(|store| metric(store)).sum();
         GcProgress {
-            bytes_dead: sum(Target::dead_bytes),
-            bytes_moved: sum(Target::moved_bytes),
+            bytes_dead: sum(DiskStore::dead_bytes),
+            bytes_moved: sum(DiskStore::moved_bytes),
             ..self.counters.progress()
         }
     }
@@ -109,7 +108,7 @@ enum CollectError {
     #[error("the metadata service's state was replaced during the round")]
     MetadataChanged,
     #[error("disk error: {0}")]
-    Target(#[from] ShardError),
+    Disk(#[from] ShardError),
     #[error("failed to access the disk's directory: {0}")]
     Directory(#[from] std::io::Error),
     #[error("the sweep of a disk failed: {0}")]
@@ -118,33 +117,33 @@ enum CollectError {
 
 /// The disks of a round: those that were open when it started and have no earlier sweep still
 /// running.
-type DueTargets = BTreeMap<TargetId, Arc<Target<Buffer>>>;
+type DueDisks = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
 /// Sweeps of unresponsive disks. They are not cancelled, since a copy with a pending tombstone must
 /// not be confirmed as good.
-type StalledSweeps = BTreeMap<TargetId, BackgroundTask<Result<RoundStats, CollectError>>>;
+type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<RoundStats, CollectError>>>;
 
 /// The inputs of a round. While they are unchanged, another round would find nothing new.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RoundInputs {
-    mark: StateMark,
+    state_mark: StateMark,
     epoch: Epoch,
-    applied: BTreeMap<MetaGroupId, u64>,
-    shards: BTreeMap<TargetId, u64>,
+    applied_indexes: BTreeMap<MetaGroupId, u64>,
+    shard_counts: BTreeMap<DiskId, u64>,
 }
 
 impl Worker {
-    async fn run(self: Arc<Self>, open_disks: watch::Receiver<Targets>) {
-        let (mut last_inputs, mut stalled) = (None, StalledSweeps::new());
+    async fn run(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
+        let (mut last_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
         loop {
-            stalled.retain(|_, sweep| !sweep.is_finished());
-            let targets: DueTargets = open_disks
+            stalled_sweeps.retain(|_, sweep| !sweep.is_finished());
+            let disks: DueDisks = open_disks
                 .borrow()
                 .iter()
-                .filter(|(id, _)| !stalled.contains_key(*id))
-                .map(|(id, target)| (*id, Arc::clone(target)))
+                .filter(|(id, _)| !stalled_sweeps.contains_key(*id))
+                .map(|(id, store)| (*id, Arc::clone(store)))
                 .collect();
             match self
-                .round_if_due(&targets, last_inputs.as_ref(), &mut stalled)
+                .run_round_if_due(&disks, last_inputs.as_ref(), &mut stalled_sweeps)
                 .await
             {
                 Ok(round_inputs) => last_inputs = Some(round_inputs),
@@ -159,31 +158,31 @@ impl Worker {
 
     /// Sweeps all disks, unless nothing has changed since the last round. Returns the inputs from
     /// before the sweep.
-    async fn round_if_due(
+    async fn run_round_if_due(
         self: &Arc<Self>,
-        targets: &DueTargets,
+        disks: &DueDisks,
         last_inputs: Option<&RoundInputs>,
-        stalled: &mut StalledSweeps,
+        stalled_sweeps: &mut StalledSweeps,
     ) -> Result<RoundInputs, CollectError> {
-        let mut round_inputs = self.round_inputs(targets).await?;
+        let mut round_inputs = self.round_inputs(disks).await?;
         if last_inputs == Some(&round_inputs) {
             self.counters.record_skipped_round();
             return Ok(round_inputs);
         }
-        let mut round = RoundStats::default();
+        let mut round_stats = RoundStats::default();
         let mut last_error = None;
         // Sweep disks one at a time. A failed or hung disk does not block the others.
-        for (id, target) in targets.iter().filter(|(_, target)| target.is_in_service()) {
+        for (id, store) in disks.iter().filter(|(_, store)| store.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep = BackgroundTask::spawn(
-                Arc::clone(self).sweep(Arc::clone(target), Arc::clone(&stall_signal)),
+                Arc::clone(self).sweep(Arc::clone(store), Arc::clone(&stall_signal)),
             );
             let sweep_result = tokio::select! {
                 sweep_result = sweep.join() => Some(sweep_result),
                 () = stall_signal.notified() => None,
             };
             match sweep_result {
-                Some(Ok(Ok(sweep_result))) => round.add(sweep_result),
+                Some(Ok(Ok(stats))) => round_stats.add(stats),
                 Some(Ok(Err(error))) => last_error = Some(error),
                 Some(Err(error)) => last_error = Some(error.into()),
                 None => {
@@ -191,15 +190,15 @@ impl Worker {
                         target_id = %id,
                         "disk is not responding; garbage collection continues on the other disks"
                     );
-                    round_inputs.shards.remove(id);
-                    stalled.insert(*id, sweep);
+                    round_inputs.shard_counts.remove(id);
+                    stalled_sweeps.insert(*id, sweep);
                 }
             }
         }
         match last_error {
             Some(error) => Err(error),
             None => {
-                self.counters.record_round(round);
+                self.counters.record_round(round_stats);
                 Ok(round_inputs)
             }
         }
@@ -207,20 +206,20 @@ impl Worker {
 
     async fn sweep(
         self: Arc<Self>,
-        target: Arc<Target<Buffer>>,
+        store: Arc<DiskStore<Buffer>>,
         stall_signal: Arc<Notify>,
     ) -> Result<RoundStats, CollectError> {
         Sweep {
             worker: &self,
-            target: &target,
+            store: &store,
             stall_signal: &stall_signal,
         }
         .run()
         .await
     }
 
-    async fn round_inputs(&self, targets: &DueTargets) -> Result<RoundInputs, CollectError> {
-        let mut applied = BTreeMap::new();
+    async fn round_inputs(&self, disks: &DueDisks) -> Result<RoundInputs, CollectError> {
+        let mut applied_indexes = BTreeMap::new();
         for group in self.metadata.index_groups() {
             let response = self
                 .metadata
@@ -234,19 +233,19 @@ impl Worker {
             if !matches!(response.response, IndexResponse::StripeStates(_)) {
                 return Err(CollectError::UnexpectedResponse);
             }
-            applied.insert(group, response.applied);
+            applied_indexes.insert(group, response.applied);
         }
         // Only disks in service are swept.
-        let in_service = targets.iter().filter(|(_, target)| target.is_in_service());
-        let shards = in_service
-            .map(|(id, target)| (*id, target.status().shards))
+        let disks_in_service = disks.iter().filter(|(_, store)| store.is_in_service());
+        let shard_counts = disks_in_service
+            .map(|(id, store)| (*id, store.status().shards))
             .collect();
-        let mark = self.state_mark().await?;
+        let state_mark = self.state_mark().await?;
         Ok(RoundInputs {
-            mark,
+            state_mark,
             epoch: self.metadata.map().epoch,
-            applied,
-            shards,
+            applied_indexes,
+            shard_counts,
         })
     }
 }

@@ -6,16 +6,16 @@ use tenfour_metadata_client::api::cluster::GcProgress;
 /// The result of one round over all disks.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RoundStats {
-    pub(super) copies_open: u64,
+    pub(super) copies_undecided: u64,
     pub(super) copies_unknown: u64,
-    pub(super) targets_blocked: u32,
+    pub(super) disks_blocked: u32,
 }
 
 impl RoundStats {
     pub(super) fn add(&mut self, other: Self) {
-        self.copies_open += other.copies_open;
+        self.copies_undecided += other.copies_undecided;
         self.copies_unknown += other.copies_unknown;
-        self.targets_blocked += other.targets_blocked;
+        self.disks_blocked += other.disks_blocked;
     }
 }
 
@@ -24,9 +24,9 @@ pub(super) struct Counters {
     rounds: AtomicU64,
     copies_tombstoned: AtomicU64,
     bytes_tombstoned: AtomicU64,
-    copies_open: AtomicU64,
+    copies_undecided: AtomicU64,
     copies_unknown: AtomicU64,
-    targets_blocked: AtomicU32,
+    disks_blocked: AtomicU32,
 }
 
 impl Counters {
@@ -42,11 +42,12 @@ impl Counters {
     }
 
     pub(super) fn record_round(&self, round: RoundStats) {
-        self.copies_open.store(round.copies_open, Ordering::Relaxed);
+        self.copies_undecided
+            .store(round.copies_undecided, Ordering::Relaxed);
         self.copies_unknown
             .store(round.copies_unknown, Ordering::Relaxed);
-        self.targets_blocked
-            .store(round.targets_blocked, Ordering::Relaxed);
+        self.disks_blocked
+            .store(round.disks_blocked, Ordering::Relaxed);
         self.rounds.fetch_add(1, Ordering::Release);
     }
 
@@ -54,11 +55,11 @@ impl Counters {
         let load = |counter: &AtomicU64| counter.load(Ordering::Acquire);
         GcProgress {
             rounds: load(&self.rounds),
-            copies_buried: load(&self.copies_tombstoned),
-            bytes_buried: load(&self.bytes_tombstoned),
-            copies_open: load(&self.copies_open),
+            copies_tombstoned: load(&self.copies_tombstoned),
+            bytes_tombstoned: load(&self.bytes_tombstoned),
+            copies_undecided: load(&self.copies_undecided),
             copies_unknown: load(&self.copies_unknown),
-            targets_barred: self.targets_blocked.load(Ordering::Relaxed),
+            disks_suspended: self.disks_blocked.load(Ordering::Relaxed),
             bytes_dead: 0,
             bytes_moved: 0,
         }

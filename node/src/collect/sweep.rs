@@ -4,11 +4,11 @@
 //! copy on the disk as good.
 
 use super::classify::MapSource;
-use super::misplaced::TargetSlots;
+use super::misplaced::DiskSlots;
 use super::progress::RoundStats;
 use super::{CollectError, Worker};
 use crate::peer::RESPONSE_TIMEOUT;
-use crate::store::{MetadataIncarnation, Page, ShardKey, StoredCopy, Target};
+use crate::store::{DiskStore, MetadataIncarnation, Page, ShardKey, StoredCopy};
 use std::pin::pin;
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
@@ -24,49 +24,50 @@ const TOMBSTONE_BATCH: usize = 512;
 
 pub(super) struct Sweep<'a> {
     pub(super) worker: &'a Worker,
-    pub(super) target: &'a Arc<Target<Buffer>>,
+    pub(super) store: &'a Arc<DiskStore<Buffer>>,
     /// Notified when the disk does not respond.
     pub(super) stall_signal: &'a Notify,
 }
 
 impl Sweep<'_> {
     pub(super) async fn run(&self) -> Result<RoundStats, CollectError> {
-        let mut round = RoundStats::default();
+        let mut round_stats = RoundStats::default();
         let Some(mut incarnation) = self.trusted_incarnation().await? else {
-            round.targets_blocked += 1;
-            return Ok(round);
+            round_stats.disks_blocked += 1;
+            return Ok(round_stats);
         };
         let initial_incarnation = incarnation.clone();
-        let slots = TargetSlots::new(&self.worker.metadata.map(), self.target.id());
-        let (mut after, mut candidates) = (None, Vec::new());
+        let slots = DiskSlots::new(&self.worker.metadata.map(), self.store.id());
+        let (mut cursor, mut candidates) = (None, Vec::new());
         loop {
-            let page = self.read_page(after).await?;
+            let page = self.read_page(cursor).await?;
             self.worker.limiter.acquire(page.copies.len()).await;
-            let misplaced = self.worker.misplaced(&slots, page.copies).await?;
-            let classified = self
+            let misplaced_copies = self.worker.find_misplaced(&slots, page.copies).await?;
+            let classification = self
                 .worker
-                .classify(self.target.id(), &misplaced, MapSource::Cached)
+                .classify(self.store.id(), &misplaced_copies, MapSource::Cached)
                 .await?;
-            round.copies_open += classified.undecided;
-            round.copies_unknown += classified.unknown;
-            candidates.extend(classified.garbage);
-            after = page.next;
+            round_stats.copies_undecided += classification.undecided_count;
+            round_stats.copies_unknown += classification.unknown_count;
+            candidates.extend(classification.garbage);
+            cursor = page.next;
             // Batch the tombstones: a record for one copy takes as much space as a record for
             // seventy.
-            while candidates.len() >= TOMBSTONE_BATCH || (after.is_none() && !candidates.is_empty())
+            while candidates.len() >= TOMBSTONE_BATCH
+                || (cursor.is_none() && !candidates.is_empty())
             {
                 let rest = candidates.split_off(candidates.len().min(TOMBSTONE_BATCH));
                 self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut incarnation)
                     .await?;
             }
-            if after.is_none() {
+            if cursor.is_none() {
                 break;
             }
         }
         if incarnation != initial_incarnation {
             self.save_incarnation(incarnation).await?;
         }
-        Ok(round)
+        Ok(round_stats)
     }
 
     /// Waits for a disk operation however long it takes, since it may still take effect. Signals a
@@ -88,34 +89,34 @@ impl Sweep<'_> {
         candidates: &[StoredCopy],
         incarnation: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
-        let tombstone_guard = self.await_disk(self.target.lock_for_tombstoning()).await;
-        let classified = self
+        let tombstone_guard = self.await_disk(self.store.lock_for_tombstoning()).await;
+        let classification = self
             .worker
-            .classify(self.target.id(), candidates, MapSource::Latest)
+            .classify(self.store.id(), candidates, MapSource::Latest)
             .await?;
         // Check after the queries, which proves that their responses came from the known metadata
         // state.
-        self.check_metadata_state(&classified.applied, incarnation)
+        self.check_metadata_state(&classification.applied_indexes, incarnation)
             .await?;
-        let keys: Vec<ShardKey> = classified.garbage.iter().map(|copy| copy.key).collect();
-        self.await_disk(self.target.delete_async(keys)).await?;
+        let keys: Vec<ShardKey> = classification.garbage.iter().map(|copy| copy.key).collect();
+        self.await_disk(self.store.delete_async(keys)).await?;
         drop(tombstone_guard);
-        let bytes = classified
+        let bytes = classification
             .garbage
             .iter()
             .map(|copy| copy.record_bytes)
             .sum();
         self.worker
             .counters
-            .record_tombstones(classified.garbage.len(), bytes);
+            .record_tombstones(classification.garbage.len(), bytes);
         Ok(())
     }
 
-    async fn read_page(&self, after: Option<ShardKey>) -> Result<Page, CollectError> {
+    async fn read_page(&self, cursor: Option<ShardKey>) -> Result<Page, CollectError> {
         Ok(self
             .await_disk(
-                self.target
-                    .run_blocking(move |target| target.copies(after, PAGE_COPIES)),
+                self.store
+                    .run_blocking(move |store| store.copies(cursor, PAGE_COPIES)),
             )
             .await??)
     }

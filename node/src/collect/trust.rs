@@ -11,42 +11,47 @@
 
 use super::sweep::Sweep;
 use super::{CollectError, Worker};
-use crate::Targets;
-use crate::store::{MetadataIncarnation, Target};
+use crate::OpenDisks;
+use crate::store::{DiskStore, MetadataIncarnation};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_metadata_client::api::cluster::{ClusterDone, StateMark};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, StateMark};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_types::{Epoch, MetaGroupId, TargetId};
+use tenfour_types::{DiskId, Epoch, MetaGroupId};
 
 /// Returns a disk that served the cluster before, but that the metadata service does not know
 /// because it was reinitialised. Returns `None` if the metadata was restored from a backup, which
 /// may predate the disk, or if an operator has confirmed this state.
-pub(crate) async fn unknown_to_metadata(
-    targets: &Targets,
+pub(crate) async fn find_disk_unknown_to_metadata(
+    disks: &OpenDisks,
     metadata: &Metadata,
-) -> Result<Option<TargetId>, MetadataError> {
+) -> Result<Option<DiskId>, MetadataError> {
     // Bypass the cached map: if it came from the lost service, its epoch may be higher than any
     // epoch of the new service.
     let map = match metadata
-        .cluster_query(ClusterQuery::Map { known: Epoch(0) })
+        .cluster_query(ClusterQuery::Map {
+            known_epoch: Epoch(0),
+        })
         .await?
     {
         ClusterResponse::Map(Some(map)) => map,
         _ => Arc::default(),
     };
-    let unknown: Vec<_> = targets
+    let unknown_disks: Vec<_> = disks
         .values()
-        .filter(|target| !map.targets.contains_key(&target.id()))
+        .filter(|store| !map.disks.contains_key(&store.id()))
         .collect();
-    if unknown.is_empty() {
+    if unknown_disks.is_empty() {
         return Ok(None);
     }
-    let was_restored = match metadata.cluster_query(ClusterQuery::BackupsBefore).await {
-        Ok(response) => response != ClusterResponse::BackupsBefore(None),
+    let was_restored = match metadata
+        .cluster_query(ClusterQuery::BackupsBeforeRestore)
+        .await
+    {
+        Ok(response) => response != ClusterResponse::BackupsBeforeRestore(None),
         // The query is unavailable during an upgrade.
-        Err(MetadataError::Level { .. }) => true,
+        Err(MetadataError::FeatureLevelTooLow { .. }) => true,
         Err(error) => return Err(error),
     };
     if was_restored {
@@ -59,14 +64,15 @@ pub(crate) async fn unknown_to_metadata(
     if state_mark.is_some_and(|state_mark| state_mark.adopts_all) {
         return Ok(None);
     }
-    for target in unknown {
-        let incarnation = target.run_blocking(Target::metadata_incarnation).await;
-        let matches_mark = |incarnation: u128| {
-            state_mark
-                .is_some_and(|current| incarnation == current.mark || incarnation == !current.mark)
+    for store in unknown_disks {
+        let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
+        let matches_mark = |disk_mark: u128| {
+            state_mark.is_some_and(|current_mark| {
+                disk_mark == current_mark.mark || disk_mark == !current_mark.mark
+            })
         };
         if matches!(incarnation, Ok(Ok(Some(incarnation))) if !matches_mark(incarnation.mark)) {
-            return Ok(Some(target.id()));
+            return Ok(Some(store.id()));
         }
     }
     Ok(None)
@@ -86,13 +92,13 @@ impl Worker {
         };
         match self
             .metadata
-            .cluster(ClusterCommand::SetStateMark {
-                replaces: None,
+            .cluster_command(ClusterCommand::SetStateMark {
+                expected_mark: None,
                 state_mark,
             })
             .await?
         {
-            Ok(ClusterDone::StateMark(state_mark)) => Ok(state_mark),
+            Ok(ClusterSuccess::StateMark(state_mark)) => Ok(state_mark),
             _ => Err(CollectError::UnexpectedResponse),
         }
     }
@@ -106,7 +112,7 @@ impl Sweep<'_> {
     ) -> Result<Option<MetadataIncarnation>, CollectError> {
         let state_mark = self.worker.state_mark().await?;
         match self
-            .await_disk(self.target.run_blocking(Target::metadata_incarnation))
+            .await_disk(self.store.run_blocking(DiskStore::metadata_incarnation))
             .await?
         {
             Ok(Some(incarnation)) if incarnation.mark == state_mark.mark => {
@@ -120,7 +126,7 @@ impl Sweep<'_> {
             }
             _ if state_mark.adopts_all => {
                 tracing::warn!(
-                    target_id = %self.target.id(),
+                    target_id = %self.store.id(),
                     "the disk now trusts a different metadata state, as an operator requested"
                 );
             }
@@ -128,14 +134,14 @@ impl Sweep<'_> {
         }
         let incarnation = MetadataIncarnation {
             mark: state_mark.mark,
-            applied: BTreeMap::new(),
+            applied_indexes: BTreeMap::new(),
         };
         self.save_incarnation(incarnation.clone()).await?;
         Ok(Some(incarnation))
     }
 
     fn block_collection(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
-        let (target_id, mark) = (self.target.id(), format!("{:032x}", state_mark.mark));
+        let (target_id, mark) = (self.store.id(), format!("{:032x}", state_mark.mark));
         tracing::error!(
             %target_id, mark,
             "garbage collection is suspended: metadata lost its state or was rolled back, and may \
@@ -149,27 +155,27 @@ impl Sweep<'_> {
     /// regressed.
     pub(super) async fn check_metadata_state(
         &self,
-        applied: &BTreeMap<MetaGroupId, u64>,
+        applied_indexes: &BTreeMap<MetaGroupId, u64>,
         incarnation: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
         if self.worker.state_mark().await?.mark != incarnation.mark {
             return Err(CollectError::MetadataChanged);
         }
-        let has_regressed = applied.iter().any(|(group, current)| {
+        let has_regressed = applied_indexes.iter().any(|(group, current)| {
             incarnation
-                .applied
+                .applied_indexes
                 .get(group)
                 .is_some_and(|previous| current < previous)
         });
         if has_regressed {
             self.save_incarnation(MetadataIncarnation {
                 mark: !incarnation.mark,
-                applied: BTreeMap::new(),
+                applied_indexes: BTreeMap::new(),
             })
             .await?;
             return Err(CollectError::MetadataChanged);
         }
-        incarnation.applied.extend(applied);
+        incarnation.applied_indexes.extend(applied_indexes);
         Ok(())
     }
 
@@ -179,8 +185,8 @@ impl Sweep<'_> {
     ) -> Result<(), CollectError> {
         Ok(self
             .await_disk(
-                self.target
-                    .run_blocking(move |target| target.save_incarnation(&incarnation)),
+                self.store
+                    .run_blocking(move |store| store.save_incarnation(&incarnation)),
             )
             .await??)
     }

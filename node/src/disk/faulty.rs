@@ -41,18 +41,18 @@ pub struct Faults {
     /// Every read fails with `EIO`.
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
-    pub unreadable_at: Option<u64>,
+    pub unreadable_offset: Option<u64>,
     /// `(segments, count)`: the next `count` reads from the first `segments` segments fail with
     /// `EIO`.
     pub fail_segment_reads: (u32, u32),
     /// The next call of this kind panics, as a bug would.
-    pub panic_at: Option<DiskOp>,
+    pub panic_on: Option<DiskOp>,
     /// Duration of each flush. Lowering it also shortens flushes in progress.
     pub flush_delay: Duration,
     /// Duration of each batch of reads.
     pub read_delay: Duration,
     /// Total file size beyond which writes fail with `ENOSPC`.
-    pub space_bytes: Option<u64>,
+    pub capacity_bytes: Option<u64>,
 }
 
 /// The operations in which a [`FaultyDisk`] can inject a panic.
@@ -72,7 +72,7 @@ struct State {
     durable_names: BTreeMap<String, u64>,
     files: BTreeMap<u64, Contents>,
     next_inode: u64,
-    removed: bool,
+    is_dir_removed: bool,
     faults: Faults,
     writes: u64,
     flushes: u64,
@@ -102,13 +102,13 @@ impl FaultyDisk {
     }
 
     /// Returns the numbers of writes and flushes so far.
-    pub fn counts(&self) -> (u64, u64) {
+    pub fn write_and_flush_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.writes, state.flushes)
     }
 
     /// Returns the number of ranges read so far.
-    pub fn reads(&self) -> u64 {
+    pub fn read_count(&self) -> u64 {
         self.state.lock().reads
     }
 
@@ -146,7 +146,7 @@ impl FaultyDisk {
 
     /// Returns a copy of this disk as a process crash would leave it: all writes are visible, and
     /// unflushed ones are still not durable.
-    pub fn after_process_death(&self, index_dir: &Path) -> Self {
+    pub fn after_process_crash(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let new_state = State {
             names: state.names.clone(),
@@ -164,12 +164,12 @@ impl FaultyDisk {
     /// Removes the directory, like `rm -r` or a lost mount; open files stay open.
     pub fn remove_dir(&self) {
         let mut state = self.state.lock();
-        state.removed = true;
+        state.is_dir_removed = true;
         state.names.clear();
     }
 
     /// Silently corrupts a file by applying `change` to its contents.
-    pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    pub fn corrupt(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
         let inode = state.names.get(name).copied();
         if let Some(file) = inode.and_then(|inode| state.files.get_mut(&inode)) {
@@ -179,7 +179,7 @@ impl FaultyDisk {
         }
     }
 
-    pub fn names(&self) -> Vec<String> {
+    pub fn file_names(&self) -> Vec<String> {
         self.state.lock().names.keys().cloned().collect()
     }
 }
@@ -191,11 +191,11 @@ impl Contents {
         if self.durable.len() < end {
             self.durable.resize(end, 0);
         }
-        if let (Some(to), Some(from)) = (
+        if let (Some(durable_block), Some(written_block)) = (
             self.durable.get_mut(offset..end),
             self.written.get(offset..end),
         ) {
-            to.copy_from_slice(from);
+            durable_block.copy_from_slice(written_block);
         }
     }
 
@@ -212,14 +212,14 @@ impl Contents {
 }
 
 impl State {
-    fn maybe_panic(&mut self, call: DiskOp) {
-        if self.faults.panic_at == Some(call) {
-            self.faults.panic_at = None;
+    fn maybe_panic(&mut self, operation: DiskOp) {
+        if self.faults.panic_on == Some(operation) {
+            self.faults.panic_on = None;
             std::panic::panic_any("injected disk panic");
         }
     }
 
-    fn find(&self, name: &str) -> io::Result<u64> {
+    fn find_inode(&self, name: &str) -> io::Result<u64> {
         self.names
             .get(name)
             .copied()
@@ -253,7 +253,7 @@ impl Disk for FaultyDisk {
     fn create(&self, name: &str) -> io::Result<FaultyFile> {
         let mut state = self.state.lock();
         state.maybe_panic(DiskOp::Create);
-        if state.removed {
+        if state.is_dir_removed {
             return Err(ErrorKind::NotFound.into());
         }
         if state.names.contains_key(name) {
@@ -266,7 +266,7 @@ impl Disk for FaultyDisk {
         Ok(FaultyFile(inode))
     }
     fn open(&self, name: &str) -> io::Result<FaultyFile> {
-        self.state.lock().find(name).map(FaultyFile)
+        self.state.lock().find_inode(name).map(FaultyFile)
     }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
         let state = self.state.lock();
@@ -280,17 +280,17 @@ impl Disk for FaultyDisk {
         Ok(())
     }
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.names())
+        Ok(self.file_names())
     }
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.find(name)?;
+        state.find_inode(name)?;
         state.names.remove(name);
         Ok(())
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        let inode = state.find(from)?;
+        let inode = state.find_inode(from)?;
         state.names.remove(from);
         state.names.insert(to.to_owned(), inode);
         Ok(())
@@ -303,13 +303,13 @@ impl Disk for FaultyDisk {
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
         Ok(FileIdentity {
             device: 1,
-            inode: self.state.lock().find(name)?,
+            inode: self.state.lock().find_inode(name)?,
             links: 1,
         })
     }
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.state.lock();
-        let used: u64 = state
+        let used_bytes: u64 = state
             .names
             .values()
             .filter_map(|inode| state.files.get(inode))
@@ -317,9 +317,9 @@ impl Disk for FaultyDisk {
             .sum();
         Ok(state
             .faults
-            .space_bytes
+            .capacity_bytes
             .unwrap_or(1 << 50)
-            .saturating_sub(used))
+            .saturating_sub(used_bytes))
     }
     fn index_dir(&self) -> PathBuf {
         self.index_dir.clone()
@@ -329,8 +329,8 @@ impl Disk for FaultyDisk {
     }
     fn io_mode(&self) -> IoMode {
         IoMode {
-            direct: true,
-            ring: false,
+            is_direct: true,
+            uses_io_uring: false,
         }
     }
 }
@@ -339,10 +339,12 @@ impl Engine for FaultyDisk {
     type File = FaultyFile;
 
     fn write(&mut self, file: &FaultyFile, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        let free = Disk::free_bytes(self)?;
+        let free_bytes = Disk::free_bytes(self)?;
         let mut state = self.state.lock();
-        let total: usize = parts.iter().map(|part| part.len()).sum();
-        if !(offset as usize).is_multiple_of(BLOCK_BYTES) || !total.is_multiple_of(BLOCK_BYTES) {
+        let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
+        if !(offset as usize).is_multiple_of(BLOCK_BYTES)
+            || !total_bytes.is_multiple_of(BLOCK_BYTES)
+        {
             return Err(ErrorKind::InvalidInput.into());
         }
         state.maybe_panic(DiskOp::Write);
@@ -356,17 +358,19 @@ impl Engine for FaultyDisk {
         if count_down(&mut state.faults.lose_write_after) {
             return Ok(());
         }
-        let torn = count_down(&mut state.faults.tear_write_after);
+        let is_torn = count_down(&mut state.faults.tear_write_after);
         let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        if (offset as usize + total).saturating_sub(contents.written.len()) as u64 > free {
+        if (offset as usize + total_bytes).saturating_sub(contents.written.len()) as u64
+            > free_bytes
+        {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         let mut bytes = parts.concat();
-        if torn {
-            bytes.truncate((total / 2).next_multiple_of(BLOCK_BYTES));
+        if is_torn {
+            bytes.truncate((total_bytes / 2).next_multiple_of(BLOCK_BYTES));
         }
         contents.write(offset as usize, &bytes);
-        if torn { Err(eio()) } else { Ok(()) }
+        if is_torn { Err(eio()) } else { Ok(()) }
     }
 
     fn read(&mut self, reads: &mut [Read<'_, FaultyFile>]) {
@@ -382,9 +386,9 @@ impl Engine for FaultyDisk {
             let file = state.files.get(&read.file.0);
             let start = read.offset as usize;
             let range = read.offset..read.offset + read.buffer.len() as u64;
-            let mut is_bad = state
+            let mut is_unreadable = state
                 .faults
-                .unreadable_at
+                .unreadable_offset
                 .is_some_and(|offset| range.contains(&offset));
             let (segments, remaining) = &mut state.faults.fail_segment_reads;
             let is_failing_segment = |(name, inode): (&String, &u64)| {
@@ -395,12 +399,12 @@ impl Engine for FaultyDisk {
             };
             if *remaining > 0 && state.names.iter().any(is_failing_segment) {
                 *remaining -= 1;
-                is_bad = true;
+                is_unreadable = true;
             }
-            let new_state =
+            let stored_bytes =
                 file.and_then(|file| file.written.get(start..start + read.buffer.len()));
-            read.result = match new_state {
-                _ if state.faults.fail_reads || is_bad => Err(eio()),
+            read.result = match stored_bytes {
+                _ if state.faults.fail_reads || is_unreadable => Err(eio()),
                 Some(bytes) => {
                     read.buffer.copy_from_slice(bytes);
                     Ok(())
@@ -424,10 +428,10 @@ impl Engine for FaultyDisk {
         }
         let mut state = self.state.lock();
         state.flushes += 1;
-        let fails = count_down(&mut state.faults.fail_flush_after);
+        let should_fail = count_down(&mut state.faults.fail_flush_after);
         let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
         let dirty = std::mem::take(&mut contents.dirty);
-        if fails {
+        if should_fail {
             return Err(eio());
         }
         for offset in dirty {

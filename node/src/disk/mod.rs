@@ -104,9 +104,9 @@ pub struct FileIdentity {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IoMode {
     /// Bypasses the page cache (`O_DIRECT`).
-    pub direct: bool,
+    pub is_direct: bool,
     /// Reads concurrently with `io_uring`.
-    pub ring: bool,
+    pub uses_io_uring: bool,
 }
 
 /// Zeroes the range from `start` to `end` in one vectored write that repeats `zeroes`.
@@ -114,17 +114,17 @@ pub(crate) fn write_zeroes<E: Engine>(
     engine: &mut E,
     file: &E::File,
     zeroes: &AlignedBuffer,
-    from: u64,
-    to: u64,
+    start: u64,
+    end: u64,
 ) -> io::Result<()> {
     let mut parts: Vec<&[u8]> = Vec::new();
-    let mut remaining = to.saturating_sub(from);
+    let mut remaining = end.saturating_sub(start);
     while remaining > 0 {
         let bytes = remaining.min(zeroes.len() as u64);
         parts.push(zeroes.get(..bytes as usize).unwrap_or_default());
         remaining -= bytes;
     }
-    engine.write(file, from, &parts)
+    engine.write(file, start, &parts)
 }
 
 /// Reads one range.

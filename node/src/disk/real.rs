@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// Maximum number of parts per vectored write (`IOV_MAX` is 1024).
 const PARTS_PER_CALL_MAX: usize = 512;
 const INDEX_DIR: &str = "index";
-const PROBE: &str = ".probe";
+const PROBE_FILE: &str = ".probe";
 
 /// A directory on a real file system.
 pub struct RealDisk {
@@ -30,41 +30,41 @@ pub struct RealFile(File);
 /// One thread's I/O engine.
 pub struct RealEngine {
     ring: Option<Ring>,
-    direct: bool,
+    is_direct: bool,
 }
 
 impl RealDisk {
     /// Opens the directory, and probes its I/O mode.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let kind = IoMode {
-            direct: probe_direct_io(dir)?,
-            ring: Ring::new().is_some(),
+        let io_mode = IoMode {
+            is_direct: probe_direct_io(dir)?,
+            uses_io_uring: Ring::new().is_some(),
         };
         Ok(Self {
             dir: dir.to_owned(),
-            io_mode: kind,
+            io_mode,
         })
     }
 
     /// Opens the directory without `O_DIRECT` or `io_uring`, even if they are supported.
-    pub fn open_plain(dir: &Path) -> io::Result<Self> {
+    pub fn open_buffered(dir: &Path) -> io::Result<Self> {
         dir.read_dir().map_err(|error| with_path(dir, error))?;
         Ok(Self {
             dir: dir.to_owned(),
             io_mode: IoMode {
-                direct: false,
-                ring: false,
+                is_direct: false,
+                uses_io_uring: false,
             },
         })
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<RealFile> {
-        let direct = if self.io_mode.direct {
+        let direct_flag = if self.io_mode.is_direct {
             OFlags::DIRECT
         } else {
             OFlags::empty()
         };
-        open_at(&self.dir.join(name), flags | direct).map(RealFile)
+        open_at(&self.dir.join(name), flags | direct_flag).map(RealFile)
     }
 }
 
@@ -85,13 +85,13 @@ impl Disk for RealDisk {
         file.0.try_lock().map_err(io::Error::from)
     }
     fn list(&self) -> io::Result<Vec<String>> {
-        let name = |entry: io::Result<std::fs::DirEntry>| {
+        let entry_name = |entry: io::Result<std::fs::DirEntry>| {
             Ok(entry?.file_name().to_string_lossy().into_owned())
         };
         self.dir
             .read_dir()
             .map_err(|error| with_path(&self.dir, error))?
-            .map(name)
+            .map(entry_name)
             .collect()
     }
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -120,10 +120,14 @@ impl Disk for RealDisk {
         self.dir.join(INDEX_DIR)
     }
     fn engine(&self) -> io::Result<RealEngine> {
-        let ring = if self.io_mode.ring { Ring::new() } else { None };
+        let ring = if self.io_mode.uses_io_uring {
+            Ring::new()
+        } else {
+            None
+        };
         Ok(RealEngine {
             ring,
-            direct: self.io_mode.direct,
+            is_direct: self.io_mode.is_direct,
         })
     }
     fn io_mode(&self) -> IoMode {
@@ -135,11 +139,12 @@ impl Engine for RealEngine {
     type File = RealFile;
 
     fn write(&mut self, file: &RealFile, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        let aligned = |part: &&[u8]| {
+        let is_aligned = |part: &&[u8]| {
             part.len().is_multiple_of(BLOCK_BYTES)
                 && part.as_ptr().addr().is_multiple_of(BLOCK_BYTES)
         };
-        if self.direct && !(offset.is_multiple_of(BLOCK_BYTES as u64) && parts.iter().all(aligned))
+        if self.is_direct
+            && !(offset.is_multiple_of(BLOCK_BYTES as u64) && parts.iter().all(is_aligned))
         {
             return Err(io::Error::new(
                 ErrorKind::InvalidInput,
@@ -157,7 +162,7 @@ impl Engine for RealEngine {
                     .map(|read| super::ring::ReadRange {
                         file: &read.file.0,
                         offset: read.offset,
-                        into: &mut *read.buffer,
+                        buffer: &mut *read.buffer,
                         result: &mut read.result,
                     })
                     .collect();
@@ -178,9 +183,9 @@ impl Engine for RealEngine {
 
 /// Writes all parts, continuing after short writes.
 fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result<()> {
-    let mut skip = 0;
+    let mut skip_bytes = 0;
     while let Some(first) = parts.first() {
-        let mut slices = vec![IoSlice::new(first.get(skip..).unwrap_or_default())];
+        let mut slices = vec![IoSlice::new(first.get(skip_bytes..).unwrap_or_default())];
         slices.extend(
             parts
                 .iter()
@@ -195,11 +200,11 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
             Err(error) => return Err(error.into()),
         };
         offset += written as u64;
-        written += skip;
-        skip = 0;
+        written += skip_bytes;
+        skip_bytes = 0;
         while let Some(first) = parts.first() {
             if written < first.len() {
-                skip = written;
+                skip_bytes = written;
                 break;
             }
             written -= first.len();
@@ -211,8 +216,8 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
 
 fn open_at(path: &Path, flags: OFlags) -> io::Result<File> {
     let mode = Mode::RUSR | Mode::WUSR;
-    let opened = rustix::fs::open(path, flags | OFlags::RDWR | OFlags::CLOEXEC, mode);
-    opened
+    let result = rustix::fs::open(path, flags | OFlags::RDWR | OFlags::CLOEXEC, mode);
+    result
         .map(File::from)
         .map_err(|error| with_path(path, error.into()))
 }
@@ -230,7 +235,7 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
 
 /// Returns whether the directory supports block writes with `O_DIRECT`.
 fn probe_direct_io(dir: &Path) -> io::Result<bool> {
-    let path = dir.join(PROBE);
+    let path = dir.join(PROBE_FILE);
     let result = open_at(&path, OFlags::CREATE | OFlags::DIRECT)
         .and_then(|file| write_all_at(&file, 0, &[&super::AlignedBuffer::zeroed(BLOCK_BYTES)]));
     match std::fs::remove_file(&path) {

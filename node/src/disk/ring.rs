@@ -20,7 +20,7 @@ pub(super) struct Ring(IoUring);
 pub(super) struct ReadRange<'a> {
     pub(super) file: &'a File,
     pub(super) offset: u64,
-    pub(super) into: &'a mut [u8],
+    pub(super) buffer: &'a mut [u8],
     pub(super) result: &'a mut io::Result<()>,
 }
 
@@ -40,7 +40,7 @@ impl Ring {
         let entries: Vec<_> = ranges
             .iter_mut()
             .map(|range| {
-                let (address, bytes) = (range.into.as_mut_ptr(), range.into.len() as u32);
+                let (address, bytes) = (range.buffer.as_mut_ptr(), range.buffer.len() as u32);
                 opcode::Read::new(types::Fd(range.file.as_raw_fd()), address, bytes)
                     .offset(range.offset)
                     .build()
@@ -51,11 +51,11 @@ impl Ring {
         unsafe { self.run(entries.into_iter(), &mut results) };
         for (range, result) in ranges.iter_mut().zip(results) {
             *range.result = match usize::try_from(result) {
-                Ok(read) if read == range.into.len() => Ok(()),
+                Ok(bytes_read) if bytes_read == range.buffer.len() => Ok(()),
                 Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
-                Ok(_) => range.file.read_exact_at(range.into, range.offset),
+                Ok(_) => range.file.read_exact_at(range.buffer, range.offset),
                 Err(_) if is_transient(result) => {
-                    range.file.read_exact_at(range.into, range.offset)
+                    range.file.read_exact_at(range.buffer, range.offset)
                 }
                 Err(_) => Err(io::Error::from_raw_os_error(-result)),
             };

@@ -1,7 +1,7 @@
 //! Finds all nodes and metadata replicas of a cluster that has no metadata, starting from any of
 //! its nodes.
 
-use super::nodes::{NodeAddress, domain_for};
+use super::nodes::{NodeAddress, open_domain_for};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
 use crate::store::TOPOLOGY_BYTES_MAX;
 use futures::future::join_all;
@@ -12,7 +12,7 @@ use tenfour_types::{ClusterId, NodeId, Wire};
 
 /// The result of [`discover`].
 #[derive(Debug, Default)]
-pub struct Discovered {
+pub struct DiscoveredCluster {
     /// The seeds, followed by the nodes that were learned from them. Includes those that did not
     /// respond.
     pub nodes: Vec<NodeAddress>,
@@ -27,19 +27,19 @@ pub async fn discover(
     cluster: ClusterId,
     key: &ClusterKey,
     seeds: Vec<NodeAddress>,
-) -> Result<Discovered, OpenError> {
-    let (mut discovered, mut responded, mut pending) =
-        (Discovered::default(), BTreeSet::new(), seeds);
+) -> Result<DiscoveredCluster, OpenError> {
+    let (mut discovered, mut responsive_nodes, mut pending) =
+        (DiscoveredCluster::default(), BTreeSet::new(), seeds);
     while pending.iter().any(|address| !address.endpoints.is_empty()) {
-        let domain = domain_for(key, &pending)?;
+        let domain = open_domain_for(key, &pending)?;
         let responses = join_all(
             pending
                 .iter()
-                .map(|address| query(&domain, cluster, address)),
+                .map(|address| query_topology(&domain, cluster, address)),
         )
         .await;
         for (node, topology) in responses.into_iter().flatten() {
-            responded.insert(node);
+            responsive_nodes.insert(node);
             discovered.topology = discovered
                 .topology
                 .take()
@@ -54,34 +54,36 @@ pub async fn discover(
                 discovered
                     .nodes
                     .iter()
-                    .any(|known| known.endpoints.contains(endpoint))
+                    .any(|tried_node| tried_node.endpoints.contains(endpoint))
             })
         };
-        let listed = discovered
+        let listed_nodes = discovered
             .topology
             .iter()
             .flat_map(|topology| &topology.nodes);
-        let new = listed
-            .filter(|(id, _)| !responded.contains(*id))
-            .map(|(id, advertised)| address_of(*id, advertised));
-        pending = new.filter(|address| !was_tried(address)).collect();
+        let new_addresses = listed_nodes
+            .filter(|(id, _)| !responsive_nodes.contains(*id))
+            .map(|(id, advertised)| parse_node_address(*id, advertised));
+        pending = new_addresses
+            .filter(|address| !was_tried(address))
+            .collect();
     }
     discovered.nodes.append(&mut pending);
     Ok(discovered)
 }
 
-fn address_of(id: NodeId, advertised: &[String]) -> NodeAddress {
-    let parsed = advertised
+fn parse_node_address(id: NodeId, advertised: &[String]) -> NodeAddress {
+    let endpoints = advertised
         .iter()
         .filter_map(|text| text.parse::<AdvertisedEndpoint>().ok());
     NodeAddress::new(
         format!("node {}", id.0),
-        parsed.map(|advertised| advertised.endpoint),
+        endpoints.map(|advertised| advertised.endpoint),
     )
 }
 
 /// Returns the id of the node that responds at `address`, and its topology if it has one.
-async fn query(
+async fn query_topology(
     domain: &Domain,
     cluster: ClusterId,
     address: &NodeAddress,
@@ -127,11 +129,11 @@ async fn fetch_topology(peer: &Peer) -> Option<Topology> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Node, NodeConfig, STAGING_BYTES_MIN, TargetConfig};
+    use crate::{DiskConfig, Node, NodeConfig, STAGING_BYTES_MIN};
     use std::path::Path;
     use std::sync::Arc;
     use tenfour_rdma::Fabric;
-    use tenfour_types::TargetId;
+    use tenfour_types::DiskId;
 
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 
@@ -139,18 +141,18 @@ mod tests {
         ClusterKey::from_bytes([3; 32])
     }
 
-    async fn start(id: u32, dir: &Path) -> Node {
-        let target = TargetConfig {
-            id: TargetId(id),
+    async fn start_node(id: u32, dir: &Path) -> Node {
+        let disk = DiskConfig {
+            id: DiskId(id),
             dir: dir.to_owned(),
             capacity_bytes: 64 << 20,
-            create: true,
+            may_create: true,
         };
         let config = NodeConfig {
             fabric: Fabric::Auto
-                .endpoints(&["tcp:127.0.0.1:0".to_owned()])
+                .listen_endpoints(&["tcp:127.0.0.1:0".to_owned()])
                 .unwrap(),
-            targets: vec![target],
+            disks: vec![disk],
             staging_bytes: STAGING_BYTES_MIN,
             segment_bytes: 8 << 20,
             ..NodeConfig::new(CLUSTER, key(), NodeId(id))
@@ -163,9 +165,9 @@ mod tests {
         let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let mut nodes = Vec::new();
         for (id, dir) in (1..).zip(&dirs) {
-            nodes.push(start(id, dir.path()).await);
+            nodes.push(start_node(id, dir.path()).await);
         }
-        let topology = |changed_ms, count: usize, replicas: u64| Topology {
+        let topology = |changed_ms, node_count: usize, replica_count: u64| Topology {
             changed_ms,
             nodes: (1..)
                 .map(NodeId)
@@ -174,19 +176,19 @@ mod tests {
                         .iter()
                         .map(|node| vec![node.endpoints()[0].to_string()]),
                 )
-                .take(count)
+                .take(node_count)
                 .collect(),
-            replicas: (1..=replicas)
+            replicas: (1..=replica_count)
                 .map(|id| (id, format!("meta-{id}.example:9101").parse().unwrap()))
                 .collect(),
         };
-        let (stale, newest) = (topology(10, 2, 3), topology(20, 3, 1500));
-        assert!(newest.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
-        nodes[0].state.set_topology(Arc::new(stale));
+        let (stale_topology, newest_topology) = (topology(10, 2, 3), topology(20, 3, 1500));
+        assert!(newest_topology.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
+        nodes[0].state.set_topology(Arc::new(stale_topology));
         nodes[1]
-            .target(TargetId(2))
+            .disk(DiskId(2))
             .unwrap()
-            .store_topology(Arc::new(newest.clone()))
+            .store_topology(Arc::new(newest_topology.clone()))
             .unwrap();
 
         let seed = NodeAddress::new("seed".to_owned(), nodes[0].endpoints().to_vec());
@@ -197,7 +199,7 @@ mod tests {
             .map(|address| address.name.as_str())
             .collect();
         assert_eq!(names, ["seed", "node 2", "node 3"]);
-        assert_eq!(discovered.topology, Some(newest));
+        assert_eq!(discovered.topology, Some(newest_topology));
         for node in nodes {
             node.shutdown().await;
         }

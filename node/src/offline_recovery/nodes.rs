@@ -3,7 +3,7 @@
 //! Transient failures are retried: a disk that is busy or still opening, or a broken connection. A
 //! node that stays unreachable is abandoned, and its disks then appear empty.
 
-use super::{RecoveryDisks, RecoverySource, TargetError};
+use super::{RecoveryDisks, RecoverySource, RecoverySourceError};
 use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
 use crate::store::{Page, ShardKey, StoredCopy};
 use futures::future::join_all;
@@ -16,9 +16,9 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, OpenError, Provid
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{record_bytes, shard_digest};
 use tenfour_types::shard_service::{
-    COPIES_MAX, CopyKey, FromNode, Hello, ShardError, ShardRef, TargetStatus, ToNode,
+    COPIES_MAX, CopyKey, DiskStatus, FromNode, Hello, ShardError, ShardRef, ToNode,
 };
-use tenfour_types::{ClusterId, NodeId, Scaled, TargetId};
+use tenfour_types::{ClusterId, DiskId, NodeId, Scaled};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -42,14 +42,18 @@ impl NodeAddress {
     /// Creates an address from a node's endpoints. Unix sockets are used only if there is nothing
     /// else, since they work only on the node's own host.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
-        let (sockets, mut network): (Vec<_>, Vec<_>) = endpoints
+        let (sockets, mut network_endpoints): (Vec<_>, Vec<_>) = endpoints
             .into_iter()
             .partition(|endpoint| endpoint.provider() == Provider::Shm);
         // TCP needs no special hardware on either end.
-        network.sort_by_key(|endpoint| endpoint.provider() != Provider::Tcp);
+        network_endpoints.sort_by_key(|endpoint| endpoint.provider() != Provider::Tcp);
         Self {
             name,
-            endpoints: if network.is_empty() { sockets } else { network },
+            endpoints: if network_endpoints.is_empty() {
+                sockets
+            } else {
+                network_endpoints
+            },
         }
     }
 }
@@ -62,43 +66,48 @@ impl RecoveryDisks {
         key: ClusterKey,
         addresses: &[NodeAddress],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
-        let domain = domain_for(&key, addresses)?;
+        let domain = open_domain_for(&key, addresses)?;
         let listings = join_all(
             addresses
                 .iter()
                 .map(|address| list_disks(&domain, cluster, address)),
         )
         .await;
-        let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
-        let mut seen = BTreeSet::new();
-        for (address, listings) in addresses.iter().zip(listings) {
-            match listings {
-                Ok((open, closed)) => {
+        let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
+        let mut seen_disks = BTreeSet::new();
+        for (address, listing) in addresses.iter().zip(listings) {
+            match listing {
+                Ok((readable_disks, disk_errors)) => {
                     // Deduplicate nodes that were listed twice.
-                    let new = open.into_iter().filter(|target| seen.insert(target.id()));
-                    targets.extend(new.map(|target| Box::new(target) as Box<dyn RecoverySource>));
-                    failed.extend(
-                        closed
+                    let new_disks = readable_disks
+                        .into_iter()
+                        .filter(|disk| seen_disks.insert(disk.id()));
+                    sources.extend(new_disks.map(|disk| Box::new(disk) as Box<dyn RecoverySource>));
+                    failures.extend(
+                        disk_errors
                             .into_iter()
                             .map(|reason| (address.name.clone(), reason)),
                     );
                 }
-                Err(error) => failed.push((address.name.clone(), error.to_string())),
+                Err(error) => failures.push((address.name.clone(), error.to_string())),
             }
         }
         Ok((
             Self {
                 cluster,
                 key,
-                targets,
+                sources,
             },
-            failed,
+            failures,
         ))
     }
 }
 
 /// Opens a fabric domain with the providers that these nodes need.
-pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<Domain, OpenError> {
+pub(super) fn open_domain_for(
+    key: &ClusterKey,
+    addresses: &[NodeAddress],
+) -> Result<Domain, OpenError> {
     let endpoints = || addresses.iter().flat_map(|address| &address.endpoints);
     let mut providers: Vec<Provider> = Vec::new();
     for provider in endpoints().map(Endpoint::provider) {
@@ -107,13 +116,13 @@ pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<
         }
     }
     // RDMA is optional, since the nodes may be reachable over TCP.
-    let optional: Vec<_> = providers
+    let optional_providers: Vec<_> = providers
         .iter()
         .copied()
         .filter(|provider| *provider == Provider::Verbs)
         .collect();
     let config = DomainConfig::with_providers(providers, "restore", key.clone(), POOL_BYTES);
-    Domain::open_with_fallback(config, &optional)
+    Domain::open_with_fallback(config, &optional_providers)
 }
 
 /// Why a node's disks cannot be listed.
@@ -135,8 +144,8 @@ async fn list_disks(
     domain: &Domain,
     cluster: ClusterId,
     address: &NodeAddress,
-) -> Result<(Vec<RemoteTarget>, Vec<String>), NodeError> {
-    let (hello, mut reason) = (Hello::to_any_node(cluster), NodeError::NoRoute);
+) -> Result<(Vec<RemoteDisk>, Vec<String>), NodeError> {
+    let (hello, mut last_error) = (Hello::to_any_node(cluster), NodeError::NoRoute);
     for endpoint in address
         .endpoints
         .iter()
@@ -145,7 +154,7 @@ async fn list_disks(
         let peer = match Peer::connect(domain, endpoint, &hello).await {
             Ok(peer) => peer,
             Err(error) => {
-                reason = NodeError::Connect {
+                last_error = NodeError::Connect {
                     endpoint: endpoint.to_string(),
                     error,
                 };
@@ -167,33 +176,31 @@ async fn list_disks(
                 .request(RESPONSE_TIMEOUT, |request| ToNode::Status { request })
                 .await?
             {
-                FromNode::Status { targets, .. } => Ok(targets),
+                FromNode::Status { disks: targets, .. } => Ok(targets),
                 _ => Err(FetchError::WrongShard),
             }
         });
         let statuses = status_request.await?.into_iter();
-        let statuses = statuses.map(|TargetStatus { target, .. }| {
-            let target = RemoteTarget {
+        let probes = statuses.map(|DiskStatus { disk: target, .. }| {
+            let remote_disk = RemoteDisk {
                 node: Arc::clone(&node),
                 id: target,
             };
             async move {
-                match target.page(None, 1).await {
-                    Ok(_) => Ok(target),
-                    Err(error) => Err(format!("disk {}: {error}", target.id)),
+                match remote_disk.fetch_page(None, 1).await {
+                    Ok(_) => Ok(remote_disk),
+                    Err(error) => Err(format!("disk {}: {error}", remote_disk.id)),
                 }
             }
         });
-        let (open, closed): (Vec<_>, Vec<_>) = join_all(statuses)
-            .await
-            .into_iter()
-            .partition(Result::is_ok);
+        let (successes, failures): (Vec<_>, Vec<_>) =
+            join_all(probes).await.into_iter().partition(Result::is_ok);
         return Ok((
-            open.into_iter().flatten().collect(),
-            closed.into_iter().filter_map(Result::err).collect(),
+            successes.into_iter().flatten().collect(),
+            failures.into_iter().filter_map(Result::err).collect(),
         ));
     }
-    Err(reason)
+    Err(last_error)
 }
 
 /// A node connection that reconnects when it breaks.
@@ -209,18 +216,18 @@ struct RemoteNode {
 }
 
 impl RemoteNode {
-    async fn peer(&self) -> Result<Arc<Peer>, FetchError> {
+    async fn connected_peer(&self) -> Result<Arc<Peer>, FetchError> {
         let mut peer = self.peer.lock().await;
         if let Some(peer) = peer.as_ref().filter(|peer| peer.is_alive()) {
             return Ok(Arc::clone(peer));
         }
-        let connected = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
-        let new = connected
+        let result = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
+        let new_peer = result
             .ok()
-            .filter(|new| new.node() == self.id)
+            .filter(|candidate| candidate.node() == self.id)
             .map(Arc::new);
-        peer.clone_from(&new);
-        new.ok_or(FetchError::ConnectionLost)
+        peer.clone_from(&new_peer);
+        new_peer.ok_or(FetchError::ConnectionLost)
     }
 
     /// Runs a request, retrying transient errors.
@@ -230,7 +237,7 @@ impl RemoteNode {
     ) -> Result<T, FetchError> {
         let mut attempts = 1;
         loop {
-            let response = match self.peer().await {
+            let response = match self.connected_peer().await {
                 Ok(peer) => request(&peer).await,
                 Err(error) => Err(error),
             };
@@ -260,20 +267,20 @@ impl RemoteNode {
     }
 }
 
-struct RemoteTarget {
+struct RemoteDisk {
     node: Arc<RemoteNode>,
-    id: TargetId,
+    id: DiskId,
 }
 
-impl RemoteTarget {
-    async fn page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
-        let (target, after) = (self.id, after.as_ref().map(CopyKey::from));
+impl RemoteDisk {
+    async fn fetch_page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
+        let (disk, after) = (self.id, after.as_ref().map(CopyKey::from));
         let limit = limit.min(usize::from(COPIES_MAX)) as u16;
         let response = self.node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies {
                     request,
-                    target,
+                    disk,
                     after,
                     limit,
                 })
@@ -283,20 +290,20 @@ impl RemoteTarget {
                 _ => Err(FetchError::WrongShard),
             }
         });
-        let listed = response.await?;
-        let to_stored_copy = |(name, payload_bytes)| StoredCopy {
-            key: ShardKey::from(name),
+        let listing = response.await?;
+        let to_stored_copy = |(copy_key, payload_bytes)| StoredCopy {
+            key: ShardKey::from(copy_key),
             payload_bytes,
             record_bytes: record_bytes(payload_bytes as usize) as u64,
             sequence: 0,
         };
         Ok(Page {
-            copies: listed.entries.into_iter().map(to_stored_copy).collect(),
-            next: listed.next.map(ShardKey::from),
+            copies: listing.entries.into_iter().map(to_stored_copy).collect(),
+            next: listing.next.map(ShardKey::from),
         })
     }
 
-    async fn payload(&self, copy: &StoredCopy) -> Result<Vec<u8>, FetchError> {
+    async fn fetch_payload(&self, copy: &StoredCopy) -> Result<Vec<u8>, FetchError> {
         let StoredCopy {
             key:
                 ShardKey {
@@ -311,7 +318,7 @@ impl RemoteTarget {
             ShardRef {
                 stripe,
                 index,
-                target: self.id,
+                disk: self.id,
                 digest,
             },
             payload_bytes as usize,
@@ -327,12 +334,12 @@ impl RemoteTarget {
                 .lease(bytes)
                 .await
                 .map_err(|_| FetchError::MemoryTimeout)?;
-            let make_request = |request, into| ToNode::Fetch {
+            let make_request = |request, destination| ToNode::Fetch {
                 request,
                 shard,
                 offset: 0,
                 bytes: payload_bytes,
-                into,
+                destination,
             };
             let (memory, table) = peer
                 .fetch(memory, 0..bytes, RESPONSE_TIMEOUT, make_request)
@@ -351,21 +358,21 @@ impl RemoteTarget {
     }
 }
 
-impl RecoverySource for RemoteTarget {
-    fn id(&self) -> (NodeId, TargetId) {
+impl RecoverySource for RemoteDisk {
+    fn id(&self) -> (NodeId, DiskId) {
         (self.node.id, self.id)
     }
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError> {
-        match self.node.runtime.block_on(self.page(after, limit)) {
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
+        match self.node.runtime.block_on(self.fetch_page(after, limit)) {
             // Already logged by `with_retries`.
             Err(FetchError::ConnectionLost) => Ok(Page::default()),
-            page => page.map_err(TargetError::Remote),
+            page => page.map_err(RecoverySourceError::Remote),
         }
     }
-    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError> {
+    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
         self.node
             .runtime
-            .block_on(self.payload(copy))
-            .map_err(TargetError::Remote)
+            .block_on(self.fetch_payload(copy))
+            .map_err(RecoverySourceError::Remote)
     }
 }

@@ -1,150 +1,153 @@
 //! Determines from a cluster map which shards of a stripe belong on this node's disks.
 
 use super::postponed::FailedShards;
-use crate::stripe_table::{Fallback, RowScan};
+use crate::stripe_table::{RowScan, ScanFallback};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::{ClusterMap, NodeState, Slot};
-use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 
 /// A shard that belongs on one of this node's disks, and may be missing there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NeededShard {
     pub(super) index: ShardIndex,
     /// The shard's home: the disk that the map assigns to its slot.
-    pub(super) target: TargetId,
+    pub(super) home_disk: DiskId,
     /// The disk on which an override places the shard.
-    pub(super) override_target: Option<TargetId>,
+    pub(super) override_disk: Option<DiskId>,
 }
 
 /// This node's repair work under one map.
 pub(super) struct Assignment<'a> {
     map: &'a ClusterMap,
-    local_targets: BTreeSet<TargetId>,
+    local_disks: BTreeSet<DiskId>,
     /// Slots that are moving to a local disk.
-    moving: BTreeMap<(GroupId, ShardIndex), TargetId>,
-    skipped: Option<&'a FailedShards>,
+    moving_slots: BTreeMap<(PlacementGroupId, ShardIndex), DiskId>,
+    skipped_shards: Option<&'a FailedShards>,
 }
 
 impl<'a> Assignment<'a> {
-    pub(super) fn new(map: &'a ClusterMap, local_targets: impl Iterator<Item = TargetId>) -> Self {
-        let local_targets: BTreeSet<TargetId> = local_targets.collect();
+    pub(super) fn new(map: &'a ClusterMap, local_disks: impl Iterator<Item = DiskId>) -> Self {
+        let local_disks: BTreeSet<DiskId> = local_disks.collect();
         let mut moving = BTreeMap::new();
-        for (group, row) in (0..).map(GroupId).zip(&map.groups) {
+        for (group, row) in (0..).map(PlacementGroupId).zip(&map.groups) {
             for (index, slot) in ShardIndex::all().zip(&row.slots) {
-                if !slot.sources.is_empty() && local_targets.contains(&slot.target) {
-                    moving.insert((group, index), slot.target);
+                if !slot.sources.is_empty() && local_disks.contains(&slot.disk) {
+                    moving.insert((group, index), slot.disk);
                 }
             }
         }
         Self {
             map,
-            local_targets,
-            moving,
-            skipped: None,
+            local_disks,
+            moving_slots: moving,
+            skipped_shards: None,
         }
     }
 
     /// Excludes postponed shards and their slots.
-    pub(super) fn skipping(mut self, skipped: &'a FailedShards) -> Self {
-        self.moving.retain(|slot, _| !skipped.slots.contains(slot));
-        self.skipped = Some(skipped);
+    pub(super) fn without_postponed(mut self, skipped_shards: &'a FailedShards) -> Self {
+        self.moving_slots
+            .retain(|slot, _| !skipped_shards.slots.contains(slot));
+        self.skipped_shards = Some(skipped_shards);
         self
     }
 
     /// Returns the slots that repair must report as complete.
-    pub(super) fn moving(&self) -> &BTreeMap<(GroupId, ShardIndex), TargetId> {
-        &self.moving
+    pub(super) fn moving_slots(&self) -> &BTreeMap<(PlacementGroupId, ShardIndex), DiskId> {
+        &self.moving_slots
     }
 
     /// Returns whether `new_map` assigns this node slots with lost shards that this assignment does
     /// not cover.
-    pub(super) fn has_uncovered_losses(&self, newer: &ClusterMap) -> bool {
-        let is_gone = |source: &TargetId| {
-            let node = newer
+    pub(super) fn has_uncovered_losses(&self, new_map: &ClusterMap) -> bool {
+        let is_source_lost = |source: &DiskId| {
+            let node = new_map
                 .node_of(*source)
-                .and_then(|node| newer.nodes.get(&node));
-            newer.is_lost(*source) || node.is_none_or(|node| node.state == NodeState::Out)
+                .and_then(|node| new_map.nodes.get(&node));
+            new_map.is_lost(*source) || node.is_none_or(|node| node.state == NodeState::Out)
         };
-        let is_lost = |(group, index): &(GroupId, ShardIndex)| {
-            newer
-                .row(*group)
-                .is_some_and(|row| row.slot(*index).sources.iter().any(is_gone))
+        let is_lost = |(group, index): &(PlacementGroupId, ShardIndex)| {
+            new_map
+                .placement_group(*group)
+                .is_some_and(|row| row.slot(*index).sources.iter().any(is_source_lost))
         };
-        let is_known = |slot: &(GroupId, ShardIndex)| {
-            self.moving.contains_key(slot)
+        let is_covered = |slot: &(PlacementGroupId, ShardIndex)| {
+            self.moving_slots.contains_key(slot)
                 || self
-                    .skipped
+                    .skipped_shards
                     .is_some_and(|skipped| skipped.slots.contains(slot))
         };
-        let newer = Assignment::new(newer, self.local_targets.iter().copied());
-        newer
-            .moving
+        let new_assignment = Assignment::new(new_map, self.local_disks.iter().copied());
+        new_assignment
+            .moving_slots
             .keys()
-            .any(|slot| !is_known(slot) && is_lost(slot))
+            .any(|slot| !is_covered(slot) && is_lost(slot))
     }
 
     /// Returns selectors for the rows that have [`Assignment::needed_shards`].
     fn selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..)
-            .map(GroupId)
+            .map(PlacementGroupId)
             .zip(&self.map.groups)
             .flat_map(|(group, row)| {
                 ShardIndex::all()
                     .zip(&row.slots)
                     .map(move |(index, slot)| (group, index, slot))
             });
-        let is_moving = |slot: (GroupId, ShardIndex)| self.moving.contains_key(&slot);
-        let selector =
-            |(group, index, _): (GroupId, ShardIndex, &Slot)| match is_moving((group, index)) {
-                true => StripeSelector::Group(group),
-                false => StripeSelector::OverrideFrom(group, index),
-            };
+        let is_moving =
+            |slot: (PlacementGroupId, ShardIndex)| self.moving_slots.contains_key(&slot);
+        let selector = |(group, index, _): (PlacementGroupId, ShardIndex, &Slot)| match is_moving((
+            group, index,
+        )) {
+            true => StripeSelector::Group(group),
+            false => StripeSelector::OverrideFrom(group, index),
+        };
         slots
-            .filter(|(_, _, slot)| self.local_targets.contains(&slot.target))
+            .filter(|(_, _, slot)| self.local_disks.contains(&slot.disk))
             .map(selector)
             .collect()
     }
 
     /// Scans the rows that have [`Assignment::needed_shards`]; the scan may include others.
-    pub(super) fn rows(&self, metadata: &Metadata) -> RowScan {
-        let fallback = if self.moving.is_empty() {
-            Fallback::Overridden
+    pub(super) fn scan_rows(&self, metadata: &Metadata) -> RowScan {
+        let fallback = if self.moving_slots.is_empty() {
+            ScanFallback::Overridden
         } else {
-            Fallback::All
+            ScanFallback::All
         };
         RowScan::new(metadata, self.selectors(), fallback)
     }
 
     /// Returns the shards of a stripe that this node must check or repair.
-    pub(super) fn needed(&self, row: &StripeRow) -> Vec<NeededShard> {
-        let needed = |index| {
-            let target = self
+    pub(super) fn needed_shards(&self, row: &StripeRow) -> Vec<NeededShard> {
+        let needed_shard = |index| {
+            let home_disk = self
                 .map
                 .home(row, index)
-                .filter(|home| self.local_targets.contains(home))?;
-            let override_target = row.override_for(index);
+                .filter(|home| self.local_disks.contains(home))?;
+            let override_disk = row.override_for(index);
             let is_not_postponed = self
-                .skipped
+                .skipped_shards
                 .is_none_or(|skipped| !skipped.contains(row.id, index));
-            let is_moving = self.moving.contains_key(&(row.group, index));
-            let is_needed = ((override_target.is_some() && is_not_postponed) || is_moving)
+            let is_moving = self.moving_slots.contains_key(&(row.group, index));
+            let is_needed = ((override_disk.is_some() && is_not_postponed) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
             is_needed.then_some(NeededShard {
                 index,
-                target,
-                override_target,
+                home_disk,
+                override_disk,
             })
         };
-        ShardIndex::all().filter_map(needed).collect()
+        ShardIndex::all().filter_map(needed_shard).collect()
     }
 
     /// Returns a stripe's urgency: the lower the rank, the fewer further losses it survives.
-    pub(super) fn rank(&self, row: &StripeRow) -> usize {
+    pub(super) fn urgency_rank(&self, row: &StripeRow) -> usize {
         self.map
             .redundancy(row)
-            .survives
+            .node_tolerance
             .map_or(0, |further_losses| further_losses + 1)
     }
 }
@@ -152,7 +155,7 @@ impl<'a> Assignment<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, PlacementGroup, Target, TargetState};
+    use tenfour_placement::{Disk, DiskState, Node, PlacementGroup};
     use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, NodeId, Override, StripeId};
 
     fn map() -> ClusterMap {
@@ -164,17 +167,17 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
         let slot = |id: usize| Slot {
-            target: TargetId(id as u32),
+            disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         map.groups = vec![
@@ -194,15 +197,15 @@ mod tests {
         };
         let overrides = overrides
             .iter()
-            .map(|(index, target)| Override {
+            .map(|(index, disk)| Override {
                 index: ShardIndex::new(*index).unwrap(),
-                target: TargetId(*target),
+                disk: DiskId(*disk),
             })
             .collect();
         let digests = [Digest([0; 16]); 14];
         StripeRow {
             id,
-            group: GroupId(group),
+            group: PlacementGroupId(group),
             epoch: Epoch(1),
             data_bytes: 1,
             live_bytes: 1,
@@ -214,64 +217,65 @@ mod tests {
     #[test]
     fn assignment_covers_possibly_missing_local_shards() {
         let mut map = map();
-        map.groups[0].slots[3].sources = vec![TargetId(14)];
-        map.groups[0].slots[4].sources = vec![TargetId(14)];
-        let assignment = Assignment::new(&map, [TargetId(3), TargetId(5)].into_iter());
-        let three = ShardIndex::new(3).unwrap();
+        map.groups[0].slots[3].sources = vec![DiskId(14)];
+        map.groups[0].slots[4].sources = vec![DiskId(14)];
+        let assignment = Assignment::new(&map, [DiskId(3), DiskId(5)].into_iter());
+        let shard_3 = ShardIndex::new(3).unwrap();
         assert_eq!(
             assignment
-                .moving()
+                .moving_slots()
                 .iter()
-                .map(|(slot, target)| (*slot, *target))
+                .map(|(slot, disk)| (*slot, *disk))
                 .collect::<Vec<_>>(),
-            [((GroupId(0), three), TargetId(3))]
+            [((PlacementGroupId(0), shard_3), DiskId(3))]
         );
-        let needed = |row: &StripeRow| {
+        let needed_shards = |row: &StripeRow| {
             assignment
-                .needed(row)
+                .needed_shards(row)
                 .into_iter()
-                .map(|needed| {
+                .map(|shard| {
                     (
-                        needed.index.get(),
-                        needed.target.0,
-                        needed.override_target.map(|target| target.0),
+                        shard.index.get(),
+                        shard.home_disk.0,
+                        shard.override_disk.map(|disk| disk.0),
                     )
                 })
                 .collect::<Vec<_>>()
         };
-        assert_eq!(needed(&stripe(0, &[])), [(3, 3, None)]);
-        assert_eq!(needed(&stripe(1, &[])), []);
+        assert_eq!(needed_shards(&stripe(0, &[])), [(3, 3, None)]);
+        assert_eq!(needed_shards(&stripe(1, &[])), []);
         assert_eq!(
-            needed(&stripe(1, &[(5, 9), (6, 3)])),
+            needed_shards(&stripe(1, &[(5, 9), (6, 3)])),
             [(5, 5, Some(9))],
             "a shard stored here whose home is elsewhere is not needed"
         );
-        assert_eq!(needed(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
+        assert_eq!(needed_shards(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
         assert_eq!(
-            needed(&stripe(9, &[(3, 9)])),
+            needed_shards(&stripe(9, &[(3, 9)])),
             [],
             "a row that the map does not know"
         );
-        let mut narrow = map.clone();
-        narrow.groups[1].slots[..5]
+        let mut narrow_map = map.clone();
+        narrow_map.groups[1].slots[..5]
             .iter_mut()
-            .for_each(|slot| slot.target = TargetId(5));
-        let spread: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
-        let narrow_assignment = Assignment::new(&narrow, std::iter::once(TargetId(5)));
+            .for_each(|slot| slot.disk = DiskId(5));
+        let spread_overrides: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
+        let narrow_assignment = Assignment::new(&narrow_map, std::iter::once(DiskId(5)));
         assert_eq!(
-            narrow_assignment.needed(&stripe(1, &spread)),
+            narrow_assignment.needed_shards(&stripe(1, &spread_overrides)),
             [],
             "moving the shards home would put the stripe on fewer nodes"
         );
-        let five = ShardIndex::new(5).unwrap();
-        let override_target = |group, index| StripeSelector::OverrideFrom(GroupId(group), index);
+        let shard_5 = ShardIndex::new(5).unwrap();
+        let override_selector =
+            |group, index| StripeSelector::OverrideFrom(PlacementGroupId(group), index);
         assert_eq!(
             assignment.selectors(),
             [
-                StripeSelector::Group(GroupId(0)),
-                override_target(0, five),
-                override_target(1, three),
-                override_target(1, five)
+                StripeSelector::Group(PlacementGroupId(0)),
+                override_selector(0, shard_5),
+                override_selector(1, shard_3),
+                override_selector(1, shard_5)
             ]
         );
     }
@@ -279,30 +283,32 @@ mod tests {
     #[test]
     fn failed_shards_are_skipped_but_new_overrides_are_not() {
         let mut map = map();
-        map.groups[0].slots[3].sources = vec![TargetId(14)];
-        let (three, mut failed) = (ShardIndex::new(3).unwrap(), FailedShards::default());
-        let (lost, mut later) = (stripe(0, &[(3, 9)]), stripe(0, &[(3, 9)]));
-        later.id.counter += 1;
-        failed.add(&lost, three);
-        let assignment = Assignment::new(&map, std::iter::once(TargetId(3))).skipping(&failed);
+        map.groups[0].slots[3].sources = vec![DiskId(14)];
+        let (shard_3, mut failed_shards) = (ShardIndex::new(3).unwrap(), FailedShards::default());
+        let (lost_stripe, mut later_stripe) = (stripe(0, &[(3, 9)]), stripe(0, &[(3, 9)]));
+        later_stripe.id.counter += 1;
+        failed_shards.add(&lost_stripe, shard_3);
+        let assignment =
+            Assignment::new(&map, std::iter::once(DiskId(3))).without_postponed(&failed_shards);
         assert_eq!(
-            [&lost, &later].map(|row| assignment.needed(row).len()),
+            [&lost_stripe, &later_stripe].map(|row| assignment.needed_shards(row).len()),
             [0, 1]
         );
         assert!(
-            assignment.moving().is_empty(),
+            assignment.moving_slots().is_empty(),
             "a skipped slot is not reported as complete"
         );
-        let override_target = |group| StripeSelector::OverrideFrom(GroupId(group), three);
+        let override_selector =
+            |group| StripeSelector::OverrideFrom(PlacementGroupId(group), shard_3);
         assert_eq!(
             assignment.selectors(),
-            [override_target(0), override_target(1)],
+            [override_selector(0), override_selector(1)],
             "the slot's other copies are not scanned"
         );
-        let mut newer = map.clone();
-        newer.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
+        let mut new_map = map.clone();
+        new_map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
         assert!(
-            !assignment.has_uncovered_losses(&newer),
+            !assignment.has_uncovered_losses(&new_map),
             "the loss is already known"
         );
     }
@@ -310,16 +316,16 @@ mod tests {
     #[test]
     fn only_new_losses_interrupt_a_round() {
         let mut map = map();
-        map.groups[0].slots[3].sources = vec![TargetId(14)];
-        let old = map.clone();
-        let assignment = Assignment::new(&old, std::iter::once(TargetId(3)));
-        map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
-        map.groups[1].slots[4].sources = vec![TargetId(14)];
+        map.groups[0].slots[3].sources = vec![DiskId(14)];
+        let old_map = map.clone();
+        let assignment = Assignment::new(&old_map, std::iter::once(DiskId(3)));
+        map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
+        map.groups[1].slots[4].sources = vec![DiskId(14)];
         assert!(
             !assignment.has_uncovered_losses(&map),
             "one slot is already being repaired, and the other is not local"
         );
-        map.groups[1].slots[3].sources = vec![TargetId(13)];
+        map.groups[1].slots[3].sources = vec![DiskId(13)];
         assert!(
             !assignment.has_uncovered_losses(&map),
             "a move is not a loss"
@@ -327,7 +333,7 @@ mod tests {
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Out;
         assert!(assignment.has_uncovered_losses(&map));
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
-        map.groups[1].slots[3].sources = vec![TargetId(14)];
+        map.groups[1].slots[3].sources = vec![DiskId(14)];
         assert!(assignment.has_uncovered_losses(&map));
     }
 
@@ -335,10 +341,13 @@ mod tests {
     fn least_redundant_stripe_ranks_first() {
         let mut map = map();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        let assignment = Assignment::new(&map, std::iter::once(TargetId(3)));
-        let (plain, narrow) = (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
-        assert!(assignment.rank(&narrow) < assignment.rank(&plain));
+        let assignment = Assignment::new(&map, std::iter::once(DiskId(3)));
+        let (plain_stripe, narrow_stripe) = (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
+        assert!(assignment.urgency_rank(&narrow_stripe) < assignment.urgency_rank(&plain_stripe));
         (0..5).for_each(|node| map.nodes.get_mut(&NodeId(node)).unwrap().state = NodeState::Down);
-        assert_eq!(Assignment::new(&map, std::iter::empty()).rank(&plain), 0);
+        assert_eq!(
+            Assignment::new(&map, std::iter::empty()).urgency_rank(&plain_stripe),
+            0
+        );
     }
 }

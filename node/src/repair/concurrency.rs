@@ -33,16 +33,16 @@ const AT_RISK_RANK: usize = 3;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum RepairMethod {
     Copied,
-    Computed,
+    Reconstructed,
 }
 
 /// Groups repairs with comparable latency: the method, and log2 of the size.
 type LatencyClass = (RepairMethod, u32);
 
 pub(super) struct ConcurrencyLimit {
-    min: usize,
-    max: usize,
-    current: usize,
+    min_stripes: usize,
+    max_stripes: usize,
+    current_limit: usize,
     max_bytes: usize,
     is_fixed: bool,
     /// Stripes completed since the last adjustment, and how many of them were slow.
@@ -54,12 +54,12 @@ pub(super) struct ConcurrencyLimit {
 
 impl ConcurrencyLimit {
     /// `is_fixed` disables adaptation, for when a bandwidth is configured.
-    pub(super) fn new(disks: usize, is_fixed: bool) -> Self {
+    pub(super) fn new(disk_count: usize, is_fixed: bool) -> Self {
         Self {
-            min: disks.max(2),
-            max: (MAX_STRIPES_PER_DISK * disks).max(MAX_STRIPES_FLOOR),
-            current: (INITIAL_STRIPES_PER_DISK * disks).max(INITIAL_STRIPES),
-            max_bytes: BYTES_PER_DISK * disks.max(1),
+            min_stripes: disk_count.max(2),
+            max_stripes: (MAX_STRIPES_PER_DISK * disk_count).max(MAX_STRIPES_FLOOR),
+            current_limit: (INITIAL_STRIPES_PER_DISK * disk_count).max(INITIAL_STRIPES),
+            max_bytes: BYTES_PER_DISK * disk_count.max(1),
             is_fixed,
             samples: (0, 0),
             baseline: BTreeMap::new(),
@@ -70,17 +70,23 @@ impl ConcurrencyLimit {
 
     /// Returns whether a stripe of this rank may start while `running_stripes` others are being
     /// repaired. `total_bytes` includes the new stripe.
-    pub(super) fn can_start(&self, rank: usize, stripes: usize, bytes: usize) -> bool {
-        stripes == 0 || (stripes < self.limit_for(rank) && bytes <= self.max_bytes)
+    pub(super) fn can_start(
+        &self,
+        rank: usize,
+        running_stripes: usize,
+        total_bytes: usize,
+    ) -> bool {
+        running_stripes == 0
+            || (running_stripes < self.limit_for(rank) && total_bytes <= self.max_bytes)
     }
 
     /// Returns the concurrency limit for a stripe of this rank; lower ranks are more urgent.
     fn limit_for(&self, rank: usize) -> usize {
         match rank {
-            _ if self.is_fixed => self.max,
-            0..=URGENT_RANK => self.max,
-            AT_RISK_RANK => (2 * self.current).min(self.max),
-            _ => self.current,
+            _ if self.is_fixed => self.max_stripes,
+            0..=URGENT_RANK => self.max_stripes,
+            AT_RISK_RANK => (2 * self.current_limit).min(self.max_stripes),
+            _ => self.current_limit,
         }
     }
 
@@ -89,7 +95,7 @@ impl ConcurrencyLimit {
         &mut self,
         method: RepairMethod,
         bytes: usize,
-        time: Duration,
+        latency: Duration,
         now: Instant,
     ) {
         if now.duration_since(self.window_start) >= BASELINE_WINDOW {
@@ -97,8 +103,8 @@ impl ConcurrencyLimit {
             self.window_start = now;
         }
         let class = (method, bytes.next_power_of_two().ilog2());
-        let baseline = self.baseline.entry(class).or_insert(time);
-        *baseline = time.min(*baseline);
+        let baseline = self.baseline.entry(class).or_insert(latency);
+        *baseline = latency.min(*baseline);
         let previous_minimum = self
             .previous_baseline
             .get(&class)
@@ -106,17 +112,18 @@ impl ConcurrencyLimit {
             .unwrap_or(Duration::MAX);
         let baseline = previous_minimum.min(*baseline);
         self.samples.0 += 1;
-        self.samples.1 += usize::from(time > baseline * SLOW_FACTOR + SLOW_MARGIN);
-        if self.samples.0 < self.current {
+        self.samples.1 += usize::from(latency > baseline * SLOW_FACTOR + SLOW_MARGIN);
+        if self.samples.0 < self.current_limit {
             return;
         }
         let is_congested = 2 * self.samples.1 > self.samples.0;
-        let next = if is_congested {
-            self.current * 3 / 4
+        let next_limit = if is_congested {
+            self.current_limit * 3 / 4
         } else {
-            self.current + self.current.div_ceil(4)
+            self.current_limit + self.current_limit.div_ceil(4)
         };
-        (self.current, self.samples) = (next.clamp(self.min, self.max), (0, 0));
+        (self.current_limit, self.samples) =
+            (next_limit.clamp(self.min_stripes, self.max_stripes), (0, 0));
     }
 }
 
@@ -125,11 +132,11 @@ mod tests {
     use super::*;
 
     /// Records enough samples to adjust the limit `adjustments` times.
-    fn rebuild(concurrency: &mut ConcurrencyLimit, changes: usize, milliseconds: u64) {
-        for _ in 0..changes {
-            for _ in 0..concurrency.current {
+    fn record_samples(concurrency: &mut ConcurrencyLimit, adjustments: usize, milliseconds: u64) {
+        for _ in 0..adjustments {
+            for _ in 0..concurrency.current_limit {
                 concurrency.record_latency(
-                    RepairMethod::Computed,
+                    RepairMethod::Reconstructed,
                     1 << 20,
                     Duration::from_millis(milliseconds),
                     Instant::now(),
@@ -141,15 +148,15 @@ mod tests {
     #[test]
     fn concurrency_adapts_to_load_and_never_reaches_zero() {
         let mut concurrency = ConcurrencyLimit::new(12, false);
-        rebuild(&mut concurrency, 1, 50);
+        record_samples(&mut concurrency, 1, 50);
         assert_eq!(concurrency.limit_for(5), 60);
-        rebuild(&mut concurrency, 12, 150);
+        record_samples(&mut concurrency, 12, 150);
         assert_eq!(
             concurrency.limit_for(5),
             12 * MAX_STRIPES_PER_DISK,
             "the disks are otherwise idle"
         );
-        rebuild(&mut concurrency, 20, 400);
+        record_samples(&mut concurrency, 20, 400);
         assert_eq!(
             concurrency.limit_for(5),
             12,
@@ -159,7 +166,7 @@ mod tests {
             [3, 2, 1, 0].map(|rank| concurrency.limit_for(rank)),
             [24, 288, 288, 288]
         );
-        rebuild(&mut concurrency, 1, 60);
+        record_samples(&mut concurrency, 1, 60);
         assert_eq!(concurrency.limit_for(5), 15);
     }
 
@@ -181,13 +188,18 @@ mod tests {
     fn one_slow_disk_does_not_throttle_and_fixed_rate_is_kept() {
         let mut concurrency = ConcurrencyLimit::new(1, false);
         for number in 0..100 {
-            let time = Duration::from_millis(if number % 3 == 0 { 5000 } else { 50 });
-            concurrency.record_latency(RepairMethod::Computed, 1 << 20, time, Instant::now());
+            let latency = Duration::from_millis(if number % 3 == 0 { 5000 } else { 50 });
+            concurrency.record_latency(
+                RepairMethod::Reconstructed,
+                1 << 20,
+                latency,
+                Instant::now(),
+            );
         }
         assert_eq!(concurrency.limit_for(5), MAX_STRIPES_FLOOR);
-        let mut fixed = ConcurrencyLimit::new(1, true);
-        rebuild(&mut fixed, 1, 1);
-        rebuild(&mut fixed, 9, 900);
-        assert_eq!(fixed.limit_for(5), MAX_STRIPES_FLOOR);
+        let mut fixed_limit = ConcurrencyLimit::new(1, true);
+        record_samples(&mut fixed_limit, 1, 1);
+        record_samples(&mut fixed_limit, 9, 900);
+        assert_eq!(fixed_limit.limit_for(5), MAX_STRIPES_FLOOR);
     }
 }

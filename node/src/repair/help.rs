@@ -13,9 +13,9 @@ use super::resources::RepairResources;
 use super::sources::{
     FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes,
 };
-use crate::Targets;
+use crate::OpenDisks;
 use crate::peer::FetchError;
-use crate::store::Fetched;
+use crate::store::FetchedBlocks;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use tenfour_rdma::Buffer;
 use tenfour_types::level::REMOTE_RECONSTRUCTION;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::shard_service::{ShardError, ShardTable};
-use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Time limit for one reconstruction. If the response is late, the requesting node abandons the
 /// connection, which fails all its other requests too.
-const COMPUTE_TIMEOUT: Duration = Duration::from_secs(20);
+const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a helper is deprioritized after it rejects a request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
@@ -41,19 +41,19 @@ const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 /// Handles reconstruction requests from the shard service.
 pub(crate) struct Helper {
     pub(super) resources: Arc<RepairResources>,
-    pub(super) open_disks: watch::Receiver<Targets>,
+    pub(super) open_disks: watch::Receiver<OpenDisks>,
     pub(super) metadata: Metadata,
 }
 
 impl Helper {
     /// Reconstructs a shard into `memory`, which must fit its payload. Fails immediately if there
     /// is no memory for the ten inputs.
-    pub(crate) async fn compute(
+    pub(crate) async fn reconstruct_shard(
         &self,
         row: StripeRow,
         index: ShardIndex,
         memory: Buffer,
-    ) -> Result<Fetched<Buffer>, ShardError> {
+    ) -> Result<FetchedBlocks<Buffer>, ShardError> {
         let pool = self.resources.acquire_for_helping().map_err(|error| {
             tracing::warn!(
                 %error,
@@ -61,10 +61,10 @@ impl Helper {
             );
             ShardError::Overloaded
         })?;
-        let _reserved = pool
+        let _reservation = pool
             .try_reserve(ten_shards_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
-        let time_limit = COMPUTE_TIMEOUT.scaled();
+        let time_limit = RECONSTRUCT_TIMEOUT.scaled();
         if !self
             .resources
             .limiter
@@ -74,31 +74,34 @@ impl Helper {
         }
         let sources = ShardSources {
             map: self.metadata.map(),
-            targets: self.open_disks.borrow().clone(),
+            disks: self.open_disks.borrow().clone(),
             resources: Arc::clone(&self.resources),
             pool,
-            level: self.metadata.level(),
+            feature_level: self.metadata.level(),
         };
-        let computed = timeout(time_limit, async {
-            let others = sources.candidates(&row, &[index], None).await?;
+        let reconstruction = timeout(time_limit, async {
+            let candidates = sources.candidates(&row, &[index], None).await?;
             let mut memory = memory;
-            for check in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
-                let inputs = sources.gather(&row, &others, check).await?;
+            for verify_mode in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
+                let inputs = sources
+                    .fetch_ten_shards(&row, &candidates, verify_mode)
+                    .await?;
                 let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
-                let computed = move || self::compute(&*codec, &row, index, &inputs, memory);
-                match tokio::task::spawn_blocking(computed)
+                let job =
+                    move || self::reconstruct_and_verify(&*codec, &row, index, &inputs, memory);
+                match tokio::task::spawn_blocking(job)
                     .await
                     .map_err(|_| FetchError::MemoryTimeout)??
                 {
                     Ok(fetched) => return Ok(fetched),
-                    Err(returned) => memory = returned,
+                    Err(returned_memory) => memory = returned_memory,
                 }
             }
             // One of the ten inputs was already wrong when it was stored; the requesting node will
             // try other inputs.
             Err(FetchError::WrongShard)
         });
-        computed
+        reconstruction
             .await
             .map_err(|_| ShardError::Overloaded)?
             .map_err(to_shard_error)
@@ -107,13 +110,13 @@ impl Helper {
 
 /// Reconstructs a shard from ten inputs into `memory`. Returns the memory as the inner error if the
 /// result does not match its digest.
-fn compute(
+fn reconstruct_and_verify(
     codec: &dyn Codec,
     row: &StripeRow,
     index: ShardIndex,
     inputs: &[FetchedShard],
     mut memory: Buffer,
-) -> Result<Result<Fetched<Buffer>, Buffer>, FetchError> {
+) -> Result<Result<FetchedBlocks<Buffer>, Buffer>, FetchError> {
     let bytes = row.shard_bytes();
     let payload = memory
         .get_mut(..bytes)
@@ -125,7 +128,7 @@ fn compute(
     };
     let is_valid = matches_digest(row, index, &table);
     Ok(if is_valid {
-        Ok(Fetched {
+        Ok(FetchedBlocks {
             memory,
             range: 0..bytes,
             table,
@@ -142,7 +145,7 @@ pub(super) struct HelperLoads(Mutex<BTreeMap<NodeId, HelperLoad>>);
 #[derive(Default)]
 struct HelperLoad {
     /// Number of shards that it is reconstructing for this node.
-    shards: usize,
+    shards_in_progress: usize,
     /// When it last rejected a request.
     rejected_at: Option<Instant>,
 }
@@ -157,7 +160,7 @@ impl HelperLoads {
     /// Removes and returns the least busy of `nodes`. Ties go to a helper that was used before,
     /// then to the first. Each helper needs memory for ten shards and connections to all other
     /// nodes, so this uses no more helpers than can be kept busy.
-    pub(super) fn least_busy(
+    pub(super) fn take_least_busy(
         &self,
         nodes: &mut Vec<NodeId>,
         now: Instant,
@@ -165,14 +168,14 @@ impl HelperLoads {
         let mut loads = self.0.lock();
         let load_key = |node: &NodeId| {
             let Some(HelperLoad {
-                shards,
-                rejected_at: rejected,
+                shards_in_progress: shards,
+                rejected_at,
             }) = loads.get(node)
             else {
                 return (false, 0, true);
             };
             (
-                rejected.is_some_and(|rejected_time| {
+                rejected_at.is_some_and(|rejected_time| {
                     now.duration_since(rejected_time) < REJECTION_BACKOFF
                 }),
                 *shards,
@@ -184,7 +187,7 @@ impl HelperLoads {
             .enumerate()
             .min_by_key(|(_, node)| load_key(node))?;
         let node = nodes.remove(position);
-        loads.entry(node).or_default().shards += 1;
+        loads.entry(node).or_default().shards_in_progress += 1;
         Some(HelperGuard { loads: self, node })
     }
 }
@@ -204,31 +207,33 @@ impl HelperGuard<'_> {
 impl Drop for HelperGuard<'_> {
     fn drop(&mut self) {
         if let Some(load) = self.loads.0.lock().get_mut(&self.node) {
-            load.shards -= 1;
+            load.shards_in_progress -= 1;
         }
     }
 }
 
 /// Returns the nodes that hold the stripe's other shards, rotated per stripe. Empty until the
 /// cluster feature level supports remote reconstruction.
-pub(super) fn helpers(
-    level: Level,
+pub(super) fn helper_candidates(
+    feature_level: Level,
     map: &ClusterMap,
     row: &StripeRow,
-    lost: ShardIndex,
-    is_local: impl Fn(&TargetId) -> bool,
+    lost_index: ShardIndex,
+    is_local: impl Fn(&DiskId) -> bool,
 ) -> Vec<NodeId> {
-    if level < REMOTE_RECONSTRUCTION {
+    if feature_level < REMOTE_RECONSTRUCTION {
         return Vec::new();
     }
-    let others = ShardIndex::all().filter(|index| *index != lost);
-    let holders = others.filter_map(|index| map.holders(row, index).next());
-    let remote = holders.filter(|holder| map.is_usable(*holder) && !is_local(holder));
-    let mut nodes: Vec<NodeId> = remote.filter_map(|holder| map.node_of(holder)).collect();
+    let other_indices = ShardIndex::all().filter(|index| *index != lost_index);
+    let holders = other_indices.filter_map(|index| map.holders(row, index).next());
+    let remote_holders = holders.filter(|holder| map.is_usable(*holder) && !is_local(holder));
+    let mut nodes: Vec<NodeId> = remote_holders
+        .filter_map(|holder| map.node_of(holder))
+        .collect();
     nodes.sort_unstable();
     nodes.dedup();
-    let first = row.id.counter as usize % nodes.len().max(1);
-    nodes.rotate_left(first);
+    let rotation = row.id.counter as usize % nodes.len().max(1);
+    nodes.rotate_left(rotation);
     nodes
 }
 
@@ -244,9 +249,9 @@ fn to_shard_error(error: FetchError) -> ShardError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, NodeState, PlacementGroup, Slot, Target, TargetState};
+    use tenfour_placement::{Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
     use tenfour_types::limits::TOTAL_SHARDS;
-    use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, StripeId};
+    use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
     /// Fourteen nodes with a disk each, and a placement group over them.
     fn map() -> ClusterMap {
@@ -258,17 +263,17 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(
-                TargetId(id),
-                Target {
+            map.disks.insert(
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 },
             );
         }
         let slot = |id: usize| Slot {
-            target: TargetId(id as u32),
+            disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         map.groups = vec![PlacementGroup {
@@ -284,7 +289,7 @@ mod tests {
                 lease: LeaseId(1),
                 counter,
             },
-            group: GroupId(0),
+            group: PlacementGroupId(0),
             epoch: Epoch(1),
             data_bytes: 1,
             live_bytes: 1,
@@ -294,12 +299,12 @@ mod tests {
     }
 
     #[test]
-    fn helpers_rotate_and_require_level() {
-        let (mut map, lost) = (map(), ShardIndex::new(4).unwrap());
+    fn helpers_rotate_and_require_feature_level() {
+        let (mut map, lost_index) = (map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let helper_ids = |level, counter| {
-            let nodes = helpers(level, &map, &stripe(counter), lost, |target| {
-                *target == TargetId(4)
+            let nodes = helper_candidates(level, &map, &stripe(counter), lost_index, |disk| {
+                *disk == DiskId(4)
             });
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
@@ -319,27 +324,30 @@ mod tests {
         let (loads, started) = (HelperLoads::default(), Instant::now());
         let pick_at = |nodes: &[u32], now| {
             let mut nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-            let guard = loads.least_busy(&mut nodes, now).unwrap();
+            let guard = loads.take_least_busy(&mut nodes, now).unwrap();
             assert!(!nodes.contains(&guard.node), "a helper is not tried twice");
             guard
         };
-        let guard = |nodes: &[u32]| pick_at(nodes, started);
-        let (first, second) = (guard(&[4, 5, 6]), guard(&[4, 5, 6]));
-        assert_eq!((first.node, second.node), (NodeId(4), NodeId(5)));
+        let pick = |nodes: &[u32]| pick_at(nodes, started);
+        let (first_guard, second_guard) = (pick(&[4, 5, 6]), pick(&[4, 5, 6]));
         assert_eq!(
-            guard(&[5, 4]).node,
+            (first_guard.node, second_guard.node),
+            (NodeId(4), NodeId(5))
+        );
+        assert_eq!(
+            pick(&[5, 4]).node,
             NodeId(5),
             "equal load: the first is chosen"
         );
-        drop(first);
+        drop(first_guard);
         assert_eq!(
-            guard(&[5, 6, 4]).node,
+            pick(&[5, 6, 4]).node,
             NodeId(4),
             "a known helper already has memory and connections"
         );
-        guard(&[4]).mark_rejected(started);
+        pick(&[4]).mark_rejected(started);
         assert_eq!(
-            guard(&[4, 5]).node,
+            pick(&[4, 5]).node,
             NodeId(5),
             "a busy helper is preferred to one that rejected"
         );
@@ -347,6 +355,6 @@ mod tests {
             pick_at(&[5, 4], started + REJECTION_BACKOFF).node,
             NodeId(4)
         );
-        assert!(loads.least_busy(&mut Vec::new(), started).is_none());
+        assert!(loads.take_least_busy(&mut Vec::new(), started).is_none());
     }
 }

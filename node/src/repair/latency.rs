@@ -4,7 +4,7 @@
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 
 /// Samples expire after this long, so that a slow disk is tried again.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
@@ -12,27 +12,28 @@ const SAMPLE_TTL: Duration = Duration::from_secs(10);
 const EWMA_DIVISOR: u32 = 4;
 
 #[derive(Default)]
-pub(super) struct TargetLatencies(Mutex<HashMap<TargetId, (Instant, Duration)>>);
+pub(super) struct DiskLatencies(Mutex<HashMap<DiskId, (Instant, Duration)>>);
 
-impl TargetLatencies {
-    pub(super) fn record(&self, target: TargetId, time: Duration, now: Instant) {
+impl DiskLatencies {
+    pub(super) fn record(&self, disk: DiskId, latency: Duration, now: Instant) {
         let mut latencies = self.0.lock();
-        let (sampled_at, mean) = latencies.entry(target).or_insert((now, time));
+        let (sampled_at, mean) = latencies.entry(disk).or_insert((now, latency));
         let is_recent = now.duration_since(*sampled_at) < SAMPLE_TTL;
         *mean = if is_recent {
-            (*mean * (EWMA_DIVISOR - 1) + time) / EWMA_DIVISOR
+            (*mean * (EWMA_DIVISOR - 1) + latency) / EWMA_DIVISOR
         } else {
-            time
+            latency
         };
         *sampled_at = now;
     }
 
     /// Returns the latency on a log2 scale, so that similarly fast disks share the work; 0 without
     /// a recent sample.
-    pub(super) fn slowness(&self, target: TargetId, now: Instant) -> u32 {
-        let known = self.0.lock().get(&target).copied();
-        let recent = known.filter(|(sampled_at, _)| now.duration_since(*sampled_at) < SAMPLE_TTL);
-        recent.map_or(0, |(_, mean)| 1 + (mean.as_millis() as u64 + 1).ilog2())
+    pub(super) fn slowness(&self, disk: DiskId, now: Instant) -> u32 {
+        let sample = self.0.lock().get(&disk).copied();
+        let recent_sample =
+            sample.filter(|(sampled_at, _)| now.duration_since(*sampled_at) < SAMPLE_TTL);
+        recent_sample.map_or(0, |(_, mean)| 1 + (mean.as_millis() as u64 + 1).ilog2())
     }
 }
 
@@ -41,29 +42,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_targets_rank_last_until_samples_expire() {
-        let (latencies, started) = (TargetLatencies::default(), Instant::now());
-        let [quick, slow] = [1, 2].map(TargetId);
+    fn slow_disks_rank_last_until_samples_expire() {
+        let (latencies, started) = (DiskLatencies::default(), Instant::now());
+        let [fast_disk, slow_disk] = [1, 2].map(DiskId);
         for _ in 0..3 {
-            latencies.record(quick, Duration::from_millis(20), started);
-            latencies.record(slow, Duration::from_millis(90), started);
+            latencies.record(fast_disk, Duration::from_millis(20), started);
+            latencies.record(slow_disk, Duration::from_millis(90), started);
         }
-        let slowness = |target, after| latencies.slowness(target, started + after);
+        let slowness = |disk, elapsed| latencies.slowness(disk, started + elapsed);
         assert_eq!(
             (
-                slowness(quick, Duration::ZERO),
-                slowness(slow, Duration::ZERO)
+                slowness(fast_disk, Duration::ZERO),
+                slowness(slow_disk, Duration::ZERO)
             ),
             (5, 7)
         );
         assert_eq!(
             (
-                slowness(slow, SAMPLE_TTL),
-                slowness(TargetId(3), Duration::ZERO)
+                slowness(slow_disk, SAMPLE_TTL),
+                slowness(DiskId(3), Duration::ZERO)
             ),
             (0, 0)
         );
-        latencies.record(slow, Duration::from_millis(20), started + SAMPLE_TTL);
-        assert_eq!(slowness(slow, SAMPLE_TTL), slowness(quick, Duration::ZERO));
+        latencies.record(slow_disk, Duration::from_millis(20), started + SAMPLE_TTL);
+        assert_eq!(
+            slowness(slow_disk, SAMPLE_TTL),
+            slowness(fast_disk, Duration::ZERO)
+        );
     }
 }

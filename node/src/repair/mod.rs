@@ -38,11 +38,11 @@ mod work;
 
 pub(crate) use help::Helper;
 
-use crate::Targets;
+use crate::OpenDisks;
 use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::stripe_table::RowsError;
-use postponed::Postponed;
+use postponed::PostponedShards;
 use progress::Counters;
 use resources::RepairResources;
 use round::{DeferredSlots, Outcome, Round};
@@ -73,7 +73,7 @@ pub struct Repair {
 impl Repair {
     pub(crate) fn start(
         config: &NodeConfig,
-        open_disks: watch::Receiver<Targets>,
+        open_disks: watch::Receiver<OpenDisks>,
         metadata: Metadata,
     ) -> Self {
         let counters = Arc::<Counters>::default();
@@ -85,12 +85,12 @@ impl Repair {
         };
         let worker = Worker {
             config: config.clone(),
-            targets: Targets::default(),
+            disks: OpenDisks::default(),
             metadata,
             resources,
             counters: Arc::clone(&counters),
             deferred_slots: DeferredSlots::default(),
-            postponed: Postponed::default(),
+            postponed_shards: PostponedShards::default(),
         };
         Self {
             counters,
@@ -110,8 +110,8 @@ impl Repair {
 
     /// Returns the number of disks that the last complete round covered; they have all shards that
     /// were obtainable then. 0 before the first round.
-    pub fn targets_checked(&self) -> usize {
-        self.counters.targets_checked.load(Ordering::Relaxed)
+    pub fn disks_checked(&self) -> usize {
+        self.counters.disks_checked.load(Ordering::Relaxed)
     }
 }
 
@@ -119,12 +119,12 @@ impl Repair {
 struct Worker {
     config: NodeConfig,
     /// The disks that were open when the round started.
-    targets: Targets,
+    disks: OpenDisks,
     metadata: Metadata,
     resources: Arc<RepairResources>,
     counters: Arc<Counters>,
     deferred_slots: DeferredSlots,
-    postponed: Postponed,
+    postponed_shards: PostponedShards,
 }
 
 /// Why a round failed.
@@ -133,7 +133,7 @@ enum RoundError {
     #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
     #[error("failed to read the stripe table: {0}")]
-    Rows(#[from] RowsError),
+    StripeTable(#[from] RowsError),
     #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
     #[error("failed to allocate fabric memory for repair: {0}")]
@@ -143,14 +143,14 @@ enum RoundError {
 }
 
 impl Worker {
-    async fn run(mut self, open_disks: watch::Receiver<Targets>) {
-        let mut next_spread = Instant::now();
+    async fn run(mut self, open_disks: watch::Receiver<OpenDisks>) {
+        let mut next_spread_at = Instant::now();
         loop {
-            self.targets.clone_from(&open_disks.borrow());
-            let in_service = self
-                .targets
+            self.disks.clone_from(&open_disks.borrow());
+            let disks_in_service = self
+                .disks
                 .values()
-                .filter(|target| target.is_in_service())
+                .filter(|store| store.is_in_service())
                 .count();
             let epoch = self.metadata.map().epoch;
             let outcome = Round::new(&self).run().await;
@@ -162,25 +162,25 @@ impl Worker {
                 }
                 Ok(Outcome::Done | Outcome::Incomplete) => {
                     self.counters
-                        .targets_checked
-                        .store(in_service, Ordering::Relaxed);
+                        .disks_checked
+                        .store(disks_in_service, Ordering::Relaxed);
                 }
                 Err(error) => tracing::warn!(%error, "repair round failed; will retry"),
             }
-            if Instant::now() >= next_spread {
-                let spread = spread::run(&self).await.unwrap_or_else(|error| {
+            if Instant::now() >= next_spread_at {
+                let shards_spread = spread::spread_shards(&self).await.unwrap_or_else(|error| {
                     tracing::warn!(
                         %error,
                         "failed to spread shards whose home disks are full; will retry"
                     );
                     0
                 });
-                let pause = if spread > 0 {
+                let pause = if shards_spread > 0 {
                     SPREAD_INTERVALS.0
                 } else {
                     SPREAD_INTERVALS.1
                 };
-                next_spread = Instant::now() + pause.scaled();
+                next_spread_at = Instant::now() + pause.scaled();
             }
             self.resources.release_if_idle().await;
             // Wait for a new map, or for the poll interval.

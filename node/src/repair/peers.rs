@@ -19,10 +19,10 @@ pub(super) struct Peers {
     hello: Hello,
     /// Each connection with its creation time. A failed one is replaced after [`RECONNECT_DELAY`],
     /// since a round may take hours.
-    links: tokio::sync::Mutex<HashMap<NodeId, (Instant, Link)>>,
+    connections: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
-type Link = Arc<tokio::sync::OnceCell<Option<Peer>>>;
+type PeerCell = Arc<tokio::sync::OnceCell<Option<Peer>>>;
 
 impl Peers {
     pub(super) fn new(config: &NodeConfig, domain: Domain) -> Self {
@@ -34,28 +34,28 @@ impl Peers {
         Self {
             domain,
             hello,
-            links: tokio::sync::Mutex::default(),
+            connections: tokio::sync::Mutex::default(),
         }
     }
 
     /// Returns a live connection to `node`, connecting if necessary.
-    pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<Link> {
-        let (link, failed) = {
-            let mut links = self.links.lock().await;
+    pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<PeerCell> {
+        let (link, failed_link) = {
+            let mut links = self.connections.lock().await;
             let (created_at, link) = links
                 .entry(node)
-                .or_insert_with(|| (Instant::now(), Link::default()));
+                .or_insert_with(|| (Instant::now(), PeerCell::default()));
             let has_failed = link
                 .get()
                 .is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
             let should_reconnect = has_failed && created_at.elapsed() >= RECONNECT_DELAY.scaled();
-            let failed = should_reconnect.then(|| {
+            let failed_link = should_reconnect.then(|| {
                 *created_at = Instant::now();
                 std::mem::take(link)
             });
-            (Arc::clone(link), failed)
+            (Arc::clone(link), failed_link)
         };
-        if let Some(Some(peer)) = failed.as_ref().and_then(|link| link.get()) {
+        if let Some(Some(peer)) = failed_link.as_ref().and_then(|link| link.get()) {
             peer.close().await;
         }
         link.get_or_init(|| self.connect(node, map))
@@ -76,11 +76,11 @@ impl Peers {
         for endpoint in self.domain.candidate_endpoints(advertised, rotation) {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
-                Err(reason) => {
+                Err(error) => {
                     tracing::info!(
                         %node,
                         %endpoint,
-                        why = reason.to_string(),
+                        why = error.to_string(),
                         "repair failed to connect to a node"
                     );
                 }
@@ -91,7 +91,7 @@ impl Peers {
 
     /// Ends all connections.
     pub(super) async fn close(&self) {
-        for (_, (_, link)) in self.links.lock().await.drain() {
+        for (_, (_, link)) in self.connections.lock().await.drain() {
             if let Some(Some(peer)) = link.get() {
                 peer.close().await;
             }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_types::{Epoch, GroupId, Scaled, ShardIndex, StripeId, StripeRow, TargetId};
+use tenfour_types::{DiskId, Epoch, PlacementGroupId, Scaled, ShardIndex, StripeId, StripeRow};
 use tokio::time::Instant;
 
 /// Initial and maximum backoff.
@@ -22,7 +22,7 @@ const SHARDS_MAX: usize = 1 << 18;
 pub(super) struct FailedShards {
     pub(super) count: u64,
     /// Their slots, which must not be reported as complete.
-    pub(super) slots: HashSet<(GroupId, ShardIndex)>,
+    pub(super) slots: HashSet<(PlacementGroupId, ShardIndex)>,
     shards: HashSet<(StripeId, ShardIndex)>,
 }
 
@@ -45,40 +45,49 @@ impl FailedShards {
 pub(super) struct RetryConditions {
     pub(super) epoch: Epoch,
     /// Local disks with free space.
-    pub(super) writable_targets: BTreeSet<TargetId>,
+    pub(super) writable_disks: BTreeSet<DiskId>,
 }
 
 /// Backoff state that is kept between rounds.
 #[derive(Default)]
-pub(super) struct Postponed(Mutex<State>);
+pub(super) struct PostponedShards(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    failed: Arc<FailedShards>,
+    failed_shards: Arc<FailedShards>,
     conditions: RetryConditions,
     backoff: Duration,
     retry_at: Option<Instant>,
 }
 
-impl Postponed {
+impl PostponedShards {
     /// Returns the shards that a round starting now should skip.
-    pub(super) fn skipped(&self, conditions: &RetryConditions, now: Instant) -> Arc<FailedShards> {
+    pub(super) fn shards_to_skip(
+        &self,
+        conditions: &RetryConditions,
+        now: Instant,
+    ) -> Arc<FailedShards> {
         let state = self.0.lock();
         let is_unchanged = conditions.epoch == state.conditions.epoch
             && conditions
-                .writable_targets
-                .is_subset(&state.conditions.writable_targets);
+                .writable_disks
+                .is_subset(&state.conditions.writable_disks);
         match state.retry_at {
-            Some(retry_at) if is_unchanged && now < retry_at => Arc::clone(&state.failed),
+            Some(retry_at) if is_unchanged && now < retry_at => Arc::clone(&state.failed_shards),
             _ => Arc::default(),
         }
     }
 
     /// Records the failures of a round that skipped nothing. Failures of other rounds are retried
     /// in the next round.
-    pub(super) fn record(&self, conditions: RetryConditions, failed: FailedShards, now: Instant) {
+    pub(super) fn record(
+        &self,
+        conditions: RetryConditions,
+        failed_shards: FailedShards,
+        now: Instant,
+    ) {
         let mut state = self.0.lock();
-        if failed.count == 0 {
+        if failed_shards.count == 0 {
             *state = State::default();
             return;
         }
@@ -89,7 +98,7 @@ impl Postponed {
         };
         let backoff = (2 * previous_backoff).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
         *state = State {
-            failed: Arc::new(failed),
+            failed_shards: Arc::new(failed_shards),
             conditions,
             backoff,
             retry_at: Some(now + backoff.scaled()),
@@ -103,56 +112,65 @@ mod tests {
 
     #[test]
     fn repeated_failures_back_off_until_conditions_change() {
-        let (postponed, started) = (Postponed::default(), Instant::now());
-        let after = |seconds| started + Duration::from_secs(seconds).scaled();
-        let conditions = |epoch, writable_targets: &[u32]| RetryConditions {
+        let (postponed, started) = (PostponedShards::default(), Instant::now());
+        let instant_at = |seconds| started + Duration::from_secs(seconds).scaled();
+        let conditions = |epoch, writable_disks: &[u32]| RetryConditions {
             epoch: Epoch(epoch),
-            writable_targets: writable_targets.iter().copied().map(TargetId).collect(),
+            writable_disks: writable_disks.iter().copied().map(DiskId).collect(),
         };
         let record_failure = |conditions: RetryConditions, seconds| {
-            let failed = FailedShards {
+            let failed_shards = FailedShards {
                 count: 1,
                 ..FailedShards::default()
             };
-            postponed.record(conditions, failed, after(seconds));
+            postponed.record(conditions, failed_shards, instant_at(seconds));
         };
-        let skipped = |conditions: &RetryConditions, seconds| {
-            postponed.skipped(conditions, after(seconds)).count
+        let skipped_count = |conditions: &RetryConditions, seconds| {
+            postponed
+                .shards_to_skip(conditions, instant_at(seconds))
+                .count
         };
-        let (same, mut now) = (conditions(1, &[7]), 0);
+        let (unchanged_conditions, mut now) = (conditions(1, &[7]), 0);
         for backoff in [5, 10, 20, 40, 80, 160, 300, 300] {
-            assert_eq!(skipped(&same, now), 0);
-            record_failure(same.clone(), now);
+            assert_eq!(skipped_count(&unchanged_conditions, now), 0);
+            record_failure(unchanged_conditions.clone(), now);
             assert_eq!(
                 (
-                    skipped(&same, now + backoff - 1),
-                    skipped(&same, now + backoff)
+                    skipped_count(&unchanged_conditions, now + backoff - 1),
+                    skipped_count(&unchanged_conditions, now + backoff)
                 ),
                 (1, 0)
             );
             now += backoff;
         }
-        record_failure(same.clone(), now);
+        record_failure(unchanged_conditions.clone(), now);
         assert_eq!(
-            skipped(&conditions(1, &[]), now),
+            skipped_count(&conditions(1, &[]), now),
             1,
             "another disk filling up does not trigger a retry"
         );
         assert_eq!(
-            skipped(&conditions(1, &[7, 8]), now),
+            skipped_count(&conditions(1, &[7, 8]), now),
             0,
             "a disk with free space triggers a retry"
         );
-        let newer = conditions(2, &[7]);
-        assert_eq!(skipped(&newer, now), 0);
-        record_failure(newer.clone(), now);
+        let new_epoch_conditions = conditions(2, &[7]);
+        assert_eq!(skipped_count(&new_epoch_conditions, now), 0);
+        record_failure(new_epoch_conditions.clone(), now);
         assert_eq!(
-            (skipped(&newer, now + 4), skipped(&newer, now + 5)),
+            (
+                skipped_count(&new_epoch_conditions, now + 4),
+                skipped_count(&new_epoch_conditions, now + 5)
+            ),
             (1, 0),
             "a new epoch resets the backoff"
         );
-        record_failure(newer.clone(), now);
-        postponed.record(newer.clone(), FailedShards::default(), after(now));
-        assert_eq!(skipped(&newer, now), 0);
+        record_failure(new_epoch_conditions.clone(), now);
+        postponed.record(
+            new_epoch_conditions.clone(),
+            FailedShards::default(),
+            instant_at(now),
+        );
+        assert_eq!(skipped_count(&new_epoch_conditions, now), 0);
     }
 }

@@ -7,38 +7,39 @@ use tenfour_metadata_client::api::cluster::RepairProgress;
 
 #[derive(Default)]
 pub(super) struct Counters {
-    remaining: AtomicU64,
+    shards_remaining: AtomicU64,
     shards_rebuilt: AtomicU64,
     bytes_rebuilt: AtomicU64,
     bytes_read: AtomicU64,
     /// The number of disks that were in service at the start of the last complete round.
-    pub(super) targets_checked: AtomicUsize,
+    pub(super) disks_checked: AtomicUsize,
     /// During a round: its start time, and `bytes_rebuilt` at that time.
-    round: Mutex<Option<(Instant, u64)>>,
+    round_start: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Counters {
     /// Starts a round with `shards` to check or repair.
     pub(super) fn start_round(&self, shards: u64) {
-        self.remaining.store(shards, Ordering::Relaxed);
-        *self.round.lock() = Some((Instant::now(), self.bytes_rebuilt.load(Ordering::Relaxed)));
+        self.shards_remaining.store(shards, Ordering::Relaxed);
+        *self.round_start.lock() =
+            Some((Instant::now(), self.bytes_rebuilt.load(Ordering::Relaxed)));
     }
 
     pub(super) fn end_round(&self) {
-        *self.round.lock() = None;
+        *self.round_start.lock() = None;
     }
 
     /// Corrects the number of remaining shards.
     pub(super) fn set_remaining(&self, shards: u64) {
-        self.remaining.store(shards, Ordering::Relaxed);
+        self.shards_remaining.store(shards, Ordering::Relaxed);
     }
 
     /// Records that `shards` more shards are now at their homes.
-    pub(super) fn record_in_place(&self, shards: usize) {
+    pub(super) fn record_shards_at_home(&self, shards: usize) {
         let subtract = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
         // Cannot fail: the closure always returns `Some`.
         let _ = self
-            .remaining
+            .shards_remaining
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 
@@ -55,12 +56,16 @@ impl Counters {
     pub(super) fn progress(&self) -> RepairProgress {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let bytes_rebuilt = load(&self.bytes_rebuilt);
-        let bytes_per_second = self.round.lock().map_or(0, |(started, before)| {
-            let milliseconds = (started.elapsed().as_millis() as u64).max(1);
-            (bytes_rebuilt - before.min(bytes_rebuilt)).saturating_mul(1000) / milliseconds
-        });
+        let bytes_per_second = self
+            .round_start
+            .lock()
+            .map_or(0, |(started, bytes_at_start)| {
+                let milliseconds = (started.elapsed().as_millis() as u64).max(1);
+                (bytes_rebuilt - bytes_at_start.min(bytes_rebuilt)).saturating_mul(1000)
+                    / milliseconds
+            });
         RepairProgress {
-            shards_left: load(&self.remaining),
+            shards_left: load(&self.shards_remaining),
             shards_rebuilt: load(&self.shards_rebuilt),
             bytes_rebuilt,
             bytes_read: load(&self.bytes_read),

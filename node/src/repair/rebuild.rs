@@ -7,13 +7,13 @@
 
 use super::assignment::NeededShard;
 use super::concurrency::RepairMethod;
-use super::help::{HelperLoads, helpers};
+use super::help::{HelperLoads, helper_candidates};
 use super::sources::{
     FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes,
 };
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
-use crate::store::{ShardKey, Verified};
+use crate::store::{ShardKey, VerifiedRecord};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::iter;
@@ -25,7 +25,7 @@ use tenfour_rdma::Buffer;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardError, ShardTable};
-use tenfour_types::{Scaled, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, Scaled, ShardIndex, StripeRow};
 
 /// Number of helpers to try before reconstructing a shard locally.
 const HELPER_ATTEMPTS: usize = 2;
@@ -37,7 +37,7 @@ pub(super) struct RepairContext {
     pub(super) move_limiter: RateLimiter,
     pub(super) helper_loads: HelperLoads,
     /// Local disks that rejected a shard; they get no more shards in this round.
-    pub(super) rejecting_targets: Mutex<BTreeSet<TargetId>>,
+    pub(super) rejecting_disks: Mutex<BTreeSet<DiskId>>,
 }
 
 /// Whether a disk already has a shard.
@@ -59,94 +59,113 @@ enum SourceDisks {
 /// A stripe, and its shards that need repair.
 pub(super) struct Job {
     pub(super) row: StripeRow,
-    pub(super) needed: Vec<NeededShard>,
+    pub(super) needed_shards: Vec<NeededShard>,
 }
 
 pub(super) struct JobResult {
     pub(super) row: StripeRow,
     /// Shards that are now at their homes.
-    pub(super) repaired: Vec<NeededShard>,
-    pub(super) failed: Vec<NeededShard>,
+    pub(super) repaired_shards: Vec<NeededShard>,
+    pub(super) failed_shards: Vec<NeededShard>,
     /// The repair's duration, if it indicates the cluster's load.
     pub(super) latency: Option<(RepairMethod, Duration)>,
 }
 
 impl Job {
     pub(super) async fn run(self, context: &RepairContext) -> JobResult {
-        let Self { row, needed } = self;
-        let (mut repaired, mut missing, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+        let Self {
+            row,
+            needed_shards: needed,
+        } = self;
+        let (mut repaired_shards, mut missing_shards, mut failed_shards) =
+            (Vec::new(), Vec::new(), Vec::new());
         for shard_to_repair in needed {
-            match context.local_copy(&row, shard_to_repair).await {
-                LocalCopy::Intact => repaired.push(shard_to_repair),
+            match context.check_local_copy(&row, shard_to_repair).await {
+                LocalCopy::Intact => repaired_shards.push(shard_to_repair),
                 LocalCopy::Missing
                     if !context
-                        .rejecting_targets
+                        .rejecting_disks
                         .lock()
-                        .contains(&shard_to_repair.target) =>
+                        .contains(&shard_to_repair.home_disk) =>
                 {
-                    missing.push(shard_to_repair);
+                    missing_shards.push(shard_to_repair);
                 }
-                LocalCopy::Missing | LocalCopy::Unknown => failed.push(shard_to_repair),
+                LocalCopy::Missing | LocalCopy::Unknown => failed_shards.push(shard_to_repair),
             }
         }
-        let (mut lost, mut latency) = (Vec::new(), None);
-        let record = record_bytes(row.shard_bytes()).next_multiple_of(4096);
-        if !missing.is_empty() {
+        let (mut lost_shards, mut latency) = (Vec::new(), None);
+        let record_memory_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
+        if !missing_shards.is_empty() {
             // Shards are copied sequentially, so one record's memory is enough.
-            let _reserved = context.sources.pool.reserve(record).await;
-            for shard_to_repair in missing {
+            let _reservation = context.sources.pool.reserve(record_memory_bytes).await;
+            for shard_to_repair in missing_shards {
                 let started = Instant::now();
                 match context
-                    .copy(&row, shard_to_repair, SourceDisks::Healthy)
+                    .copy_from_holder(&row, shard_to_repair, SourceDisks::Healthy)
                     .await
                 {
                     Some(record) => {
                         context
-                            .store(shard_to_repair, record, &mut repaired, &mut failed)
+                            .store(
+                                shard_to_repair,
+                                record,
+                                &mut repaired_shards,
+                                &mut failed_shards,
+                            )
                             .await;
                         // Moves of shards that are not lost have their own rate limit, so their
                         // latency is not a load signal.
                         latency = shard_to_repair
-                            .override_target
+                            .override_disk
                             .map(|_| (RepairMethod::Copied, started.elapsed()));
                     }
-                    None => lost.push(shard_to_repair),
+                    None => lost_shards.push(shard_to_repair),
                 }
             }
             // Only a single lost shard goes to a helper; several are reconstructed locally from one
             // read.
-            if let [lost_shard] = lost[..] {
+            if let [lost_shard] = lost_shards[..] {
                 let started = Instant::now();
-                if let Some(record) = context.compute_on_helper(&row, lost_shard).await {
+                if let Some(record) = context.reconstruct_on_helper(&row, lost_shard).await {
                     context
-                        .store(lost_shard, record, &mut repaired, &mut failed)
+                        .store(lost_shard, record, &mut repaired_shards, &mut failed_shards)
                         .await;
-                    latency = Some((RepairMethod::Computed, started.elapsed()));
-                    lost.clear();
+                    latency = Some((RepairMethod::Reconstructed, started.elapsed()));
+                    lost_shards.clear();
                 }
             }
         }
-        if !lost.is_empty() {
-            let _reserved = context
+        if !lost_shards.is_empty() {
+            let _reservation = context
                 .sources
                 .pool
-                .reserve(ten_shards_bytes(&row) + lost.len() * record)
+                .reserve(ten_shards_bytes(&row) + lost_shards.len() * record_memory_bytes)
                 .await;
             let started = Instant::now();
             match context
-                .compute(&row, &mut lost, &mut repaired, &mut failed)
+                .reconstruct_and_store(
+                    &row,
+                    &mut lost_shards,
+                    &mut repaired_shards,
+                    &mut failed_shards,
+                )
                 .await
             {
-                Ok(()) => latency = Some((RepairMethod::Computed, started.elapsed())),
+                Ok(()) => latency = Some((RepairMethod::Reconstructed, started.elapsed())),
                 Err(error) => {
-                    for shard_to_repair in lost {
+                    for shard_to_repair in lost_shards {
                         match context
-                            .copy(&row, shard_to_repair, SourceDisks::Poisoned)
+                            .copy_from_holder(&row, shard_to_repair, SourceDisks::Poisoned)
                             .await
                         {
                             Some(record) => {
                                 context
-                                    .store(shard_to_repair, record, &mut repaired, &mut failed)
+                                    .store(
+                                        shard_to_repair,
+                                        record,
+                                        &mut repaired_shards,
+                                        &mut failed_shards,
+                                    )
                                     .await;
                             }
                             None => {
@@ -156,7 +175,7 @@ impl Job {
                                     shard = ?shard_to_repair,
                                     "failed to repair a stripe; will retry"
                                 );
-                                failed.push(shard_to_repair);
+                                failed_shards.push(shard_to_repair);
                             }
                         }
                     }
@@ -167,11 +186,11 @@ impl Job {
             .sources
             .resources
             .counters
-            .record_in_place(repaired.len());
+            .record_shards_at_home(repaired_shards.len());
         JobResult {
             row,
-            repaired,
-            failed,
+            repaired_shards,
+            failed_shards,
             latency,
         }
     }
@@ -180,21 +199,21 @@ impl Job {
 impl RepairContext {
     /// Checks whether the disk already has an intact copy. Such a copy is not tombstoned afterwards
     /// while a row needs it there (ADR 6).
-    async fn local_copy(&self, row: &StripeRow, needed: NeededShard) -> LocalCopy {
-        let Some(target) = self.sources.targets.get(&needed.target) else {
+    async fn check_local_copy(&self, row: &StripeRow, shard_to_repair: NeededShard) -> LocalCopy {
+        let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
             return LocalCopy::Unknown;
         };
         let key = ShardKey {
             stripe: row.id,
-            index: needed.index,
-            digest: row.digests[needed.index.get()],
+            index: shard_to_repair.index,
+            digest: row.digests[shard_to_repair.index.get()],
         };
-        let verified = async {
-            let _pin = target.pin().await;
-            target.verify_async(key).await
+        let verification = async {
+            let _pin = store.pin().await;
+            store.verify_async(key).await
         };
-        match target
-            .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified)
+        match store
+            .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verification)
             .await
         {
             Ok(()) => LocalCopy::Intact,
@@ -206,18 +225,19 @@ impl RepairContext {
     }
 
     /// Copies a shard from its override disk or the slot's previous disks, and returns its record.
-    async fn copy(
+    async fn copy_from_holder(
         &self,
         row: &StripeRow,
-        needed: NeededShard,
-        from: SourceDisks,
-    ) -> Option<Verified<Buffer>> {
-        let (map, start) = (&self.sources.map, header_bytes(row.shard_bytes()));
-        let is_eligible = |holder: &TargetId| {
-            *holder != needed.target && map.is_lost(*holder) == (from == SourceDisks::Poisoned)
+        shard_to_repair: NeededShard,
+        source_disks: SourceDisks,
+    ) -> Option<VerifiedRecord<Buffer>> {
+        let (map, payload_offset) = (&self.sources.map, header_bytes(row.shard_bytes()));
+        let is_eligible = |holder: &DiskId| {
+            *holder != shard_to_repair.home_disk
+                && map.is_lost(*holder) == (source_disks == SourceDisks::Poisoned)
         };
         for holder in map
-            .holders(row, needed.index)
+            .holders(row, shard_to_repair.index)
             .filter(is_eligible)
             .collect::<Vec<_>>()
         {
@@ -227,50 +247,61 @@ impl RepairContext {
                 .lease(record_bytes(row.shard_bytes()))
                 .await
                 .ok()?;
-            let is_urgent = needed.override_target.is_some() || from == SourceDisks::Poisoned;
+            let is_urgent =
+                shard_to_repair.override_disk.is_some() || source_disks == SourceDisks::Poisoned;
             let limiter = if is_urgent {
                 &self.sources.resources.limiter
             } else {
                 &self.move_limiter
             };
-            let shard = (row, needed.index);
-            let fetched = self
+            let shard = (row, shard_to_repair.index);
+            let result = self
                 .sources
-                .fetch(shard, holder, memory, start, limiter, VerifyMode::EachShard)
+                .fetch(
+                    shard,
+                    holder,
+                    memory,
+                    payload_offset,
+                    limiter,
+                    VerifyMode::EachShard,
+                )
                 .await;
-            if let Ok(FetchedShard { memory, table, .. }) = fetched {
-                return build_record(map, row, needed, memory, &table);
+            if let Ok(FetchedShard { memory, table, .. }) = result {
+                return build_record(map, row, shard_to_repair, memory, &table);
             }
         }
         None
     }
 
     /// Has a helper reconstruct the lost shard, and returns its record.
-    async fn compute_on_helper(
+    async fn reconstruct_on_helper(
         &self,
         row: &StripeRow,
-        needed: NeededShard,
-    ) -> Option<Verified<Buffer>> {
-        let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
+        shard_to_repair: NeededShard,
+    ) -> Option<VerifiedRecord<Buffer>> {
+        let (payload_offset, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
         let ShardSources {
             map,
-            targets,
-            level,
+            disks: targets,
+            feature_level: level,
             ..
         } = &self.sources;
-        let mut helpers = helpers(*level, map, row, needed.index, |target| {
-            targets.contains_key(target)
-        });
+        let mut helper_nodes =
+            helper_candidates(*level, map, row, shard_to_repair.index, |store| {
+                targets.contains_key(store)
+            });
         for _ in 0..HELPER_ATTEMPTS {
-            let guard = self.helper_loads.least_busy(&mut helpers, Instant::now())?;
+            let guard = self
+                .helper_loads
+                .take_least_busy(&mut helper_nodes, Instant::now())?;
             let memory = self.sources.pool.lease(record_bytes(bytes)).await.ok()?;
-            let range = start..start + bytes;
+            let range = payload_offset..payload_offset + bytes;
             match self
                 .sources
-                .compute_on(guard.node, row, needed.index, memory, range)
+                .reconstruct_on_node(guard.node, row, shard_to_repair.index, memory, range)
                 .await
             {
-                Ok(memory) => return verify_and_build_record(map, row, needed, memory),
+                Ok(memory) => return verify_and_build_record(map, row, shard_to_repair, memory),
                 Err(_) => guard.mark_rejected(Instant::now()),
             }
         }
@@ -281,54 +312,66 @@ impl RepairContext {
     /// rest stay in `lost_shards`. A mismatch from ten verified inputs means that one was already
     /// wrong when it was checksummed. That is most likely parity, so retries use all data shards
     /// and different parity each time.
-    async fn compute(
+    async fn reconstruct_and_store(
         &self,
         row: &StripeRow,
-        lost: &mut Vec<NeededShard>,
-        repaired: &mut Vec<NeededShard>,
-        failed: &mut Vec<NeededShard>,
+        lost_shards: &mut Vec<NeededShard>,
+        repaired_shards: &mut Vec<NeededShard>,
+        failed_shards: &mut Vec<NeededShard>,
     ) -> Result<(), FetchError> {
-        let (mut tried, mut unverified) = (BTreeSet::new(), None);
-        let verified = iter::once(None)
+        let (mut tried_sources, mut unverified_candidates) = (BTreeSet::new(), None);
+        let verified_attempts = iter::once(None)
             .chain((0..PARITY_SHARDS).map(Some))
             .map(|parity| (parity, VerifyMode::EachShard));
         for (first_parity, verify_mode) in
-            iter::once((None, VerifyMode::ResultOnly)).chain(verified)
+            iter::once((None, VerifyMode::ResultOnly)).chain(verified_attempts)
         {
-            if lost.is_empty() {
+            if lost_shards.is_empty() {
                 return Ok(());
             }
-            let absent: Vec<ShardIndex> = lost.iter().map(|needed| needed.index).collect();
+            let lost_indices: Vec<ShardIndex> =
+                lost_shards.iter().map(|shard| shard.index).collect();
             // Reread the same ten shards with verification, so that a node with a damaged copy
             // detects the damage.
-            let others = match unverified.take() {
-                Some(others) => others,
-                None => self.sources.candidates(row, &absent, first_parity).await?,
+            let candidates = match unverified_candidates.take() {
+                Some(candidates) => candidates,
+                None => {
+                    self.sources
+                        .candidates(row, &lost_indices, first_parity)
+                        .await?
+                }
             };
-            let sources: BTreeSet<ShardIndex> = others.iter().take(DATA_SHARDS).copied().collect();
-            if verify_mode == VerifyMode::EachShard && !tried.insert(sources) {
+            let sources: BTreeSet<ShardIndex> =
+                candidates.iter().take(DATA_SHARDS).copied().collect();
+            if verify_mode == VerifyMode::EachShard && !tried_sources.insert(sources) {
                 continue;
             }
-            let inputs = self.sources.gather(row, &others, verify_mode).await?;
-            unverified = (verify_mode == VerifyMode::ResultOnly).then_some(others);
-            let is_all_data = inputs.iter().all(|chunk| chunk.index.get() < DATA_SHARDS);
-            let records = self.reconstruct(row, lost, inputs).await?;
-            for (shard_to_repair, record) in std::mem::take(lost).into_iter().zip(records) {
+            let inputs = self
+                .sources
+                .fetch_ten_shards(row, &candidates, verify_mode)
+                .await?;
+            unverified_candidates = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
+            let is_all_data = inputs.iter().all(|input| input.index.get() < DATA_SHARDS);
+            let records = self.reconstruct(row, lost_shards, inputs).await?;
+            for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
                 match record {
-                    Some(record) => self.store(shard_to_repair, record, repaired, failed).await,
-                    None => lost.push(shard_to_repair),
+                    Some(record) => {
+                        self.store(shard_to_repair, record, repaired_shards, failed_shards)
+                            .await;
+                    }
+                    None => lost_shards.push(shard_to_repair),
                 }
             }
-            if verify_mode == VerifyMode::EachShard && is_all_data && !lost.is_empty() {
+            if verify_mode == VerifyMode::EachShard && is_all_data && !lost_shards.is_empty() {
                 tracing::error!(
                     stripe = %row.id,
-                    shards = ?lost,
+                    shards = ?lost_shards,
                     "cannot reconstruct parity: it was already wrong when it was stored"
                 );
                 break;
             }
         }
-        if lost.is_empty() {
+        if lost_shards.is_empty() {
             Ok(())
         } else {
             Err(FetchError::WrongShard)
@@ -339,11 +382,11 @@ impl RepairContext {
     async fn reconstruct(
         &self,
         row: &StripeRow,
-        lost: &[NeededShard],
+        lost_shards: &[NeededShard],
         inputs: Vec<FetchedShard>,
-    ) -> Result<Vec<Option<Verified<Buffer>>>, FetchError> {
-        let mut records = Vec::with_capacity(lost.len());
-        for _ in lost {
+    ) -> Result<Vec<Option<VerifiedRecord<Buffer>>>, FetchError> {
+        let mut records = Vec::with_capacity(lost_shards.len());
+        for _ in lost_shards {
             records.push(
                 self.sources
                     .pool
@@ -355,55 +398,57 @@ impl RepairContext {
             Arc::clone(&self.sources.map),
             Arc::clone(&self.sources.resources.codec),
         );
-        let (row, lost) = (row.clone(), lost.to_vec());
-        let computed = tokio::task::spawn_blocking(move || {
+        let (row, lost_shards) = (row.clone(), lost_shards.to_vec());
+        let task = tokio::task::spawn_blocking(move || {
             let range = header_bytes(row.shard_bytes())
                 ..header_bytes(row.shard_bytes()) + row.shard_bytes();
-            let outputs = lost.iter().zip(&mut records);
+            let outputs = lost_shards.iter().zip(&mut records);
             let mut outputs: Vec<(usize, &mut [u8])> = outputs
-                .filter_map(|(needed, record)| {
-                    Some((needed.index.get(), record.get_mut(range.clone())?))
+                .filter_map(|(shard, record)| {
+                    Some((shard.index.get(), record.get_mut(range.clone())?))
                 })
                 .collect();
             reconstruct(&*codec, &row, &inputs, &mut outputs)?;
-            let addressed = lost
+            let verified_records = lost_shards
                 .iter()
                 .zip(records)
-                .map(|(needed, record)| verify_and_build_record(&map, &row, *needed, record));
-            Ok(addressed.collect())
+                .map(|(shard, record)| verify_and_build_record(&map, &row, *shard, record));
+            Ok(verified_records.collect())
         });
-        computed.await.map_err(|_| FetchError::WrongShard)?
+        task.await.map_err(|_| FetchError::WrongShard)?
     }
 
     async fn store(
         &self,
-        needed: NeededShard,
-        record: Verified<Buffer>,
-        repaired: &mut Vec<NeededShard>,
-        failed: &mut Vec<NeededShard>,
+        shard_to_repair: NeededShard,
+        record: VerifiedRecord<Buffer>,
+        repaired_shards: &mut Vec<NeededShard>,
+        failed_shards: &mut Vec<NeededShard>,
     ) {
         let bytes = record.header().payload_bytes as usize;
-        let Some(target) = self.sources.targets.get(&needed.target) else {
-            return failed.push(needed);
+        let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
+            return failed_shards.push(shard_to_repair);
         };
-        match target
-            .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), target.store_async(record))
+        match store
+            .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), store.store_async(record))
             .await
         {
             Ok(_durable) => {
                 self.sources.resources.counters.record_rebuilt(bytes);
-                repaired.push(needed);
+                repaired_shards.push(shard_to_repair);
             }
             Err(error) => {
                 tracing::warn!(
-                    target_id = %needed.target,
+                    target_id = %shard_to_repair.home_disk,
                     %error,
                     "failed to store a repaired shard"
                 );
-                if matches!(error, ShardError::TargetFull | ShardError::TargetOut) {
-                    self.rejecting_targets.lock().insert(needed.target);
+                if matches!(error, ShardError::DiskFull | ShardError::DiskOut) {
+                    self.rejecting_disks
+                        .lock()
+                        .insert(shard_to_repair.home_disk);
                 }
-                failed.push(needed);
+                failed_shards.push(shard_to_repair);
             }
         }
     }
@@ -414,24 +459,24 @@ impl RepairContext {
 fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
-    needed: NeededShard,
+    shard_to_repair: NeededShard,
     memory: Buffer,
-) -> Option<Verified<Buffer>> {
-    let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
-    let sums = block_sums(memory.get(start..start + bytes)?);
+) -> Option<VerifiedRecord<Buffer>> {
+    let (payload_offset, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
+    let sums = block_sums(memory.get(payload_offset..payload_offset + bytes)?);
     let table = ShardTable {
         payload_bytes: bytes as u32,
         block_sums: sums.to_vec(),
     };
-    if !matches_digest(row, needed.index, &table) {
+    if !matches_digest(row, shard_to_repair.index, &table) {
         tracing::warn!(
             stripe = %row.id,
-            index = %needed.index,
+            index = %shard_to_repair.index,
             "discarding a reconstructed shard: it does not match its digest"
         );
         return None;
     }
-    build_record(map, row, needed, memory, &table)
+    build_record(map, row, shard_to_repair, memory, &table)
 }
 
 /// Builds the record for a shard's home. `memory` holds the payload after space for the header,
@@ -439,17 +484,17 @@ fn verify_and_build_record(
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,
-    needed: NeededShard,
+    shard_to_repair: NeededShard,
     memory: Buffer,
     table: &ShardTable,
-) -> Option<Verified<Buffer>> {
+) -> Option<VerifiedRecord<Buffer>> {
     let header = ShardHeader {
         stripe: row.id,
-        index: needed.index,
+        index: shard_to_repair.index,
         payload_bytes: table.payload_bytes,
         epoch: map.epoch,
-        target: needed.target,
-        digest: row.digests[needed.index.get()],
+        disk: shard_to_repair.home_disk,
+        digest: row.digests[shard_to_repair.index.get()],
     };
-    Verified::from_verified_payload(memory, header, &table.block_sums)
+    VerifiedRecord::from_verified_payload(memory, header, &table.block_sums)
 }

@@ -4,7 +4,7 @@
 //!
 //! Memory and connections are held only while they are needed.
 
-use super::latency::TargetLatencies;
+use super::latency::DiskLatencies;
 use super::peers::Peers;
 use super::progress::Counters;
 use crate::config::NodeConfig;
@@ -30,7 +30,7 @@ pub(super) struct RepairResources {
     config: NodeConfig,
     state: Mutex<PoolState>,
     pub(super) limiter: RateLimiter,
-    pub(super) latencies: TargetLatencies,
+    pub(super) latencies: DiskLatencies,
     pub(super) counters: Arc<Counters>,
     pub(super) codec: Arc<dyn Codec>,
 }
@@ -46,8 +46,8 @@ struct PoolState {
 pub(super) struct RepairPool {
     pub(super) peers: Peers,
     pool: Pool,
-    memory: Arc<Semaphore>,
-    pages: usize,
+    page_permits: Arc<Semaphore>,
+    total_pages: usize,
 }
 
 impl RepairResources {
@@ -56,7 +56,7 @@ impl RepairResources {
             config: config.clone(),
             state: Mutex::default(),
             limiter: RateLimiter::new(config.repair.bytes_per_second),
-            latencies: TargetLatencies::default(),
+            latencies: DiskLatencies::default(),
             counters: Arc::clone(counters),
             codec: tenfour_erasure::best(),
         }
@@ -81,7 +81,7 @@ impl RepairResources {
 
     /// Releases the pool, unless it is in use or was recently used for helping.
     pub(super) async fn release_if_idle(&self) {
-        let released = {
+        let idle_pool = {
             let mut state = self.state.lock();
             let is_needed = state
                 .last_helped
@@ -92,7 +92,7 @@ impl RepairResources {
                     .is_some_and(|pool| Arc::strong_count(pool) > 1);
             if is_needed { None } else { state.pool.take() }
         };
-        if let Some(pool) = released {
+        if let Some(pool) = idle_pool {
             pool.peers.close().await;
         }
     }
@@ -100,15 +100,15 @@ impl RepairResources {
 
 impl RepairPool {
     fn new(config: &NodeConfig) -> Result<Self, OpenError> {
-        let (providers, optional) = providers_of(&config.fabric);
+        let (providers, optional_providers) = providers_of(&config.fabric);
         let (name, key) = (
             format!("repair-{}", config.node.0),
             config.cluster_key.clone(),
         );
-        let bytes = config.repair.memory_for(config.targets.len());
-        let mut settings = DomainConfig::with_providers(providers, &name, key, bytes);
-        settings.tunables = config.tunables.clone();
-        let domain = Domain::open_with_fallback(settings, &optional)?;
+        let bytes = config.repair.memory_bytes_for_disks(config.disks.len());
+        let mut domain_config = DomainConfig::with_providers(providers, &name, key, bytes);
+        domain_config.tunables = config.tunables.clone();
+        let domain = Domain::open_with_fallback(domain_config, &optional_providers)?;
         let pool = domain.pool().clone();
         // Leave an eighth unreserved, to absorb fragmentation.
         let pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
@@ -116,35 +116,35 @@ impl RepairPool {
         Ok(Self {
             peers: Peers::new(config, domain),
             pool,
-            memory,
-            pages,
+            page_permits: memory,
+            total_pages: pages,
         })
     }
 
     /// Waits for a memory reservation. A holder must not reserve more before releasing it, or all
     /// could deadlock.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.memory)
-            .acquire_many_owned(self.pages_of(bytes))
+        Arc::clone(&self.page_permits)
+            .acquire_many_owned(self.pages_for_bytes(bytes))
             .await
             .ok()
     }
 
     /// Reserves memory if it is available now.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.memory)
-            .try_acquire_many_owned(self.pages_of(bytes))
+        Arc::clone(&self.page_permits)
+            .try_acquire_many_owned(self.pages_for_bytes(bytes))
             .ok()
     }
 
-    fn pages_of(&self, bytes: usize) -> u32 {
-        bytes.div_ceil(PAGE_BYTES).min(self.pages) as u32
+    fn pages_for_bytes(&self, bytes: usize) -> u32 {
+        bytes.div_ceil(PAGE_BYTES).min(self.total_pages) as u32
     }
 
     /// Leases a buffer. The caller must hold a reservation.
     pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
-        let leased = timeout(MEMORY_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
-        leased
+        let result = timeout(MEMORY_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
+        result
             .ok()
             .and_then(Result::ok)
             .ok_or(FetchError::MemoryTimeout)

@@ -13,7 +13,7 @@ pub(super) use complete::DeferredSlots;
 use super::assignment::{Assignment, NeededShard};
 use super::postponed::{FailedShards, RetryConditions};
 use super::rebuild::Job;
-use super::spread::{full_targets, has_space};
+use super::spread::{full_disks, has_space};
 use super::work::RoundScheduler;
 use super::{RoundError, Worker};
 use crate::store::ShardKey;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_placement::ClusterMap;
-use tenfour_types::{Epoch, StripeId, StripeRow, TargetId};
+use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 use tokio::time::Instant;
 
 /// How a round ended.
@@ -39,7 +39,7 @@ pub(super) enum Outcome {
 
 pub(super) struct Round<'a> {
     worker: &'a Worker,
-    skipped: Arc<FailedShards>,
+    skipped_shards: Arc<FailedShards>,
 }
 
 impl<'a> Round<'a> {
@@ -47,19 +47,21 @@ impl<'a> Round<'a> {
         let conditions = retry_conditions(worker, worker.metadata.map().epoch);
         Self {
             worker,
-            skipped: worker.postponed.skipped(&conditions, Instant::now()),
+            skipped_shards: worker
+                .postponed_shards
+                .shards_to_skip(&conditions, Instant::now()),
         }
     }
 
     pub(super) async fn run(self) -> Result<Outcome, RoundError> {
         let worker = self.worker;
-        let mut damaged = self.damaged_jobs().await?;
-        let has_moving = self.has_moving(&worker.metadata.map());
-        if !has_moving {
+        let mut damaged_jobs = self.damaged_jobs().await?;
+        let has_moving_slots = self.has_moving_slots(&worker.metadata.map());
+        if !has_moving_slots {
             worker.deferred_slots.clear();
         }
-        let is_quiet = damaged.is_empty() && !has_moving;
-        if is_quiet && self.has_no_overrides().await? {
+        let is_idle = damaged_jobs.is_empty() && !has_moving_slots;
+        if is_idle && self.has_no_overrides().await? {
             return Ok(self.finish(worker.metadata.map().epoch, FailedShards::default()));
         }
         let ClusterResponse::Status(status) =
@@ -67,7 +69,7 @@ impl<'a> Round<'a> {
         else {
             return Err(RoundError::UnexpectedResponse);
         };
-        let full = full_targets(&status);
+        let full_disks = full_disks(&status);
         let ClusterStatus {
             map,
             fences_pending,
@@ -77,27 +79,33 @@ impl<'a> Round<'a> {
             return Ok(Outcome::Retry);
         }
         let assignment = self.assignment(&map);
-        let (mut shards, ranks) = self.survey(&assignment).await?;
-        shards += damaged
+        let (mut shard_count, ranks) = self.count_needed_shards(&assignment).await?;
+        shard_count += damaged_jobs
             .iter()
-            .map(|job| job.needed.len() as u64)
+            .map(|job| job.needed_shards.len() as u64)
             .sum::<u64>();
-        if shards == 0 {
+        if shard_count == 0 {
             // The count came from a full scan, which found no row with a possibly missing shard.
-            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full)
+            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full_disks)
                 .await?;
             return Ok(self.finish(map.epoch, FailedShards::default()));
         }
-        worker.counters.start_round(shards + self.skipped.count);
+        worker
+            .counters
+            .start_round(shard_count + self.skipped_shards.count);
         tracing::info!(
-            shards,
-            slots = assignment.moving().len(),
+            shards = shard_count,
+            slots = assignment.moving_slots().len(),
             epoch = %map.epoch,
             "repair started"
         );
         let mut scheduler = RoundScheduler::new(worker, &map)?;
-        let result = match scheduler.scan_all(&assignment, &ranks).await {
-            Ok(()) => scheduler.repair_damaged(std::mem::take(&mut damaged)).await,
+        let result = match scheduler.scan_all_ranks(&assignment, &ranks).await {
+            Ok(()) => {
+                scheduler
+                    .repair_damaged(std::mem::take(&mut damaged_jobs))
+                    .await
+            }
             scan_result => scan_result,
         };
         scheduler.close().await;
@@ -106,24 +114,32 @@ impl<'a> Round<'a> {
             tracing::info!("restarting repair: more shards were lost");
             return Ok(Outcome::Retry);
         }
-        self.complete_slots(&assignment, &scheduler.failed.slots, map.epoch, &full)
-            .await?;
-        tracing::info!(left = scheduler.failed.count, "repair round finished");
-        Ok(self.finish(map.epoch, std::mem::take(&mut scheduler.failed)))
+        self.complete_slots(
+            &assignment,
+            &scheduler.failed_shards.slots,
+            map.epoch,
+            &full_disks,
+        )
+        .await?;
+        tracing::info!(
+            left = scheduler.failed_shards.count,
+            "repair round finished"
+        );
+        Ok(self.finish(map.epoch, std::mem::take(&mut scheduler.failed_shards)))
     }
 
     /// Records the remaining shards, for progress reports and for later rounds.
-    fn finish(&self, epoch: Epoch, failed: FailedShards) -> Outcome {
-        let remaining = self.skipped.count + failed.count;
-        self.worker.counters.set_remaining(remaining);
-        if self.skipped.count == 0 {
-            self.worker.postponed.record(
+    fn finish(&self, epoch: Epoch, failed_shards: FailedShards) -> Outcome {
+        let remaining_shards = self.skipped_shards.count + failed_shards.count;
+        self.worker.counters.set_remaining(remaining_shards);
+        if self.skipped_shards.count == 0 {
+            self.worker.postponed_shards.record(
                 retry_conditions(self.worker, epoch),
-                failed,
+                failed_shards,
                 Instant::now(),
             );
         }
-        if remaining == 0 {
+        if remaining_shards == 0 {
             Outcome::Done
         } else {
             Outcome::Incomplete
@@ -131,36 +147,36 @@ impl<'a> Round<'a> {
     }
 
     fn assignment<'m>(&'m self, map: &'m ClusterMap) -> Assignment<'m> {
-        Assignment::new(map, self.healthy_disks()).skipping(&self.skipped)
+        Assignment::new(map, self.healthy_disks()).without_postponed(&self.skipped_shards)
     }
 
-    fn healthy_disks(&self) -> impl Iterator<Item = TargetId> + '_ {
+    fn healthy_disks(&self) -> impl Iterator<Item = DiskId> + '_ {
         self.worker
-            .targets
+            .disks
             .iter()
-            .filter(|(_, target)| target.is_in_service())
+            .filter(|(_, store)| store.is_in_service())
             .map(|(id, _)| *id)
     }
 
     /// Returns jobs for local copies that were found damaged, and that their stripes still
     /// reference.
     async fn damaged_jobs(&self) -> Result<Vec<Job>, RoundError> {
-        let mut damaged_copies: BTreeMap<StripeId, Vec<(TargetId, ShardKey)>> = BTreeMap::new();
-        for target in self.healthy_disks() {
+        let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
+        for disk_id in self.healthy_disks() {
             let keys = self
                 .worker
-                .targets
-                .get(&target)
-                .map(|open| open.damaged())
+                .disks
+                .get(&disk_id)
+                .map(|store| store.damaged_keys())
                 .unwrap_or_default();
             let keys = keys
                 .into_iter()
-                .filter(|key| !self.skipped.contains(key.stripe, key.index));
+                .filter(|key| !self.skipped_shards.contains(key.stripe, key.index));
             keys.for_each(|key| {
                 damaged_copies
                     .entry(key.stripe)
                     .or_default()
-                    .push((target, key));
+                    .push((disk_id, key));
             });
         }
         if damaged_copies.is_empty() {
@@ -181,46 +197,49 @@ impl<'a> Round<'a> {
             } else {
                 None
             };
-            let is_referenced = |(target, key): &(TargetId, ShardKey)| {
+            let is_referenced = |(disk_id, key): &(DiskId, ShardKey)| {
                 row.as_ref()
-                    .is_some_and(|row| references(&map, row, *target, key))
+                    .is_some_and(|row| row_references_copy(&map, row, *disk_id, key))
             };
-            let (referenced, garbage): (Vec<_>, Vec<_>) =
+            let (referenced_copies, unreferenced_copies): (Vec<_>, Vec<_>) =
                 copies.into_iter().partition(is_referenced);
-            for (target, key) in garbage {
-                if let Some(open) = self.worker.targets.get(&target) {
+            for (disk_id, key) in unreferenced_copies {
+                if let Some(store) = self.worker.disks.get(&disk_id) {
                     // A failing disk reports its own errors.
-                    let _ = open
-                        .run_blocking(move |open| open.mark_unreferenced(&key))
+                    let _ = store
+                        .run_blocking(move |store| store.mark_unreferenced(&key))
                         .await;
                 }
             }
-            let needed: Vec<NeededShard> = referenced
+            let needed_shards: Vec<NeededShard> = referenced_copies
                 .into_iter()
-                .map(|(target, key)| NeededShard {
+                .map(|(disk_id, key)| NeededShard {
                     index: key.index,
-                    target,
-                    override_target: None,
+                    home_disk: disk_id,
+                    override_disk: None,
                 })
                 .collect();
-            if let Some(row) = row.filter(|_| !needed.is_empty()) {
-                jobs.push(Job { row, needed });
+            if let Some(row) = row.filter(|_| !needed_shards.is_empty()) {
+                jobs.push(Job { row, needed_shards });
             }
         }
         Ok(jobs)
     }
 
-    fn has_moving(&self, map: &ClusterMap) -> bool {
-        !self.assignment(map).moving().is_empty()
+    fn has_moving_slots(&self, map: &ClusterMap) -> bool {
+        !self.assignment(map).moving_slots().is_empty()
     }
 
     /// Returns whether no shard that belongs here is stored elsewhere, according to the cached map.
     async fn has_no_overrides(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment(&map);
-        let mut rows = assignment.rows(&self.worker.metadata);
-        while let Some(page) = rows.next().await? {
-            if page.iter().any(|row| !assignment.needed(row).is_empty()) {
+        let mut rows = assignment.scan_rows(&self.worker.metadata);
+        while let Some(page) = rows.next_page().await? {
+            if page
+                .iter()
+                .any(|row| !assignment.needed_shards(row).is_empty())
+            {
                 return Ok(false);
             }
         }
@@ -228,39 +247,39 @@ impl<'a> Round<'a> {
     }
 
     /// Counts the shards to check or repair, and collects the ranks of their stripes.
-    async fn survey(
+    async fn count_needed_shards(
         &self,
         assignment: &Assignment<'_>,
     ) -> Result<(u64, BTreeSet<usize>), RoundError> {
-        let (mut shards, mut ranks) = (0, BTreeSet::new());
-        let mut rows = assignment.rows(&self.worker.metadata);
-        while let Some(page) = rows.next().await? {
+        let (mut shard_count, mut ranks) = (0, BTreeSet::new());
+        let mut rows = assignment.scan_rows(&self.worker.metadata);
+        while let Some(page) = rows.next_page().await? {
             for row in &page {
-                let needed = assignment.needed(row).len();
-                if needed > 0 {
-                    shards += needed as u64;
-                    ranks.insert(assignment.rank(row));
+                let needed_count = assignment.needed_shards(row).len();
+                if needed_count > 0 {
+                    shard_count += needed_count as u64;
+                    ranks.insert(assignment.urgency_rank(row));
                 }
             }
         }
-        Ok((shards, ranks))
+        Ok((shard_count, ranks))
     }
 }
 
 fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
-    let writable_targets = worker
-        .targets
+    let writable_disks = worker
+        .disks
         .iter()
-        .filter(|(_, target)| has_space(&target.status()));
+        .filter(|(_, store)| has_space(&store.status()));
     RetryConditions {
         epoch,
-        writable_targets: writable_targets.map(|(id, _)| *id).collect(),
+        writable_disks: writable_disks.map(|(id, _)| *id).collect(),
     }
 }
 
 /// Returns whether the row lists `disk_id` as a possible holder of this copy.
-fn references(map: &ClusterMap, row: &StripeRow, target: TargetId, key: &ShardKey) -> bool {
+fn row_references_copy(map: &ClusterMap, row: &StripeRow, disk_id: DiskId, key: &ShardKey) -> bool {
     row.digests[key.index.get()] == key.digest
-        && !map.is_lost(target)
-        && map.holders(row, key.index).any(|holder| holder == target)
+        && !map.is_lost(disk_id)
+        && map.holders(row, key.index).any(|holder| holder == disk_id)
 }

@@ -5,11 +5,11 @@
 //! of the ten inputs just as reliably, for a tenth of the work ([`VerifyMode`]).
 
 use super::resources::{RepairPool, RepairResources};
-use crate::Targets;
+use crate::OpenDisks;
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
 use crate::store::{
-    FetchRange as Range, Fetched, ReadOptions, ShardKey, Target, fetch_buffer_bytes,
+    DiskStore, FetchRange as Range, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes,
 };
 use futures::future::join_all;
 use std::sync::Arc;
@@ -21,19 +21,19 @@ use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardRef, ShardTable, ToNode};
-use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 
 /// Timeout for remote reconstruction; longer than for a fetch, since the helper may wait for an
 /// unresponsive node.
-const COMPUTE_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads shards according to one map.
 pub(super) struct ShardSources {
     pub(super) map: Arc<ClusterMap>,
-    pub(super) targets: Targets,
+    pub(super) disks: OpenDisks,
     pub(super) resources: Arc<RepairResources>,
     pub(super) pool: Arc<RepairPool>,
-    pub(super) level: Level,
+    pub(super) feature_level: Level,
 }
 
 /// A shard's payload, at `range` of `memory`.
@@ -73,14 +73,16 @@ pub(super) fn reconstruct(
     inputs: &[FetchedShard],
     outputs: &mut [(usize, &mut [u8])],
 ) -> Result<(), FetchError> {
-    let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-    for fetched in inputs {
-        present[fetched.index.get()] = fetched.memory.get(fetched.range.clone());
+    let mut present_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
+    for input in inputs {
+        present_shards[input.index.get()] = input.memory.get(input.range.clone());
     }
-    codec.reconstruct(&present, outputs).map_err(|error| {
-        tracing::error!(stripe = %row.id, %error, "failed to reconstruct a stripe");
-        FetchError::WrongShard
-    })
+    codec
+        .reconstruct(&present_shards, outputs)
+        .map_err(|error| {
+            tracing::error!(stripe = %row.id, %error, "failed to reconstruct a stripe");
+            FetchError::WrongShard
+        })
 }
 
 impl ShardSources {
@@ -91,18 +93,19 @@ impl ShardSources {
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,
-        lost: &[ShardIndex],
+        lost_indices: &[ShardIndex],
         first_parity: Option<usize>,
     ) -> Result<Vec<ShardIndex>, FetchError> {
-        let first = row.id.counter as usize;
+        let start_index = row.id.counter as usize;
         let candidates = (0..TOTAL_SHARDS)
-            .filter_map(|step| ShardIndex::new((first.wrapping_add(step)) % TOTAL_SHARDS))
-            .filter(|index| !lost.contains(index));
-        let reachable = join_all(
+            .filter_map(|step| ShardIndex::new((start_index.wrapping_add(step)) % TOTAL_SHARDS))
+            .filter(|index| !lost_indices.contains(index));
+        let reachability_checks = join_all(
             candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)),
         );
-        let mut ordered: Vec<ShardIndex> = reachable.await.into_iter().flatten().collect();
-        let rotation = |index: ShardIndex| {
+        let mut ordered_candidates: Vec<ShardIndex> =
+            reachability_checks.await.into_iter().flatten().collect();
+        let parity_rank = |index: ShardIndex| {
             let parity = index.get().checked_sub(DATA_SHARDS)?;
             Some((parity + PARITY_SHARDS - first_parity?) % PARITY_SHARDS)
         };
@@ -113,27 +116,27 @@ impl ShardSources {
                 .holders(row, index)
                 .next()
                 .filter(|_| first_parity.is_none());
-            let holder = holder.filter(|holder| !self.targets.contains_key(holder));
+            let holder = holder.filter(|holder| !self.disks.contains_key(holder));
             // Order: local disks, then disks with no recent sample, then by latency.
             holder.map_or(0, |holder| {
                 1 + self.resources.latencies.slowness(holder, now)
             })
         };
-        ordered.sort_by_cached_key(|index| {
+        ordered_candidates.sort_by_cached_key(|index| {
             let may_hang = self
                 .map
                 .holders(row, *index)
                 .any(|holder| self.map.is_lost(holder));
-            (may_hang, rotation(*index), slowness(*index))
+            (may_hang, parity_rank(*index), slowness(*index))
         });
-        if ordered.len() < DATA_SHARDS {
+        if ordered_candidates.len() < DATA_SHARDS {
             return Err(FetchError::ConnectionLost);
         }
-        Ok(ordered)
+        Ok(ordered_candidates)
     }
 
     /// Fetches the first ten candidates that can be read.
-    pub(super) async fn gather(
+    pub(super) async fn fetch_ten_shards(
         &self,
         row: &StripeRow,
         candidates: &[ShardIndex],
@@ -150,15 +153,15 @@ impl ShardSources {
             if batch.is_empty() {
                 return Err(last_error);
             }
-            for fetched in join_all(
+            for result in join_all(
                 batch
                     .into_iter()
                     .map(|index| self.fetch_from_any(row, index, verify_mode)),
             )
             .await
             {
-                match fetched {
-                    Ok(chunk) => inputs.push(chunk),
+                match result {
+                    Ok(fetched_shard) => inputs.push(fetched_shard),
                     Err(error) => last_error = error,
                 }
             }
@@ -169,7 +172,7 @@ impl ShardSources {
     /// Returns whether a holder of the shard is local or can be connected to.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
         for holder in self.map.holders(row, index).collect::<Vec<_>>() {
-            let is_local = self.targets.contains_key(&holder);
+            let is_local = self.disks.contains_key(&holder);
             let node = self.map.node_of(holder);
             if is_local
                 || matches!(node, Some(node) if self.pool.peers.get(node, &self.map).await.is_some())
@@ -193,8 +196,8 @@ impl ShardSources {
                 .pool
                 .lease(fetch_buffer_bytes(row.shard_bytes()))
                 .await?;
-            let fetched = match self.targets.get(&holder) {
-                Some(target) => read_local(target, row, index, memory, verify_mode).await,
+            let result = match self.disks.get(&holder) {
+                Some(store) => read_local(store, row, index, memory, verify_mode).await,
                 None => {
                     self.fetch(
                         (row, index),
@@ -207,8 +210,8 @@ impl ShardSources {
                     .await
                 }
             };
-            match fetched {
-                Ok(chunk) => return Ok(chunk),
+            match result {
+                Ok(fetched_shard) => return Ok(fetched_shard),
                 Err(error) => last_error = error,
             }
         }
@@ -219,7 +222,7 @@ impl ShardSources {
     pub(super) async fn fetch(
         &self,
         (row, index): (&StripeRow, ShardIndex),
-        holder: TargetId,
+        holder: DiskId,
         mut memory: Buffer,
         start: usize,
         limiter: &RateLimiter,
@@ -242,11 +245,11 @@ impl ShardSources {
         let shard = ShardRef {
             stripe: row.id,
             index,
-            target: holder,
+            disk: holder,
             digest,
         };
         let (range, started) = (start..start + bytes, Instant::now());
-        let mut is_unverified = self.level >= VERIFY_AT_READER;
+        let mut is_unverified = self.feature_level >= VERIFY_AT_READER;
         loop {
             let (epoch, bytes) = (self.map.epoch, bytes as u32);
             let make_request = |request, into| match is_unverified {
@@ -256,14 +259,14 @@ impl ShardSources {
                     shard,
                     offset: 0,
                     bytes,
-                    into,
+                    destination: into,
                 },
                 false => ToNode::Fetch {
                     request,
                     shard,
                     offset: 0,
                     bytes,
-                    into,
+                    destination: into,
                 },
             };
             let (buffer, table) = peer
@@ -296,7 +299,7 @@ impl ShardSources {
 
     /// Has `node` reconstruct a lost shard into `range` of `memory`. The caller must verify the
     /// result.
-    pub(super) async fn compute_on(
+    pub(super) async fn reconstruct_on_node(
         &self,
         node: NodeId,
         row: &StripeRow,
@@ -320,10 +323,10 @@ impl ShardSources {
             request,
             row: Box::new(row.clone()),
             index,
-            into,
+            destination: into,
         };
         let (memory, _) = peer
-            .fetch(memory, range, COMPUTE_TIMEOUT, make_request)
+            .fetch(memory, range, RECONSTRUCT_TIMEOUT, make_request)
             .await?;
         self.resources.counters.record_read(bytes);
         Ok(memory)
@@ -332,7 +335,7 @@ impl ShardSources {
 
 /// Reads a shard's payload from a local disk.
 async fn read_local(
-    target: &Target<Buffer>,
+    store: &DiskStore<Buffer>,
     row: &StripeRow,
     index: ShardIndex,
     memory: Buffer,
@@ -349,16 +352,16 @@ async fn read_local(
         bytes: row.shard_bytes() as u32,
     };
     let options = ReadOptions {
-        unverified: verify_mode == VerifyMode::ResultOnly,
-        background: true,
+        skip_verification: verify_mode == VerifyMode::ResultOnly,
+        is_background: true,
     };
-    let fetched = target.fetch_async(options, full_range, memory);
-    let Fetched {
+    let read = store.fetch_async(options, full_range, memory);
+    let FetchedBlocks {
         memory,
         range,
         table,
-    } = target
-        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), fetched)
+    } = store
+        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), read)
         .await?;
     Ok(FetchedShard {
         index,

@@ -25,8 +25,8 @@ use tenfour_metadata_client::api::{
 use tenfour_placement::ClusterMap;
 use tenfour_types::level::INDEX_COMMANDS;
 use tenfour_types::record::RECORD_BYTES_MAX;
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled, StripeRow, TargetId};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow};
 
 /// Maximum number of stripes spread per scan.
 const BATCH_STRIPES: usize = 1024;
@@ -35,24 +35,24 @@ const BATCH_STRIPES: usize = 1024;
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
-pub(super) fn has_space(target: &TargetStatus) -> bool {
-    let free = target.capacity_bytes.saturating_sub(target.used_bytes);
-    target.healthy
-        && free
-            > target.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
+pub(super) fn has_space(disk: &DiskStatus) -> bool {
+    let free_bytes = disk.capacity_bytes.saturating_sub(disk.used_bytes);
+    disk.healthy
+        && free_bytes
+            > disk.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
 }
 
 /// Returns the disks that their nodes report as full or unhealthy.
-pub(super) fn full_targets(status: &ClusterStatus) -> BTreeSet<TargetId> {
-    let reported = status.targets.values().flatten();
-    reported
-        .filter(|target| !has_space(target))
-        .map(|target| target.target)
+pub(super) fn full_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
+    let disk_statuses = status.disks.values().flatten();
+    disk_statuses
+        .filter(|disk| !has_space(disk))
+        .map(|disk| disk.disk)
         .collect()
 }
 
 /// Scans the stripes with overrides once. Returns the number of shards spread to this node.
-pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
+pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMANDS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
     }
@@ -61,22 +61,22 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     else {
         return Err(RoundError::UnexpectedResponse);
     };
-    let reported = || status.targets.values().flatten();
-    let writable_targets: BTreeSet<TargetId> = reported()
-        .filter(|target| has_space(target))
-        .map(|target| target.target)
+    let disk_statuses = || status.disks.values().flatten();
+    let writable_disks: BTreeSet<DiskId> = disk_statuses()
+        .filter(|disk| has_space(disk))
+        .map(|disk| disk.disk)
         .collect();
-    let is_local = |target: &TargetId| {
+    let is_local = |disk: &DiskId| {
         worker
-            .targets
-            .get(target)
-            .is_some_and(|disk| !disk.is_poisoned())
+            .disks
+            .get(disk)
+            .is_some_and(|store| !store.is_poisoned())
     };
     // If all disks have space, shards go to their homes instead.
-    if reported().all(has_space) || !writable_targets.iter().any(is_local) {
+    if disk_statuses().all(has_space) || !writable_disks.iter().any(is_local) {
         return Ok(0);
     }
-    let jobs = jobs_to_spread(worker, &status.map, &writable_targets, is_local).await?;
+    let jobs = jobs_to_spread(worker, &status.map, &writable_disks, is_local).await?;
     if jobs.is_empty() {
         return Ok(0);
     }
@@ -85,51 +85,60 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
         "spreading shards whose home disks are full over more nodes"
     );
     let mut scheduler = RoundScheduler::new(worker, &status.map)?;
-    let mut spread = 0;
+    let mut shards_spread = 0;
     for job in jobs {
-        let JobResult { row, repaired, .. } = job.run(scheduler.context()).await;
+        let JobResult {
+            row,
+            repaired_shards: repaired,
+            ..
+        } = job.run(scheduler.context()).await;
         for shard in repaired {
-            spread += usize::from(commit_override(worker, scheduler.context(), &row, shard).await?);
+            shards_spread +=
+                usize::from(commit_override(worker, scheduler.context(), &row, shard).await?);
         }
     }
     scheduler.close().await;
-    Ok(spread)
+    Ok(shards_spread)
 }
 
 /// Returns the stripes with shards to spread to this node, least redundant first.
 async fn jobs_to_spread(
     worker: &Worker,
     map: &ClusterMap,
-    writable_targets: &BTreeSet<TargetId>,
-    is_local: impl Fn(&TargetId) -> bool,
+    writable_disks: &BTreeSet<DiskId>,
+    is_local: impl Fn(&DiskId) -> bool,
 ) -> Result<Vec<Job>, RoundError> {
     let mut candidates = Vec::new();
     for group in worker.metadata.index_groups() {
-        let mut after = None;
+        let mut cursor = None;
         loop {
             let query = IndexQuery::StripesWithOverrides {
-                after,
+                after: cursor,
                 limit: STRIPES_MAX as u32,
             };
             let IndexResponse::Stripes(rows) = worker.metadata.query(group, query).await?.response
             else {
                 return Err(RoundError::UnexpectedResponse);
             };
-            let Some(last) = rows.last() else { break };
-            after = Some(last.id);
+            let Some(last_row) = rows.last() else { break };
+            cursor = Some(last_row.id);
             for row in rows {
-                let moves =
-                    map.respread_misplaced(&row, |target| writable_targets.contains(&target));
-                let moves = moves.into_iter().filter(|(_, to)| is_local(to));
-                let needed: Vec<NeededShard> = moves
-                    .map(|(index, target)| NeededShard {
+                let moves = map.respread_misplaced(&row, |disk| writable_disks.contains(&disk));
+                let moves = moves
+                    .into_iter()
+                    .filter(|(_, destination)| is_local(destination));
+                let needed_shards: Vec<NeededShard> = moves
+                    .map(|(index, disk)| NeededShard {
                         index,
-                        target,
-                        override_target: row.override_for(index),
+                        home_disk: disk,
+                        override_disk: row.override_for(index),
                     })
                     .collect();
-                if !needed.is_empty() {
-                    candidates.push((map.redundancy(&row).survives, Job { row, needed }));
+                if !needed_shards.is_empty() {
+                    candidates.push((
+                        map.redundancy(&row).node_tolerance,
+                        Job { row, needed_shards },
+                    ));
                 }
             }
             // Bound memory by keeping only the least redundant stripes.
@@ -152,13 +161,13 @@ async fn commit_override(
 ) -> Result<bool, RoundError> {
     let NeededShard {
         index,
-        target,
-        override_target: Some(previous),
+        home_disk: disk,
+        override_disk: Some(previous_disk),
     } = shard
     else {
         return Ok(false);
     };
-    let Some(disk) = context.sources.targets.get(&target) else {
+    let Some(store) = context.sources.disks.get(&disk) else {
         return Ok(false);
     };
     let key = ShardKey {
@@ -166,21 +175,21 @@ async fn commit_override(
         index,
         digest: row.digests[index.get()],
     };
-    let verified = async {
-        let pin = disk.pin().await;
-        disk.verify_async(key).await.map(|()| pin)
+    let verification = async {
+        let pin = store.pin().await;
+        store.verify_async(key).await.map(|()| pin)
     };
-    let verified = disk
-        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified)
+    let result = store
+        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verification)
         .await;
-    let Ok(_pin) = verified else { return Ok(false) };
+    let Ok(_pin) = result else { return Ok(false) };
     let command = spread_command(vec![(
         DisplacedShard {
             stripe: row.id,
             index,
-            target: previous,
+            disk: previous_disk,
         },
-        target,
+        disk,
     )]);
     let id = CommandId {
         lease: LeaseId(0),
@@ -191,8 +200,8 @@ async fn commit_override(
         config: ConfigVersion(u64::MAX),
         command,
     };
-    let reply = worker.metadata.commit(row.id.meta_group, envelope).await?;
-    Ok(reply
+    let response = worker.metadata.commit(row.id.meta_group, envelope).await?;
+    Ok(response
         .inspect_err(|error| {
             tracing::warn!(
                 stripe = %row.id,
@@ -203,6 +212,6 @@ async fn commit_override(
         .is_ok())
 }
 
-fn spread_command(shards: Vec<(DisplacedShard, TargetId)>) -> IndexCommand {
+fn spread_command(shards: Vec<(DisplacedShard, DiskId)>) -> IndexCommand {
     IndexCommand::SpreadShards { shards }
 }

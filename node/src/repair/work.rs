@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 /// Number of overrides to collect before clearing them in one command.
 const CLEAR_OVERRIDES_BATCH: usize = 128;
 /// Maximum number of urgent stripes remembered as done. The final scan rechecks any others.
-const SEEN_MAX: usize = 1 << 20;
+const SEEN_STRIPES_MAX: usize = 1 << 20;
 /// Interval for picking up an operator's change of the rebalance rate during a scan.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -35,7 +35,7 @@ pub(super) struct RoundScheduler<'a> {
     bytes_in_flight: usize,
     /// Per metadata group: shards that are home, but still have overrides.
     overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
-    pub(super) failed: FailedShards,
+    pub(super) failed_shards: FailedShards,
     rate_refreshed_at: Option<Instant>,
     /// Epoch of the newest map that was checked for new losses.
     checked_epoch: Epoch,
@@ -48,29 +48,29 @@ impl<'a> RoundScheduler<'a> {
         let config = &worker.config;
         let sources = ShardSources {
             map: Arc::clone(map),
-            targets: worker.targets.clone(),
+            disks: worker.disks.clone(),
             resources: Arc::clone(&worker.resources),
             pool: worker.resources.acquire()?,
-            level: worker.metadata.level(),
+            feature_level: worker.metadata.level(),
         };
-        let moving = RateLimiter::new(config.repair.moving_bytes_per_second);
+        let move_limiter = RateLimiter::new(config.repair.rebalance_bytes_per_second);
         let context = RepairContext {
             sources,
-            move_limiter: moving,
+            move_limiter,
             helper_loads: HelperLoads::default(),
-            rejecting_targets: Mutex::default(),
+            rejecting_disks: Mutex::default(),
         };
         Ok(Self {
             worker,
             context: Arc::new(context),
             concurrency: ConcurrencyLimit::new(
-                config.targets.len(),
+                config.disks.len(),
                 config.repair.bytes_per_second > 0,
             ),
             jobs: JoinSet::new(),
             bytes_in_flight: 0,
             overrides_to_clear: BTreeMap::new(),
-            failed: FailedShards::default(),
+            failed_shards: FailedShards::default(),
             rate_refreshed_at: None,
             checked_epoch: map.epoch,
             is_superseded: false,
@@ -83,41 +83,42 @@ impl<'a> RoundScheduler<'a> {
 
     /// Scans the stripe table once for each rank except the least urgent, most urgent first. A
     /// final scan covers all ranks, since a row's rank may have changed.
-    pub(super) async fn scan_all(
+    pub(super) async fn scan_all_ranks(
         &mut self,
         assignment: &Assignment<'_>,
         ranks: &BTreeSet<usize>,
     ) -> Result<(), RoundError> {
-        let mut seen = HashSet::new();
+        let mut seen_stripes = HashSet::new();
         for rank in ranks.iter().take(ranks.len().saturating_sub(1)) {
-            self.scan(assignment, Some(*rank), &mut seen).await?;
+            self.scan(assignment, Some(*rank), &mut seen_stripes)
+                .await?;
         }
-        self.scan(assignment, None, &mut seen).await
+        self.scan(assignment, None, &mut seen_stripes).await
     }
 
     async fn scan(
         &mut self,
         assignment: &Assignment<'_>,
         rank: Option<usize>,
-        seen: &mut HashSet<StripeId>,
+        seen_stripes: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
-        let mut rows = assignment.rows(&self.worker.metadata);
+        let mut rows = assignment.scan_rows(&self.worker.metadata);
         while !self.has_new_losses(assignment)
-            && let Some(page) = rows.next().await?
+            && let Some(page) = rows.next_page().await?
         {
             self.refresh_rebalance_rate().await;
             for row in page {
-                let needed = assignment.needed(&row);
-                let is_due = rank.is_none_or(|rank| assignment.rank(&row) == rank)
-                    && !seen.contains(&row.id);
-                if needed.is_empty() || !is_due {
+                let needed_shards = assignment.needed_shards(&row);
+                let is_due = rank.is_none_or(|rank| assignment.urgency_rank(&row) == rank)
+                    && !seen_stripes.contains(&row.id);
+                if needed_shards.is_empty() || !is_due {
                     continue;
                 }
-                if rank.is_some() && seen.len() < SEEN_MAX {
-                    seen.insert(row.id);
+                if rank.is_some() && seen_stripes.len() < SEEN_STRIPES_MAX {
+                    seen_stripes.insert(row.id);
                 }
-                let rank = rank.unwrap_or_else(|| assignment.rank(&row));
-                self.start_job(Job { row, needed }, rank).await?;
+                let rank = rank.unwrap_or_else(|| assignment.urgency_rank(&row));
+                self.start_job(Job { row, needed_shards }, rank).await?;
             }
         }
         self.drain().await
@@ -143,22 +144,25 @@ impl<'a> RoundScheduler<'a> {
             return;
         }
         self.rate_refreshed_at = Some(Instant::now());
-        if let Ok(ClusterResponse::Rebalancing(reported)) = self
+        if let Ok(ClusterResponse::Rebalancing(rebalancing)) = self
             .worker
             .metadata
             .cluster_query(ClusterQuery::Rebalancing)
             .await
         {
-            let configured = self.worker.config.repair.moving_bytes_per_second;
-            self.context
-                .move_limiter
-                .set_rate(reported.pace.bytes_per_second.unwrap_or(configured));
+            let configured_rate = self.worker.config.repair.rebalance_bytes_per_second;
+            self.context.move_limiter.set_rate(
+                rebalancing
+                    .limits
+                    .bytes_per_second
+                    .unwrap_or(configured_rate),
+            );
         }
     }
 
     /// Rebuilds damaged copies in place.
-    pub(super) async fn repair_damaged(&mut self, damaged: Vec<Job>) -> Result<(), RoundError> {
-        for job in damaged {
+    pub(super) async fn repair_damaged(&mut self, jobs: Vec<Job>) -> Result<(), RoundError> {
+        for job in jobs {
             self.start_job(job, 0).await?;
         }
         self.drain().await
@@ -167,7 +171,7 @@ impl<'a> RoundScheduler<'a> {
     /// Waits for all jobs.
     async fn drain(&mut self) -> Result<(), RoundError> {
         while let Some(job_result) = self.jobs.join_next().await {
-            self.finish(job_result.ok()).await?;
+            self.finish_job(job_result.ok()).await?;
         }
         self.clear_overrides(1).await
     }
@@ -180,7 +184,7 @@ impl<'a> RoundScheduler<'a> {
             .can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes)
         {
             let job_result = self.jobs.join_next().await.and_then(Result::ok);
-            self.finish(job_result).await?;
+            self.finish_job(job_result).await?;
         }
         self.bytes_in_flight += bytes;
         let context = Arc::clone(&self.context);
@@ -188,34 +192,34 @@ impl<'a> RoundScheduler<'a> {
         Ok(())
     }
 
-    async fn finish(&mut self, job_result: Option<JobResult>) -> Result<(), RoundError> {
+    async fn finish_job(&mut self, job_result: Option<JobResult>) -> Result<(), RoundError> {
         // After a panic the affected slots are unknown, so the round must complete none.
         let Some(JobResult {
             row,
-            repaired,
-            failed,
+            repaired_shards: repaired,
+            failed_shards: failed,
             latency,
         }) = job_result
         else {
             return Err(RoundError::JobPanicked);
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
-        if let Some((method, time)) = latency {
+        if let Some((method, duration)) = latency {
             self.concurrency
-                .record_latency(method, row.shard_bytes(), time, Instant::now());
+                .record_latency(method, row.shard_bytes(), duration, Instant::now());
         }
         if !failed.is_empty() && fetch_row(&self.worker.metadata, row.id).await?.is_none() {
             // The object was deleted meanwhile, along with its shards.
             return Ok(());
         }
         for NeededShard { index, .. } in &failed {
-            self.failed.add(&row, *index);
+            self.failed_shards.add(&row, *index);
         }
-        let stale_override = |needed: NeededShard| {
-            needed.override_target.map(|target| DisplacedShard {
+        let stale_override = |shard: NeededShard| {
+            shard.override_disk.map(|disk| DisplacedShard {
                 stripe: row.id,
-                index: needed.index,
-                target,
+                index: shard.index,
+                disk,
             })
         };
         self.overrides_to_clear
@@ -226,9 +230,9 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Clears the overrides of repaired shards, for each group that has at least `min_batch`.
-    async fn clear_overrides(&mut self, at_least: usize) -> Result<(), RoundError> {
+    async fn clear_overrides(&mut self, min_batch: usize) -> Result<(), RoundError> {
         for (&group, shards) in &mut self.overrides_to_clear {
-            if shards.len() < at_least {
+            if shards.len() < min_batch {
                 continue;
             }
             let command = IndexCommand::ClearOverrides {

@@ -15,10 +15,10 @@ mod progress;
 mod scrubber;
 mod state;
 
-use crate::Targets;
+use crate::OpenDisks;
 use crate::background::BackgroundTask;
 use crate::config::{NodeConfig, ScrubConfig};
-use crate::store::Target;
+use crate::store::DiskStore;
 use progress::Counters;
 use scrubber::Scrubber;
 use state::ScrubState;
@@ -27,63 +27,68 @@ use std::sync::Arc;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::ScrubProgress;
 use tenfour_rdma::Buffer;
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 use tokio::sync::watch;
 
 /// A node's scrubbers. Dropping it stops them.
 pub struct Scrub {
     /// Dropped first, since the scrubbers wait on `latest_request`.
     _scrubbers: BackgroundTask,
-    open_disks: watch::Receiver<Targets>,
+    open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<Counters>,
-    requested: watch::Sender<u64>,
+    latest_request: watch::Sender<u64>,
 }
 
 impl Scrub {
     pub(crate) fn start(
         config: &NodeConfig,
-        open_disks: watch::Receiver<Targets>,
+        open_disks: watch::Receiver<OpenDisks>,
         metadata: &Metadata,
     ) -> Self {
-        let (counters, requested) = (Arc::<Counters>::default(), watch::Sender::new(0));
+        let (counters, latest_request) = (Arc::<Counters>::default(), watch::Sender::new(0));
         let spawner = ScrubberSpawner {
             config: config.scrub,
             metadata: metadata.clone(),
             counters: Arc::clone(&counters),
-            requested: requested.subscribe(),
+            latest_request: latest_request.subscribe(),
         };
         // Register the disks now, so that they count as not having completed any request.
         open_disks
             .borrow()
             .keys()
-            .for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
+            .for_each(|disk_id| counters.set_state(*disk_id, ScrubState::default(), 0));
         Self {
             _scrubbers: BackgroundTask::spawn(spawner.run(open_disks.clone())),
             open_disks,
             counters,
-            requested,
+            latest_request,
         }
     }
 
     /// Sets the number of the latest scrub request. A disk that has not seen it starts a cycle
     /// immediately.
-    pub fn request_cycle(&self, number: u64) {
-        self.requested
-            .send_if_modified(|current| std::mem::replace(current, number.max(*current)) < number);
+    pub fn request_cycle(&self, request_number: u64) {
+        self.latest_request.send_if_modified(|current| {
+            std::mem::replace(current, request_number.max(*current)) < request_number
+        });
     }
 
     pub fn progress(&self) -> ScrubProgress {
-        let targets = self.open_disks.borrow().clone();
+        let disks = self.open_disks.borrow().clone();
         let is_serving = |id| {
-            targets
+            disks
                 .get(&id)
-                .is_some_and(|target: &Arc<Target<Buffer>>| !target.is_poisoned())
+                .is_some_and(|store: &Arc<DiskStore<Buffer>>| !store.is_poisoned())
         };
-        let in_service = targets.values().filter(|target| !target.is_poisoned());
-        let left = in_service.map(|target| target.damaged().len() as u64).sum();
+        let disks_in_service = disks.values().filter(|store| !store.is_poisoned());
+        let pending_repairs = disks_in_service
+            .map(|store| store.damaged_keys().len() as u64)
+            .sum();
         ScrubProgress {
-            left,
-            ..self.counters.progress(*self.requested.borrow(), is_serving)
+            pending_rebuilds: pending_repairs,
+            ..self
+                .counters
+                .progress(*self.latest_request.borrow(), is_serving)
         }
     }
 }
@@ -93,23 +98,23 @@ struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,
     counters: Arc<Counters>,
-    requested: watch::Receiver<u64>,
+    latest_request: watch::Receiver<u64>,
 }
 
 impl ScrubberSpawner {
-    async fn run(self, mut open_disks: watch::Receiver<Targets>) {
-        let mut scrubbers: BTreeMap<TargetId, BackgroundTask> = BTreeMap::new();
+    async fn run(self, mut open_disks: watch::Receiver<OpenDisks>) {
+        let mut scrubbers: BTreeMap<DiskId, BackgroundTask> = BTreeMap::new();
         loop {
-            let targets = open_disks.borrow_and_update().clone();
-            for (id, target) in targets {
+            let disks = open_disks.borrow_and_update().clone();
+            for (id, store) in disks {
                 scrubbers.entry(id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
                     let scrubber = Scrubber::new(
-                        target,
+                        store,
                         metadata,
                         self.config,
                         counters,
-                        self.requested.clone(),
+                        self.latest_request.clone(),
                     );
                     BackgroundTask::spawn(scrubber.run())
                 });

@@ -4,7 +4,7 @@ use super::state::{Phase, ScrubState};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::ScrubProgress;
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 
 /// The problem found with a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,10 +18,10 @@ pub(super) enum Finding {
 }
 
 #[derive(Default)]
-pub(super) struct Counters(Mutex<BTreeMap<TargetId, TargetCounters>>);
+pub(super) struct Counters(Mutex<BTreeMap<DiskId, DiskCounters>>);
 
 #[derive(Clone, Copy, Default)]
-struct TargetCounters {
+struct DiskCounters {
     state: ScrubState,
     bytes_to_read: u64,
     intact: u64,
@@ -32,23 +32,23 @@ struct TargetCounters {
 
 impl Counters {
     /// Records a disk's scrub state, and the total size of its copies.
-    pub(super) fn set_state(&self, target: TargetId, state: ScrubState, bytes_to_read: u64) {
+    pub(super) fn set_state(&self, disk: DiskId, state: ScrubState, bytes_to_read: u64) {
         let mut by_disk = self.0.lock();
-        let target_counters = by_disk.entry(target).or_default();
-        (target_counters.state, target_counters.bytes_to_read) = (state, bytes_to_read);
+        let disk_counters = by_disk.entry(disk).or_default();
+        (disk_counters.state, disk_counters.bytes_to_read) = (state, bytes_to_read);
     }
 
-    pub(super) fn record_intact(&self, target: TargetId) {
-        self.0.lock().entry(target).or_default().intact += 1;
+    pub(super) fn record_intact(&self, disk: DiskId) {
+        self.0.lock().entry(disk).or_default().intact += 1;
     }
 
-    pub(super) fn record_finding(&self, target: TargetId, finding: Finding) {
+    pub(super) fn record_finding(&self, disk: DiskId, finding: Finding) {
         let mut by_disk = self.0.lock();
-        let target_counters = by_disk.entry(target).or_default();
+        let disk_counters = by_disk.entry(disk).or_default();
         match finding {
-            Finding::Damaged => target_counters.damaged += 1,
-            Finding::Unreadable => target_counters.unreadable += 1,
-            Finding::Missing => target_counters.missing += 1,
+            Finding::Damaged => disk_counters.damaged += 1,
+            Finding::Unreadable => disk_counters.unreadable += 1,
+            Finding::Missing => disk_counters.missing += 1,
         }
     }
 
@@ -56,39 +56,39 @@ impl Counters {
     /// The caller fills in the number of shards that await repair.
     pub(super) fn progress(
         &self,
-        requested: u64,
-        is_serving: impl Fn(TargetId) -> bool,
+        latest_request: u64,
+        is_serving: impl Fn(DiskId) -> bool,
     ) -> ScrubProgress {
         let by_disk = self.0.lock();
-        let mut sum = ScrubProgress {
-            fulfilled: requested,
+        let mut total = ScrubProgress {
+            completed_request: latest_request,
             ended_seconds_ago: Some(0),
             ..ScrubProgress::default()
         };
-        for (target, target_counters) in by_disk.iter() {
-            sum.whole += target_counters.intact;
-            sum.damaged += target_counters.damaged;
-            sum.unreadable += target_counters.unreadable;
-            sum.missing += target_counters.missing;
-            if !is_serving(*target) {
+        for (disk, disk_counters) in by_disk.iter() {
+            total.intact += disk_counters.intact;
+            total.damaged += disk_counters.damaged;
+            total.unreadable += disk_counters.unreadable;
+            total.missing += disk_counters.missing;
+            if !is_serving(*disk) {
                 continue;
             }
-            let state = &target_counters.state;
-            sum.fulfilled = sum.fulfilled.min(state.completed_request);
-            let ago = state
+            let state = &disk_counters.state;
+            total.completed_request = total.completed_request.min(state.completed_request);
+            let age_s = state
                 .ended_s
-                .map(|ended| state.uptime_s.saturating_sub(ended));
-            sum.ended_seconds_ago = sum
+                .map(|ended_s| state.uptime_s.saturating_sub(ended_s));
+            total.ended_seconds_ago = total
                 .ended_seconds_ago
-                .zip(ago)
-                .map(|(longest, ago)| longest.max(ago));
+                .zip(age_s)
+                .map(|(max_age_s, age_s)| max_age_s.max(age_s));
             if state.phase != Phase::Idle {
-                sum.running += 1;
-                sum.bytes_to_read += target_counters.bytes_to_read.max(state.bytes_read);
-                sum.bytes_read += state.bytes_read;
+                total.disks_in_progress += 1;
+                total.bytes_to_read += disk_counters.bytes_to_read.max(state.bytes_read);
+                total.bytes_read += state.bytes_read;
             }
         }
-        sum
+        total
     }
 }
 
@@ -97,28 +97,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_completes_when_last_serving_target_finishes() {
+    fn request_completes_when_last_serving_disk_finishes() {
         let counters = Counters::default();
-        let mut first = ScrubState {
+        let mut first_state = ScrubState {
             uptime_s: 100,
             ..ScrubState::default()
         };
-        first.begin(3, 1);
-        first.end();
-        let mut second = ScrubState {
+        first_state.start_cycle(3, 1);
+        first_state.finish_cycle();
+        let mut second_state = ScrubState {
             uptime_s: 50,
             ..ScrubState::default()
         };
-        second.begin(3, 1);
-        second.bytes_read = 10;
-        counters.set_state(TargetId(1), first, 70);
-        counters.set_state(TargetId(2), second, 40);
-        counters.record_finding(TargetId(2), Finding::Missing);
+        second_state.start_cycle(3, 1);
+        second_state.bytes_read = 10;
+        counters.set_state(DiskId(1), first_state, 70);
+        counters.set_state(DiskId(2), second_state, 40);
+        counters.record_finding(DiskId(2), Finding::Missing);
         let progress = counters.progress(3, |_| true);
         assert_eq!(
             (
-                progress.fulfilled,
-                progress.running,
+                progress.completed_request,
+                progress.disks_in_progress,
                 progress.ended_seconds_ago
             ),
             (0, 1, None)
@@ -131,11 +131,11 @@ mod tests {
             ),
             (10, 40, 1)
         );
-        let first_disk_only = counters.progress(3, |target| target == TargetId(1));
+        let first_disk_only = counters.progress(3, |disk| disk == DiskId(1));
         assert_eq!(
             (
-                first_disk_only.fulfilled,
-                first_disk_only.running,
+                first_disk_only.completed_request,
+                first_disk_only.disks_in_progress,
                 first_disk_only.ended_seconds_ago
             ),
             (3, 0, Some(0))

@@ -5,7 +5,7 @@
 
 use crate::store::ShardKey;
 use std::time::Duration;
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 
 /// The checkpoint's key in the index.
 pub(super) const STATE_KEY: &str = "scrub";
@@ -15,9 +15,9 @@ const VERSION: u8 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Phase {
     /// The stripe table is compared with the index.
-    Table,
+    CompareTable,
     /// The copies are being verified in key order. Holds the key of the last one verified, if any.
-    Copies(Option<ShardKey>),
+    VerifyCopies(Option<ShardKey>),
     /// No cycle is running.
     #[default]
     Idle,
@@ -34,7 +34,7 @@ pub(super) struct ScrubState {
     /// When the last cycle ended.
     pub(super) ended_s: Option<u64>,
     /// The number of the latest operator request that this cycle covers.
-    pub(super) request: u64,
+    pub(super) request_number: u64,
     /// The number of the latest operator request that was completed.
     pub(super) completed_request: u64,
     /// Bytes that the cycle has read.
@@ -52,37 +52,44 @@ const FIRST_CYCLE_SPREAD: u32 = 5;
 
 impl ScrubState {
     /// Returns whether a cycle should start, on request or on schedule.
-    pub(super) fn is_due(&self, target: TargetId, requested: u64, cycle: Option<Duration>) -> bool {
-        let is_time = |cycle: Duration| match self.ended_s {
+    pub(super) fn is_due(
+        &self,
+        disk: DiskId,
+        latest_request: u64,
+        cycle: Option<Duration>,
+    ) -> bool {
+        let is_scheduled = |cycle: Duration| match self.ended_s {
             Some(_) => self.uptime_s >= self.started_s + cycle.as_secs(),
-            None => self.uptime_s >= first_cycle_delay(target, cycle).as_secs(),
+            None => self.uptime_s >= first_cycle_delay(disk, cycle).as_secs(),
         };
-        requested > self.request || (self.phase == Phase::Idle && cycle.is_some_and(is_time))
+        latest_request > self.request_number
+            || (self.phase == Phase::Idle && cycle.is_some_and(is_scheduled))
     }
 
-    pub(super) fn begin(&mut self, requested: u64, next_sequence: u64) {
-        (self.phase, self.started_s, self.request) = (Phase::Table, self.uptime_s, requested);
+    pub(super) fn start_cycle(&mut self, latest_request: u64, next_sequence: u64) {
+        (self.phase, self.started_s, self.request_number) =
+            (Phase::CompareTable, self.uptime_s, latest_request);
         (self.bytes_read, self.sequence_limit) = (0, next_sequence);
     }
 
-    pub(super) fn end(&mut self) {
+    pub(super) fn finish_cycle(&mut self) {
         (self.phase, self.ended_s, self.completed_request) =
-            (Phase::Idle, Some(self.uptime_s), self.request);
+            (Phase::Idle, Some(self.uptime_s), self.request_number);
     }
 
     /// Returns whether the running cycle was requested by an operator.
     pub(super) fn is_requested(&self) -> bool {
-        self.phase != Phase::Idle && self.request > self.completed_request
+        self.phase != Phase::Idle && self.request_number > self.completed_request
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
-        let ended = self.ended_s.unwrap_or(u64::MAX);
+        let ended_s = self.ended_s.unwrap_or(u64::MAX);
         let mut out = vec![VERSION];
         for number in [
             self.uptime_s,
             self.started_s,
-            ended,
-            self.request,
+            ended_s,
+            self.request_number,
             self.completed_request,
             self.bytes_read,
             self.sequence_limit,
@@ -91,8 +98,8 @@ impl ScrubState {
         }
         match self.phase {
             Phase::Idle => out.push(0),
-            Phase::Table => out.push(1),
-            Phase::Copies(after) => {
+            Phase::CompareTable => out.push(1),
+            Phase::VerifyCopies(after) => {
                 out.push(2);
                 out.extend(after.into_iter().flat_map(ShardKey::to_bytes));
             }
@@ -105,30 +112,30 @@ impl ScrubState {
         let (&VERSION, mut rest) = bytes.split_first()? else {
             return None;
         };
-        let mut number = || {
+        let mut next_u64 = || {
             let (number, tail) = rest.split_first_chunk()?;
             rest = tail;
             Some(u64::from_le_bytes(*number))
         };
-        let (uptime_s, started, ended) = (number()?, number()?, number()?);
-        let (request, completed_request, read, sequence_limit) =
-            (number()?, number()?, number()?, number()?);
+        let (uptime_s, started_s, raw_ended_s) = (next_u64()?, next_u64()?, next_u64()?);
+        let (request, completed_request, bytes_read, sequence_limit) =
+            (next_u64()?, next_u64()?, next_u64()?, next_u64()?);
         let phase = match rest.split_first()? {
             (0, []) => Phase::Idle,
-            (1, []) => Phase::Table,
-            (2, []) => Phase::Copies(None),
-            (2, key) => Phase::Copies(Some(ShardKey::from_bytes(key)?)),
+            (1, []) => Phase::CompareTable,
+            (2, []) => Phase::VerifyCopies(None),
+            (2, key) => Phase::VerifyCopies(Some(ShardKey::from_bytes(key)?)),
             _ => return None,
         };
-        let ended = Some(ended).filter(|ended| *ended != u64::MAX);
+        let ended_s = Some(raw_ended_s).filter(|ended| *ended != u64::MAX);
         Some(Self {
             phase,
             uptime_s,
-            started_s: started,
-            ended_s: ended,
-            request,
+            started_s,
+            ended_s,
+            request_number: request,
             completed_request,
-            bytes_read: read,
+            bytes_read,
             sequence_limit,
         })
     }
@@ -136,10 +143,10 @@ impl ScrubState {
 
 /// Staggers disks by multiples of the golden ratio, whose fractional parts are evenly spread for
 /// any number of disks.
-fn first_cycle_delay(target: TargetId, cycle: Duration) -> Duration {
-    let share = target.0.wrapping_mul(0x9e37_79b9);
+fn first_cycle_delay(disk: DiskId, cycle: Duration) -> Duration {
+    let fraction = disk.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle)
-        + (cycle / FIRST_CYCLE_SPREAD).mul_f64(f64::from(share) / f64::from(u32::MAX))
+        + (cycle / FIRST_CYCLE_SPREAD).mul_f64(f64::from(fraction) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]
@@ -147,7 +154,7 @@ mod tests {
     use super::*;
     use tenfour_types::{Digest, LeaseId, MetaGroupId, ShardIndex, StripeId};
 
-    const FIRST: TargetId = TargetId(0);
+    const FIRST_DISK: DiskId = DiskId(0);
 
     #[test]
     fn state_round_trips_and_truncation_is_rejected() {
@@ -163,22 +170,22 @@ mod tests {
         };
         for phase in [
             Phase::Idle,
-            Phase::Table,
-            Phase::Copies(None),
-            Phase::Copies(Some(key)),
+            Phase::CompareTable,
+            Phase::VerifyCopies(None),
+            Phase::VerifyCopies(Some(key)),
         ] {
             let state = ScrubState {
                 phase,
                 uptime_s: 9,
                 started_s: 5,
-                request: 2,
+                request_number: 2,
                 sequence_limit: 1 << 40,
                 ..ScrubState::default()
             };
             let bytes = state.to_bytes();
             assert_eq!(ScrubState::from_bytes(&bytes), Some(state));
-            let truncated = ScrubState::from_bytes(&bytes[..bytes.len() - 1]);
-            assert!(truncated.is_none(), "{truncated:?}");
+            let truncated_state = ScrubState::from_bytes(&bytes[..bytes.len() - 1]);
+            assert!(truncated_state.is_none(), "{truncated_state:?}");
         }
     }
 
@@ -189,31 +196,37 @@ mod tests {
             uptime_s: 10,
             ..ScrubState::default()
         };
-        assert!(!state.is_due(FIRST, 0, day), "the target has just started");
-        state.uptime_s = 600;
-        assert!(state.is_due(FIRST, 0, day) && !state.is_due(FIRST, 0, None));
-        state.begin(0, 1);
-        state.uptime_s = 90_000;
-        assert!(!state.is_due(FIRST, 0, day), "the cycle is still running");
         assert!(
-            state.is_due(FIRST, 1, None),
+            !state.is_due(FIRST_DISK, 0, day),
+            "the target has just started"
+        );
+        state.uptime_s = 600;
+        assert!(state.is_due(FIRST_DISK, 0, day) && !state.is_due(FIRST_DISK, 0, None));
+        state.start_cycle(0, 1);
+        state.uptime_s = 90_000;
+        assert!(
+            !state.is_due(FIRST_DISK, 0, day),
+            "the cycle is still running"
+        );
+        assert!(
+            state.is_due(FIRST_DISK, 1, None),
             "a request covers all current data, so the cycle restarts"
         );
-        state.begin(1, 1);
-        assert!(state.is_requested() && !state.is_due(FIRST, 1, day));
-        state.end();
+        state.start_cycle(1, 1);
+        assert!(state.is_requested() && !state.is_due(FIRST_DISK, 1, day));
+        state.finish_cycle();
         assert_eq!((state.completed_request, state.is_requested()), (1, false));
         state.uptime_s += 86_399;
-        assert!(!state.is_due(FIRST, 1, day));
+        assert!(!state.is_due(FIRST_DISK, 1, day));
         state.uptime_s += 1;
-        assert!(state.is_due(FIRST, 1, day));
+        assert!(state.is_due(FIRST_DISK, 1, day));
     }
 
     #[test]
     fn first_cycles_are_staggered_and_finish_in_time() {
         let cycle = Duration::from_secs(14 * 86_400);
         let mut delays: Vec<_> = (0..2400)
-            .map(|id| first_cycle_delay(TargetId(id), cycle).as_secs())
+            .map(|id| first_cycle_delay(DiskId(id), cycle).as_secs())
             .collect();
         delays.sort_unstable();
         assert!(delays[0] >= 600 && delays[2399] <= 600 + cycle.as_secs() / 5);

@@ -1,32 +1,32 @@
 //! Lists a disk's copies page by page, for restoring the metadata.
 
 use super::responses::{PendingResponse, StorageResponse};
-use crate::store::{Page, ShardKey, StoredCopy, Target};
+use crate::store::{DiskStore, Page, ShardKey, StoredCopy};
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::{COPIES_MAX, Copies, CopyKey};
 
 /// Maximum number of pending page requests per peer.
-pub(super) const PAGES_MAX: usize = 64;
+pub(super) const PENDING_PAGES_MAX: usize = 64;
 
 /// Looks up a page of copies in a background task, since the disk may be slow.
 pub(super) fn list_page(
-    target: Arc<Target<Buffer>>,
+    store: Arc<DiskStore<Buffer>>,
     after: Option<CopyKey>,
     limit: u16,
-    request: u32,
-    pending: PendingResponse,
+    request_id: u32,
+    pending_response: PendingResponse,
 ) {
     let (after, limit) = (
         after.map(ShardKey::from),
         usize::from(limit.clamp(1, COPIES_MAX)),
     );
     tokio::spawn(async move {
-        let page = target
-            .run_blocking(move |target| target.copies(after, limit))
+        let page = store
+            .run_blocking(move |store| store.copies(after, limit))
             .await;
         let result = page.and_then(|page| page).map(to_response);
-        pending.send(StorageResponse::Copies { request, result });
+        pending_response.send(StorageResponse::Copies { request_id, result });
     });
 }
 

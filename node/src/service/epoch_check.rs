@@ -21,59 +21,59 @@
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tenfour_placement::{ClusterMap, NodeState, TargetState, diff};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, diff};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{Epoch, NodeId, TargetId};
+use tenfour_types::{DiskId, Epoch, NodeId};
 
 /// Checks requests against the newest map that this node knows.
 pub(crate) struct EpochCheck {
     node: NodeId,
-    latest: RwLock<LatestMap>,
+    latest_map: RwLock<LatestMap>,
 }
 
 #[derive(Default)]
 struct LatestMap {
     map: Arc<ClusterMap>,
     /// The epoch in which each disk last lost a slot, or stopped accepting new shards.
-    slot_lost_at: HashMap<TargetId, Epoch>,
+    slot_lost_at: HashMap<DiskId, Epoch>,
 }
 
 impl EpochCheck {
     pub(super) fn new(node: NodeId) -> Self {
         Self {
             node,
-            latest: RwLock::default(),
+            latest_map: RwLock::default(),
         }
     }
 
     /// Checks whether a sender at this epoch may store a record on the disk.
-    pub(super) fn admit(&self, target: TargetId, sender_epoch: Epoch) -> Result<(), ShardError> {
-        let latest = self.latest.read();
-        match latest.is_stale_sender(target, sender_epoch) {
+    pub(super) fn check_store(&self, disk: DiskId, sender_epoch: Epoch) -> Result<(), ShardError> {
+        let latest = self.latest_map.read();
+        match latest.is_stale_sender(disk, sender_epoch) {
             true => Err(ShardError::StaleEpoch),
-            false if latest.is_out(self.node, target) || latest.map.is_lost(target) => {
-                Err(ShardError::TargetOut)
+            false if latest.is_out(self.node, disk) || latest.map.is_lost(disk) => {
+                Err(ShardError::DiskOut)
             }
             false => Ok(()),
         }
     }
 
     /// Returns whether the disk may serve reads.
-    pub(super) fn serves(&self, target: TargetId) -> bool {
-        !self.latest.read().is_out(self.node, target)
+    pub(super) fn can_serve_reads(&self, disk: DiskId) -> bool {
+        !self.latest_map.read().is_out(self.node, disk)
     }
 
     /// Replaces `error` with `StaleEpoch` if the sender's outdated map may have caused it.
-    pub(super) fn explain(
+    pub(super) fn refine_error(
         &self,
         error: ShardError,
-        target: TargetId,
+        disk: DiskId,
         sender_epoch: Epoch,
     ) -> ShardError {
-        let latest = self.latest.read();
+        let latest = self.latest_map.read();
         let is_stale = match error {
-            ShardError::UnknownTarget => sender_epoch < latest.map.epoch,
-            ShardError::NotFound => latest.is_stale_sender(target, sender_epoch),
+            ShardError::UnknownDisk => sender_epoch < latest.map.epoch,
+            ShardError::NotFound => latest.is_stale_sender(disk, sender_epoch),
             _ => false,
         };
         if is_stale {
@@ -84,7 +84,7 @@ impl EpochCheck {
     }
 
     pub(super) fn epoch(&self) -> Epoch {
-        self.latest.read().map.epoch
+        self.latest_map.read().map.epoch
     }
 
     /// Applies a newer map; older ones are ignored.
@@ -92,57 +92,58 @@ impl EpochCheck {
         if map.epoch <= self.epoch() {
             return;
         }
-        let mut latest = self.latest.write();
+        let mut latest = self.latest_map.write();
         if map.epoch <= latest.map.epoch {
             return;
         }
-        for target in self.targets_losing_slots(&latest.map, map) {
-            latest.slot_lost_at.insert(target, map.epoch);
+        for disk in self.disks_losing_slots(&latest.map, map) {
+            latest.slot_lost_at.insert(disk, map.epoch);
         }
         latest.map = Arc::clone(map);
     }
 
     /// Returns the local disks that lost a slot, or stopped accepting new shards, between two maps.
     /// After a restart there is no old map, so the sources of moving slots are used.
-    fn targets_losing_slots(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
-        let is_local = |target: &TargetId| new.node_of(*target) == Some(self.node);
-        let mut targets_losing_slots: Vec<TargetId> = match old.epoch {
+    fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
+        let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node);
+        let mut disks: Vec<DiskId> = match old_map.epoch {
             Epoch(0) => {
-                let slots = new.groups.iter().flat_map(|row| &row.slots);
+                let slots = new_map.groups.iter().flat_map(|row| &row.slots);
                 slots.flat_map(|slot| &slot.sources).copied().collect()
             }
-            _ => diff(&old.groups, &new.groups)
+            _ => diff(&old_map.groups, &new_map.groups)
                 .into_iter()
                 .map(|slot_move| slot_move.from)
                 .collect(),
         };
-        let accepts_new = |map: &ClusterMap, id| {
-            map.targets
+        let accepts_new_shards = |map: &ClusterMap, id| {
+            map.disks
                 .get(id)
-                .is_some_and(|target| target.state == TargetState::Up)
+                .is_some_and(|disk| disk.state == DiskState::Up)
         };
-        targets_losing_slots.extend(
-            new.targets
+        disks.extend(
+            new_map
+                .disks
                 .keys()
-                .filter(|id| accepts_new(old, id) && !accepts_new(new, id)),
+                .filter(|id| accepts_new_shards(old_map, id) && !accepts_new_shards(new_map, id)),
         );
-        targets_losing_slots.retain(is_local);
-        targets_losing_slots
+        disks.retain(is_local);
+        disks
     }
 }
 
 impl LatestMap {
-    fn is_stale_sender(&self, target: TargetId, sender_epoch: Epoch) -> bool {
+    fn is_stale_sender(&self, disk: DiskId, sender_epoch: Epoch) -> bool {
         self.slot_lost_at
-            .get(&target)
+            .get(&disk)
             .is_some_and(|slot_lost_at| sender_epoch < *slot_lost_at)
     }
 
-    fn is_out(&self, node: NodeId, target: TargetId) -> bool {
+    fn is_out(&self, node: NodeId, disk: DiskId) -> bool {
         self.map
-            .targets
-            .get(&target)
-            .is_some_and(|target| target.state == TargetState::Out)
+            .disks
+            .get(&disk)
+            .is_some_and(|disk| disk.state == DiskState::Out)
             || self
                 .map
                 .nodes
@@ -154,9 +155,9 @@ impl LatestMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_placement::{Node, Target, plan, rebalance};
+    use tenfour_placement::{Disk, Node, plan, rebalance};
 
-    const LOCAL_TARGET: TargetId = TargetId(1);
+    const LOCAL_DISK: DiskId = DiskId(1);
 
     /// Builds a cluster in which each node has one disk with the same id.
     fn cluster(nodes: u32) -> ClusterMap {
@@ -164,24 +165,24 @@ mod tests {
             epoch: Epoch(5),
             ..ClusterMap::default()
         };
-        (1..=nodes).for_each(|id| join(&mut map, id));
+        (1..=nodes).for_each(|id| add_node(&mut map, id));
         map.groups = plan(&map, 16);
         map
     }
 
-    fn join(map: &mut ClusterMap, id: u32) {
+    fn add_node(map: &mut ClusterMap, id: u32) {
         let node = Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
             state: NodeState::Up,
         };
         map.nodes.insert(NodeId(id), node);
-        map.targets.insert(
-            TargetId(id),
-            Target {
+        map.disks.insert(
+            DiskId(id),
+            Disk {
                 node: NodeId(id),
                 weight: 1,
-                state: TargetState::Up,
+                state: DiskState::Up,
             },
         );
     }
@@ -201,7 +202,7 @@ mod tests {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
         epoch_check.set_map(&Arc::new(map.clone()));
         assert_eq!(
-            epoch_check.admit(LOCAL_TARGET, Epoch(1)),
+            epoch_check.check_store(LOCAL_DISK, Epoch(1)),
             Ok(()),
             "no slot is known to have moved"
         );
@@ -209,79 +210,79 @@ mod tests {
             map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
         });
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.targets.get_mut(&TargetId(7)).unwrap().state = TargetState::Poisoned;
+            map.disks.get_mut(&DiskId(7)).unwrap().state = DiskState::Poisoned;
         });
         assert_eq!(
-            epoch_check.admit(LOCAL_TARGET, Epoch(5)),
+            epoch_check.check_store(LOCAL_DISK, Epoch(5)),
             Ok(()),
             "failures of other nodes and disks do not make a sender stale"
         );
         // Doubling the cluster takes slots from every node; a single new node might take only the
         // poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
-            (15..=28).for_each(|id| join(map, id));
+            (15..=28).for_each(|id| add_node(map, id));
             map.groups = rebalance(&map.groups, map);
         });
         assert_eq!(map.epoch, Epoch(8));
         assert_eq!(
-            epoch_check.admit(LOCAL_TARGET, Epoch(7)),
+            epoch_check.check_store(LOCAL_DISK, Epoch(7)),
             Err(ShardError::StaleEpoch)
         );
-        assert_eq!(epoch_check.admit(LOCAL_TARGET, Epoch(8)), Ok(()));
-        let explained = |sender_epoch| {
-            epoch_check.explain(ShardError::NotFound, LOCAL_TARGET, Epoch(sender_epoch))
+        assert_eq!(epoch_check.check_store(LOCAL_DISK, Epoch(8)), Ok(()));
+        let error_at_epoch = |sender_epoch| {
+            epoch_check.refine_error(ShardError::NotFound, LOCAL_DISK, Epoch(sender_epoch))
         };
         assert_eq!(
-            (explained(7), explained(8)),
+            (error_at_epoch(7), error_at_epoch(8)),
             (ShardError::StaleEpoch, ShardError::NotFound)
         );
-        let explained = |sender_epoch| {
-            epoch_check.explain(ShardError::UnknownTarget, TargetId(99), Epoch(sender_epoch))
+        let error_at_epoch = |sender_epoch| {
+            epoch_check.refine_error(ShardError::UnknownDisk, DiskId(99), Epoch(sender_epoch))
         };
         assert_eq!(
-            (explained(7), explained(8)),
-            (ShardError::StaleEpoch, ShardError::UnknownTarget)
+            (error_at_epoch(7), error_at_epoch(8)),
+            (ShardError::StaleEpoch, ShardError::UnknownDisk)
         );
         assert_eq!(
-            epoch_check.explain(ShardError::Damaged, LOCAL_TARGET, Epoch(1)),
+            epoch_check.refine_error(ShardError::Damaged, LOCAL_DISK, Epoch(1)),
             ShardError::Damaged
         );
         epoch_check.set_map(&Arc::new(cluster(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
         // After a restart, moving slots are found in the map.
-        let restarted = EpochCheck::new(NodeId(1));
-        restarted.set_map(&Arc::new(map));
+        let restarted_check = EpochCheck::new(NodeId(1));
+        restarted_check.set_map(&Arc::new(map));
         assert_eq!(
-            restarted.admit(LOCAL_TARGET, Epoch(7)),
+            restarted_check.check_store(LOCAL_DISK, Epoch(7)),
             Err(ShardError::StaleEpoch)
         );
     }
 
     #[test]
-    fn out_target_serves_no_requests() {
+    fn disk_marked_out_serves_no_requests() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
         epoch_check.set_map(&Arc::new(map.clone()));
-        assert!(epoch_check.serves(LOCAL_TARGET));
+        assert!(epoch_check.can_serve_reads(LOCAL_DISK));
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.targets.get_mut(&LOCAL_TARGET).unwrap().state = TargetState::Out;
+            map.disks.get_mut(&LOCAL_DISK).unwrap().state = DiskState::Out;
         });
         assert_eq!(
             (
-                epoch_check.admit(LOCAL_TARGET, Epoch(5)),
-                epoch_check.serves(LOCAL_TARGET)
+                epoch_check.check_store(LOCAL_DISK, Epoch(5)),
+                epoch_check.can_serve_reads(LOCAL_DISK)
             ),
             (Err(ShardError::StaleEpoch), false)
         );
         assert_eq!(
-            epoch_check.admit(LOCAL_TARGET, Epoch(6)),
-            Err(ShardError::TargetOut)
+            epoch_check.check_store(LOCAL_DISK, Epoch(6)),
+            Err(ShardError::DiskOut)
         );
         advance_epoch(&epoch_check, &mut map, |map| {
-            map.targets.get_mut(&LOCAL_TARGET).unwrap().state = TargetState::Up;
+            map.disks.get_mut(&LOCAL_DISK).unwrap().state = DiskState::Up;
             map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Out;
         });
         assert!(
-            !epoch_check.serves(LOCAL_TARGET),
+            !epoch_check.can_serve_reads(LOCAL_DISK),
             "a target is out if its node is"
         );
     }

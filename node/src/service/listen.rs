@@ -8,7 +8,7 @@ use crate::StartError;
 use crate::config::{NodeConfig, REPAIR_BYTES_MIN};
 use std::sync::Arc;
 use tenfour_rdma::{
-    AcceptError, Domain, DomainConfig, Endpoint, Incoming, Listener, MESSAGE_BYTES_MAX,
+    AcceptError, Domain, DomainConfig, Endpoint, IncomingConnection, Listener, MESSAGE_BYTES_MAX,
     providers_of,
 };
 use tenfour_types::record::RECORD_BYTES_MAX;
@@ -22,11 +22,11 @@ use tokio::task::{JoinHandle, JoinSet};
 const CONNECTIONS_MAX: usize = 2048;
 
 /// Validates the configuration.
-pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
-    let mut ids: Vec<_> = config.targets.iter().map(|target| target.id).collect();
+pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
+    let mut ids: Vec<_> = config.disks.iter().map(|disk| disk.id).collect();
     ids.sort_unstable();
     ids.dedup();
-    if ids.len() != config.targets.len() {
+    if ids.len() != config.disks.len() {
         return Err(StartError::Config("duplicate disk (target) id"));
     }
     if config.fabric.is_empty() {
@@ -61,14 +61,14 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
 }
 
 /// Returns the maximum size of the first message to a peer with this many slots.
-fn slots_message_bytes(slots: u16) -> usize {
+fn slots_message_bytes(slot_count: u16) -> usize {
     let largest_remote = Remote {
         address: u64::MAX,
         bytes: u32::MAX,
         key: u64::MAX,
     };
     FromNode::Slots {
-        slots: vec![largest_remote; usize::from(slots)],
+        slots: vec![largest_remote; usize::from(slot_count)],
         epoch: Epoch(u64::MAX),
     }
     .to_bytes()
@@ -79,7 +79,7 @@ fn slots_message_bytes(slots: u16) -> usize {
 pub(crate) struct Listeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
-    stop: watch::Sender<bool>,
+    stop_sender: watch::Sender<bool>,
 }
 
 impl Listeners {
@@ -89,27 +89,30 @@ impl Listeners {
     ) -> Result<Self, StartError> {
         let name = format!("node-{}", config.node.0);
         let key = config.cluster_key.clone();
-        let (providers, optional) = providers_of(&config.fabric);
-        let mut settings =
+        let (providers, optional_providers) = providers_of(&config.fabric);
+        let mut domain_config =
             DomainConfig::with_providers(providers, &name, key, config.staging_bytes);
-        settings.tunables = config.tunables.clone();
-        let staging = Staging::new(Domain::open_with_fallback(settings, &optional)?);
-        let (stop, stopped) = watch::channel(false);
+        domain_config.tunables = config.tunables.clone();
+        let staging = Staging::new(Domain::open_with_fallback(
+            domain_config,
+            &optional_providers,
+        )?);
+        let (stop_sender, stop_receiver) = watch::channel(false);
         let mut this = Self {
             endpoints: Vec::new(),
             tasks: Vec::new(),
-            stop,
+            stop_sender,
         };
         let listeners = staging.domain.listen_all(&config.fabric).await;
         let listeners =
             listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
         for listener in listeners {
             this.endpoints.push(listener.local_endpoint());
-            let accept_task = accept_all(
+            let accept_task = accept_loop(
                 Arc::clone(node_state),
                 staging.clone(),
                 listener,
-                stopped.clone(),
+                stop_receiver.clone(),
             );
             this.tasks.push(tokio::spawn(accept_task));
         }
@@ -123,7 +126,7 @@ impl Listeners {
 
     /// Stops the listeners and closes their connections.
     pub(crate) async fn stop(self) {
-        self.stop.send_replace(true);
+        self.stop_sender.send_replace(true);
         for task in self.tasks {
             if task.await.is_err() {
                 tracing::error!("a listener panicked");
@@ -132,38 +135,38 @@ impl Listeners {
     }
 }
 
-async fn accept_all(
+async fn accept_loop(
     node_state: Arc<NodeState>,
     staging: Staging,
     mut listener: Listener,
-    mut stopped: watch::Receiver<bool>,
+    mut stop_receiver: watch::Receiver<bool>,
 ) {
     let mut sessions = JoinSet::new();
     loop {
         let incoming = tokio::select! {
             incoming = listener.accept() => incoming,
-            ended = sessions.join_next(), if !sessions.is_empty() => {
-                if let Some(Err(error)) = ended {
+            join_result = sessions.join_next(), if !sessions.is_empty() => {
+                if let Some(Err(error)) = join_result {
                     tracing::error!(%error, "a session panicked");
                 }
                 continue;
             }
-            _ = stopped.wait_for(|stopped| *stopped) => break,
+            _ = stop_receiver.wait_for(|stopped| *stopped) => break,
         };
         match incoming {
             Ok(incoming) if sessions.len() < CONNECTIONS_MAX => {
-                sessions.spawn(serve(
+                sessions.spawn(serve_peer(
                     Arc::clone(&node_state),
                     staging.clone(),
                     incoming,
-                    stopped.clone(),
+                    stop_receiver.clone(),
                 ));
             }
             Ok(incoming) => {
                 tracing::warn!("rejected a connection: too many connections");
                 sessions.spawn(incoming.reject());
             }
-            Err(AcceptError::Ended) => {
+            Err(AcceptError::Stopped) => {
                 tracing::error!(endpoint = %listener.local_endpoint(), "the listener stopped");
                 break;
             }
@@ -174,11 +177,11 @@ async fn accept_all(
 }
 
 /// Admits or rejects a peer, and runs its session.
-async fn serve(
+async fn serve_peer(
     node_state: Arc<NodeState>,
     staging: Staging,
-    incoming: Incoming,
-    mut stopped: watch::Receiver<bool>,
+    incoming: IncomingConnection,
+    mut stop_receiver: watch::Receiver<bool>,
 ) {
     let hello = match Hello::from_bytes(incoming.private_data()) {
         Ok(hello) if hello.cluster == node_state.cluster && hello.accepts_any_node() => Hello {
@@ -213,14 +216,14 @@ async fn serve(
         Ok(connection) => connection,
         Err(error) => return tracing::debug!(%error, "failed to establish a connection"),
     };
-    let memory = tokio::select! {
+    let slot_buffers = tokio::select! {
         memory = reservation.lease_buffers(connection.pool()) => memory,
-        () = wait_for_stop(&mut stopped) => return connection.close().await,
+        () = wait_for_stop(&mut stop_receiver) => return connection.close().await,
     };
-    match memory {
-        Ok(memory) => {
+    match slot_buffers {
+        Ok(slot_buffers) => {
             Session::new(node_state, connection, reservation, !hello.will_store)
-                .run(memory, stopped)
+                .run(slot_buffers, stop_receiver)
                 .await;
         }
         Err(error) => {
@@ -248,7 +251,8 @@ mod tests {
             open("client", 1 << 20),
         );
         let pool = staging.domain.pool().clone();
-        let in_use: Vec<_> = std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();
+        let leased_buffers: Vec<_> =
+            std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let config = NodeConfig::new(ClusterId([1; 16]), key.clone(), NodeId(1));
         let node_state = Arc::new(NodeState::new(&config));
         let mut listener = staging
@@ -257,17 +261,17 @@ mod tests {
             .await
             .unwrap();
         let endpoint = listener.local_endpoint();
-        let (stop, stopped) = watch::channel(false);
-        let serving = async {
-            serve(
+        let (stop_sender, stop_receiver) = watch::channel(false);
+        let server_task = async {
+            serve_peer(
                 node_state,
                 staging,
                 listener.accept().await.unwrap(),
-                stopped,
+                stop_receiver,
             )
             .await;
         };
-        let connecting = async {
+        let client_task = async {
             let hello = Hello {
                 cluster: config.cluster,
                 node: config.node,
@@ -275,17 +279,17 @@ mod tests {
             };
             let options = ConnectOptions {
                 private_data: hello.to_bytes(),
-                deadline: Duration::from_secs(30),
+                timeout: Duration::from_secs(30),
             };
             let connection = client.connect(&endpoint, options).await.unwrap();
             // A node that did not wait for memory would have responded by now.
             tokio::time::sleep(Duration::from_millis(100)).await;
-            drop(in_use);
+            drop(leased_buffers);
             let received = connection.recv().await;
-            stop.send_replace(true);
+            stop_sender.send_replace(true);
             received
         };
-        let ((), received) = tokio::join!(serving, connecting);
+        let ((), received) = tokio::join!(server_task, client_task);
         let Ok(Received::Message(message)) = received else {
             panic!("{received:?}")
         };

@@ -12,30 +12,30 @@ mod session;
 mod staging;
 
 pub(crate) use listen::Listeners;
-pub(crate) use listen::check;
+pub(crate) use listen::validate_config;
 pub use staging::STAGING_BYTES_MIN;
 
-use crate::Targets;
+use crate::OpenDisks;
 use crate::config::NodeConfig;
-use crate::disk_state::{DiskState, DiskStates};
+use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::repair::Helper;
-use crate::store::Target;
+use crate::store::DiskStore;
 use epoch_check::EpochCheck;
 use parking_lot::RwLock;
 use std::sync::{Arc, Weak};
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{ShardError, TargetStatus, Topology};
-use tenfour_types::{ClusterId, NodeId, TargetId};
+use tenfour_types::shard_service::{DiskStatus, ShardError, Topology};
+use tenfour_types::{ClusterId, DiskId, NodeId};
 use tokio::sync::watch;
 
 /// State shared by all connections.
 pub(crate) struct NodeState {
     /// The open disks.
-    targets: watch::Sender<Targets>,
+    open_disks: watch::Sender<OpenDisks>,
     /// The status to report for each configured disk while it is not open.
-    configured_statuses: Vec<TargetStatus>,
+    configured_statuses: Vec<DiskStatus>,
     /// The state of the disks that are not open.
-    pub(crate) disk_states: watch::Sender<DiskStates>,
+    pub(crate) disk_states: watch::Sender<DiskOpenStates>,
     pub(crate) epoch_check: EpochCheck,
     /// Reconstructs shards for other nodes, while repair is running.
     helper: RwLock<Weak<Helper>>,
@@ -50,15 +50,15 @@ pub(crate) struct NodeState {
 
 impl NodeState {
     pub(crate) fn new(config: &NodeConfig) -> Self {
-        let configured = config.targets.iter().map(|target| TargetStatus {
-            target: target.id,
+        let configured_statuses = config.disks.iter().map(|disk| DiskStatus {
+            disk: disk.id,
             healthy: false,
             shards: 0,
             used_bytes: 0,
-            capacity_bytes: target.capacity_bytes,
+            capacity_bytes: disk.capacity_bytes,
             flushes: 0,
         });
-        let configured = configured.collect();
+        let configured_statuses = configured_statuses.collect();
         let NodeConfig {
             cluster,
             node,
@@ -66,17 +66,17 @@ impl NodeState {
             backups_only,
             ..
         } = *config;
-        let opening = config
-            .targets
+        let initial_states = config
+            .disks
             .iter()
-            .map(|target| (target.id, DiskState::Opening(Arc::default())));
-        let (targets, disk_states) = (
+            .map(|disk| (disk.id, DiskOpenState::Opening(Arc::default())));
+        let (open_disks, disk_states) = (
             watch::Sender::default(),
-            watch::Sender::new(opening.collect()),
+            watch::Sender::new(initial_states.collect()),
         );
         Self {
-            targets,
-            configured_statuses: configured,
+            open_disks,
+            configured_statuses,
             disk_states,
             epoch_check: EpochCheck::new(node),
             helper: RwLock::default(),
@@ -89,35 +89,35 @@ impl NodeState {
     }
 
     /// Starts serving a disk.
-    pub(crate) fn add_target(&self, target: Target<Buffer>) {
-        let id = target.id();
-        self.targets
-            .send_modify(|targets| drop(targets.insert(id, Arc::new(target))));
+    pub(crate) fn add_disk(&self, store: DiskStore<Buffer>) {
+        let id = store.id();
+        self.open_disks
+            .send_modify(|open_disks| drop(open_disks.insert(id, Arc::new(store))));
         self.disk_states
             .send_modify(|disk_states| drop(disk_states.remove(&id)));
     }
 
     /// Resolves when any disk is open.
-    pub(crate) async fn wait_for_any_target(&self) {
+    pub(crate) async fn wait_for_any_open_disk(&self) {
         // Cannot fail: `self` holds the sender.
         let _ = self
-            .targets
+            .open_disks
             .subscribe()
-            .wait_for(|targets| !targets.is_empty())
+            .wait_for(|open_disks| !open_disks.is_empty())
             .await;
     }
 
     /// Watches the set of open disks.
-    pub(crate) fn watch_targets(&self) -> watch::Receiver<Targets> {
-        self.targets.subscribe()
+    pub(crate) fn watch_open_disks(&self) -> watch::Receiver<OpenDisks> {
+        self.open_disks.subscribe()
     }
 
-    pub(crate) fn targets(&self) -> Targets {
-        self.targets.borrow().clone()
+    pub(crate) fn open_disks(&self) -> OpenDisks {
+        self.open_disks.borrow().clone()
     }
 
-    pub(crate) fn target(&self, id: TargetId) -> Option<Arc<Target<Buffer>>> {
-        self.targets.borrow().get(&id).cloned()
+    pub(crate) fn disk(&self, id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
+        self.open_disks.borrow().get(&id).cloned()
     }
 
     /// Enables reconstruction for other nodes, for as long as `helper` lives.
@@ -128,12 +128,12 @@ impl NodeState {
     /// Returns the last topology from the metadata service or, if there has been none since
     /// startup, the newest one on the open disks.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
-        let live = self.topology.read().clone();
-        live.or_else(|| {
-            self.targets()
+        let live_topology = self.topology.read().clone();
+        live_topology.or_else(|| {
+            self.open_disks()
                 .values()
-                .filter_map(|target| target.topology())
-                .max_by_key(|stored| stored.changed_ms)
+                .filter_map(|store| store.topology())
+                .max_by_key(|topology| topology.changed_ms)
         })
     }
 
@@ -146,22 +146,22 @@ impl NodeState {
     }
 
     /// Returns the error for a disk that is not open; retryable if the disk is still opening.
-    fn unavailable_error(&self, id: TargetId) -> ShardError {
+    fn unavailable_error(&self, id: DiskId) -> ShardError {
         match self.disk_states.borrow().get(&id) {
-            Some(DiskState::Opening(_)) => ShardError::Overloaded,
-            _ => ShardError::UnknownTarget,
+            Some(DiskOpenState::Opening(_)) => ShardError::Overloaded,
+            _ => ShardError::UnknownDisk,
         }
     }
 
-    pub(crate) fn statuses(&self) -> Vec<TargetStatus> {
-        let targets = self.targets();
-        let mut statuses: Vec<_> = targets.values().map(|target| target.status()).collect();
-        let unopened = self
+    pub(crate) fn statuses(&self) -> Vec<DiskStatus> {
+        let open_disks = self.open_disks();
+        let mut statuses: Vec<_> = open_disks.values().map(|store| store.status()).collect();
+        let unopened_statuses = self
             .configured_statuses
             .iter()
-            .filter(|status| !targets.contains_key(&status.target));
-        statuses.extend(unopened.cloned());
-        statuses.sort_unstable_by_key(|status| status.target);
+            .filter(|status| !open_disks.contains_key(&status.disk));
+        statuses.extend(unopened_statuses.cloned());
+        statuses.sort_unstable_by_key(|status| status.disk);
         statuses
     }
 }

@@ -1,6 +1,6 @@
 //! Results that storage threads and the reconstruction helper send back to a connection.
 
-use crate::store::{Fetched, StoreOutcome};
+use crate::store::{FetchedBlocks, StoreOutcome};
 use tenfour_rdma::{Buffer, Remote};
 use tenfour_types::Epoch;
 use tenfour_types::shard_service::{Copies, ShardError, ShardRef};
@@ -12,21 +12,21 @@ pub(super) enum StorageResponse {
         outcome: StoreOutcome<Buffer>,
     },
     Fetched {
-        fetch: Fetch,
-        result: Result<Fetched<Buffer>, ShardError>,
+        fetch: FetchRequest,
+        result: Result<FetchedBlocks<Buffer>, ShardError>,
     },
-    Computed {
-        request: u32,
-        into: Remote,
-        result: Result<Fetched<Buffer>, ShardError>,
+    Reconstructed {
+        request_id: u32,
+        destination: Remote,
+        result: Result<FetchedBlocks<Buffer>, ShardError>,
     },
     Verified {
-        request: u32,
+        request_id: u32,
         position: usize,
         result: Result<(), ShardError>,
     },
     Copies {
-        request: u32,
+        request_id: u32,
         result: Result<Copies, ShardError>,
     },
     /// The storage thread exited and dropped a job of this peer.
@@ -59,14 +59,14 @@ impl Drop for PendingResponse {
 
 /// The parameters of a fetch request.
 #[derive(Clone, Copy)]
-pub(super) struct Fetch {
-    pub(super) request: u32,
+pub(super) struct FetchRequest {
+    pub(super) request_id: u32,
     pub(super) shard: ShardRef,
     pub(super) offset: u32,
     pub(super) bytes: u32,
-    pub(super) into: Remote,
+    pub(super) destination: Remote,
     /// The epoch of the sender's map, if it sent one.
     pub(super) epoch: Option<Epoch>,
     /// Whether the sender verifies the blocks, so that the node need not.
-    pub(super) unverified: bool,
+    pub(super) skip_verification: bool,
 }

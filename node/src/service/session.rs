@@ -10,11 +10,12 @@
 mod compute;
 
 use super::NodeState;
-use super::copies::{PAGES_MAX, list_page};
-use super::responses::{Fetch, PendingResponse, StorageResponse};
+use super::copies::{PENDING_PAGES_MAX, list_page};
+use super::responses::{FetchRequest, PendingResponse, StorageResponse};
 use super::staging::SlotReservation;
 use crate::store::{
-    Durable, FetchRange, Fetched, ReadOptions, ShardKey, StoreOutcome, Verified, fetch_buffer_bytes,
+    Durable, FetchRange, FetchedBlocks, ReadOptions, ShardKey, StoreOutcome, VerifiedRecord,
+    fetch_buffer_bytes,
 };
 use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
@@ -55,13 +56,13 @@ pub(super) struct Session {
     node_state: Arc<NodeState>,
     connection: Connection,
     pool: Pool,
-    _reserved: SlotReservation,
+    _reservation: SlotReservation,
     slots: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
     /// Fetches waiting for memory, in order. `pending_lease` is for the first one.
-    waiting_fetches: VecDeque<Fetch>,
-    lease: Option<LeaseFuture>,
+    waiting_fetches: VecDeque<FetchRequest>,
+    pending_lease: Option<LeaseFuture>,
     fetches_in_flight: usize,
     listings_in_flight: usize,
     pending_verifies: HashMap<u32, PendingVerify>,
@@ -100,12 +101,12 @@ impl Session {
             node_state,
             pool: connection.pool().clone(),
             connection,
-            _reserved: reservation,
+            _reservation: reservation,
             slots: Vec::new(),
             response_tx,
             response_rx,
             waiting_fetches: VecDeque::new(),
-            lease: None,
+            pending_lease: None,
             fetches_in_flight: 0,
             listings_in_flight: 0,
             pending_verifies: HashMap::new(),
@@ -116,9 +117,13 @@ impl Session {
 
     /// Serves the peer until it disconnects or violates the protocol, or the node stops.
     /// `slot_buffers` back the peer's slots.
-    pub(super) async fn run(mut self, memory: Vec<Buffer>, mut stopped: watch::Receiver<bool>) {
-        let result = match self.grant_slots(memory).await {
-            Ok(()) => self.serve(&mut stopped).await,
+    pub(super) async fn run(
+        mut self,
+        slot_buffers: Vec<Buffer>,
+        mut stop_receiver: watch::Receiver<bool>,
+    ) {
+        let result = match self.grant_slots(slot_buffers).await {
+            Ok(()) => self.serve(&mut stop_receiver).await,
             Err(error) => Err(error),
         };
         match result {
@@ -141,7 +146,10 @@ impl Session {
         self.connection.close().await;
     }
 
-    async fn serve(&mut self, stopped: &mut watch::Receiver<bool>) -> Result<(), SessionError> {
+    async fn serve(
+        &mut self,
+        stop_receiver: &mut watch::Receiver<bool>,
+    ) -> Result<(), SessionError> {
         let connection = self.connection.clone();
         loop {
             tokio::select! {
@@ -155,15 +163,15 @@ impl Session {
                     Received::Immediate { value, bytes } => self.on_record(value, bytes).await?,
                     Received::Message(message) => self.on_message(&message).await?,
                 },
-                memory = next_lease(&mut self.lease) => self.on_leased(memory).await?,
-                () = wait_for_stop(stopped) => return Ok(()),
+                memory = next_lease(&mut self.pending_lease) => self.on_leased(memory).await?,
+                () = wait_for_stop(stop_receiver) => return Ok(()),
             }
         }
     }
 
     /// Grants the peer its slots and sends it their addresses.
-    async fn grant_slots(&mut self, memory: Vec<Buffer>) -> Result<(), SessionError> {
-        for buffer in memory {
+    async fn grant_slots(&mut self, slot_buffers: Vec<Buffer>) -> Result<(), SessionError> {
+        for buffer in slot_buffers {
             let grant = self.grant(buffer)?;
             self.slots.push(Some(grant));
         }
@@ -181,41 +189,47 @@ impl Session {
         if let Some(head) = buffer.get_mut(..TABLE_OFFSET) {
             head.fill(0);
         }
-        let granted = self
+        let result = self
             .connection
             .grant_write(buffer, 0..RECORD_BYTES_MAX, WHILE_CONNECTED);
-        Ok(granted.map_err(|rejected| rejected.error)?)
+        Ok(result.map_err(|rejection| rejection.error)?)
     }
 
     /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to
     /// the disk.
-    async fn on_record(&mut self, value: u32, bytes: u32) -> Result<(), SessionError> {
-        let slot = u16::try_from(value).map_err(|_| SessionError::Protocol("no such slot"))?;
+    async fn on_record(&mut self, immediate: u32, bytes: u32) -> Result<(), SessionError> {
+        let slot = u16::try_from(immediate).map_err(|_| SessionError::Protocol("no such slot"))?;
         let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);
         let grant = grant.ok_or(SessionError::Protocol(
             "write to a slot that was not granted",
         ))?;
         let memory = grant.seal().await.into_buffer();
-        let record = match Verified::verify(memory, bytes as usize) {
+        let record = match VerifiedRecord::verify(memory, bytes as usize) {
             Ok(record) => record,
             Err((memory, error)) => return self.on_stored(slot, memory, Err(error)).await,
         };
-        let (id, sender) = (record.header().target, record.header().epoch);
-        let Some(target) = self.node_state.target(id) else {
-            let error = self.node_state.epoch_check.explain(
-                self.node_state.unavailable_error(id),
-                id,
-                sender,
+        let (disk_id, sender_epoch) = (record.header().disk, record.header().epoch);
+        let Some(store) = self.node_state.disk(disk_id) else {
+            let error = self.node_state.epoch_check.refine_error(
+                self.node_state.unavailable_error(disk_id),
+                disk_id,
+                sender_epoch,
             );
             return self.on_stored(slot, record.into_memory(), Err(error)).await;
         };
-        if let Err(error) = self.node_state.epoch_check.admit(id, sender) {
+        if let Err(error) = self
+            .node_state
+            .epoch_check
+            .check_store(disk_id, sender_epoch)
+        {
             return self.on_stored(slot, record.into_memory(), Err(error)).await;
         }
-        let pending = self.pending();
-        target.store(
+        let pending_response = self.new_pending_response();
+        store.store(
             record,
-            Box::new(move |outcome| pending.send(StorageResponse::Stored { slot, outcome })),
+            Box::new(move |outcome| {
+                pending_response.send(StorageResponse::Stored { slot, outcome });
+            }),
         );
         Ok(())
     }
@@ -227,17 +241,20 @@ impl Session {
                 outcome: StoreOutcome { memory, result },
             } => self.on_stored(slot, memory, result).await,
             StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
-            StorageResponse::Computed {
-                request,
-                into,
+            StorageResponse::Reconstructed {
+                request_id: request,
+                destination: into,
                 result,
-            } => self.on_computed(request, into, result).await,
+            } => self.on_reconstructed(request, into, result).await,
             StorageResponse::Verified {
-                request,
+                request_id: request,
                 position,
                 result,
             } => self.on_verified(request, position, result).await,
-            StorageResponse::Copies { request, result } => {
+            StorageResponse::Copies {
+                request_id: request,
+                result,
+            } => {
                 self.listings_in_flight = self.listings_in_flight.saturating_sub(1);
                 self.send(&FromNode::Copies { request, result }).await
             }
@@ -245,7 +262,7 @@ impl Session {
         }
     }
 
-    fn pending(&self) -> PendingResponse {
+    fn new_pending_response(&self) -> PendingResponse {
         PendingResponse::new(&self.response_tx)
     }
 
@@ -257,14 +274,14 @@ impl Session {
         result: Result<Durable, ShardError>,
     ) -> Result<(), SessionError> {
         let grant = self.grant(memory)?;
-        let next = grant.remote();
+        let next_remote = grant.remote();
         if let Some(entry) = self.slots.get_mut(usize::from(slot)) {
             *entry = Some(grant);
         }
         self.send(&FromNode::Stored {
             slot,
             result: result.map(|_durable: Durable| ()),
-            next,
+            next_grant: next_remote,
         })
         .await
     }
@@ -278,17 +295,17 @@ impl Session {
                 shard,
                 offset,
                 bytes,
-                into,
+                destination: into,
             } => {
-                let (epoch, unverified) = (None, false);
-                self.fetch(Fetch {
-                    request,
+                let (epoch, skip_verification) = (None, false);
+                self.fetch(FetchRequest {
+                    request_id: request,
                     shard,
                     offset,
                     bytes,
-                    into,
+                    destination: into,
                     epoch,
-                    unverified,
+                    skip_verification,
                 })
                 .await
             }
@@ -298,17 +315,17 @@ impl Session {
                 shard,
                 offset,
                 bytes,
-                into,
+                destination: into,
             } => {
-                let (epoch, unverified) = (Some(epoch), false);
-                self.fetch(Fetch {
-                    request,
+                let (epoch, skip_verification) = (Some(epoch), false);
+                self.fetch(FetchRequest {
+                    request_id: request,
                     shard,
                     offset,
                     bytes,
-                    into,
+                    destination: into,
                     epoch,
-                    unverified,
+                    skip_verification,
                 })
                 .await
             }
@@ -318,17 +335,17 @@ impl Session {
                 shard,
                 offset,
                 bytes,
-                into,
+                destination: into,
             } => {
-                let (epoch, unverified) = (Some(epoch), true);
-                self.fetch(Fetch {
-                    request,
+                let (epoch, skip_verification) = (Some(epoch), true);
+                self.fetch(FetchRequest {
+                    request_id: request,
                     shard,
                     offset,
                     bytes,
-                    into,
+                    destination: into,
                     epoch,
-                    unverified,
+                    skip_verification,
                 })
                 .await
             }
@@ -336,12 +353,16 @@ impl Session {
                 request,
                 row,
                 index,
-                into,
-            } => self.compute(request, *row, index, into).await,
+                destination: into,
+            } => self.reconstruct_for_peer(request, *row, index, into).await,
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
-                let targets = self.node_state.statuses();
-                self.send(&FromNode::Status { request, targets }).await
+                let statuses = self.node_state.statuses();
+                self.send(&FromNode::Status {
+                    request,
+                    disks: statuses,
+                })
+                .await
             }
             ToNode::Topology { request, offset } => {
                 let encoded = self
@@ -358,14 +379,14 @@ impl Session {
             }
             ToNode::ListCopies {
                 request,
-                target,
+                disk: target,
                 after,
                 limit,
             } => {
-                let error = match self.node_state.target(target) {
-                    Some(target) if self.listings_in_flight < PAGES_MAX => {
+                let error = match self.node_state.disk(target) {
+                    Some(store) if self.listings_in_flight < PENDING_PAGES_MAX => {
                         self.listings_in_flight += 1;
-                        list_page(target, after, limit, request, self.pending());
+                        list_page(store, after, limit, request, self.new_pending_response());
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
@@ -380,21 +401,24 @@ impl Session {
         }
     }
 
-    async fn fetch(&mut self, fetch: Fetch) -> Result<(), SessionError> {
-        let rejection = if fetch.into.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX
-        {
-            Some(ShardError::Malformed)
-        } else if self.node_state.target(fetch.shard.target).is_none() {
-            Some(self.node_state.unavailable_error(fetch.shard.target))
-        } else if !self.node_state.epoch_check.serves(fetch.shard.target)
-            || self.node_state.backups_only && !fetch.shard.stripe.is_backup()
-        {
-            Some(ShardError::TargetOut)
-        } else if self.fetches_in_flight + self.waiting_fetches.len() >= FETCHES_MAX {
-            Some(ShardError::Overloaded)
-        } else {
-            None
-        };
+    async fn fetch(&mut self, fetch: FetchRequest) -> Result<(), SessionError> {
+        let rejection =
+            if fetch.destination.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
+                Some(ShardError::Malformed)
+            } else if self.node_state.disk(fetch.shard.disk).is_none() {
+                Some(self.node_state.unavailable_error(fetch.shard.disk))
+            } else if !self
+                .node_state
+                .epoch_check
+                .can_serve_reads(fetch.shard.disk)
+                || self.node_state.backups_only && !fetch.shard.stripe.is_backup()
+            {
+                Some(ShardError::DiskOut)
+            } else if self.fetches_in_flight + self.waiting_fetches.len() >= FETCHES_MAX {
+                Some(ShardError::Overloaded)
+            } else {
+                None
+            };
         if let Some(error) = rejection {
             return self.reject(&fetch, error).await;
         }
@@ -404,69 +428,72 @@ impl Session {
             None
         };
         match memory {
-            Some(memory) => self.read(fetch, memory),
+            Some(memory) => self.start_read(fetch, memory),
             None => {
                 self.waiting_fetches.push_back(fetch);
-                self.wait_for_memory();
+                self.request_memory();
             }
         }
         Ok(())
     }
 
     /// Requests memory for the first waiting fetch.
-    fn wait_for_memory(&mut self) {
-        if let (None, Some(first)) = (&self.lease, self.waiting_fetches.front()) {
+    fn request_memory(&mut self) {
+        if let (None, Some(first_fetch)) = (&self.pending_lease, self.waiting_fetches.front()) {
             self.deferred_completions.clear();
-            let (pool, bytes) = (self.pool.clone(), buffer_bytes(first));
-            self.lease = Some(Box::pin(async move { pool.lease(bytes).await }));
+            let (pool, bytes) = (self.pool.clone(), buffer_bytes(first_fetch));
+            self.pending_lease = Some(Box::pin(async move { pool.lease(bytes).await }));
         }
     }
 
     async fn on_leased(&mut self, memory: Result<Buffer, LeaseError>) -> Result<(), SessionError> {
-        self.lease = None;
+        self.pending_lease = None;
         let Some(fetch) = self.waiting_fetches.pop_front() else {
             return Ok(());
         };
-        self.wait_for_memory();
+        self.request_memory();
         match memory {
             Ok(memory) => {
-                self.read(fetch, memory);
+                self.start_read(fetch, memory);
                 Ok(())
             }
             Err(_) => self.reject(&fetch, ShardError::Overloaded).await,
         }
     }
 
-    fn read(&mut self, fetch: Fetch, memory: Buffer) {
-        let Some(target) = self.node_state.target(fetch.shard.target) else {
+    fn start_read(&mut self, fetch: FetchRequest, memory: Buffer) {
+        let Some(store) = self.node_state.disk(fetch.shard.disk) else {
             return;
         };
-        let pending = self.pending();
+        let pending_response = self.new_pending_response();
         let range = FetchRange {
             key: ShardKey::from(&fetch.shard),
             offset: fetch.offset,
             bytes: fetch.bytes,
         };
         self.fetches_in_flight += 1;
-        let on_done = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
+        let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error);
-            pending.send(StorageResponse::Fetched { fetch, result });
+            pending_response.send(StorageResponse::Fetched { fetch, result });
         };
         let options = ReadOptions {
-            unverified: fetch.unverified,
-            background: self.is_background,
+            skip_verification: fetch.skip_verification,
+            is_background: self.is_background,
         };
-        target.fetch_with(options, range, memory, Box::new(on_done));
+        store.fetch_with(options, range, memory, Box::new(on_done));
     }
 
     async fn on_fetched(
         &mut self,
-        fetch: Fetch,
-        result: Result<Fetched<Buffer>, ShardError>,
+        fetch: FetchRequest,
+        result: Result<FetchedBlocks<Buffer>, ShardError>,
     ) -> Result<(), SessionError> {
         self.fetches_in_flight = self.fetches_in_flight.saturating_sub(1);
         match result {
-            Ok(fetched) => self.send_shard(fetch.request, fetch.into, fetched).await,
+            Ok(fetched) => {
+                self.send_shard(fetch.request_id, fetch.destination, fetched)
+                    .await
+            }
             Err(error) => self.reject(&fetch, error).await,
         }
     }
@@ -475,10 +502,10 @@ impl Session {
     async fn send_shard(
         &mut self,
         request: u32,
-        into: Remote,
-        fetched: Fetched<Buffer>,
+        destination: Remote,
+        fetched: FetchedBlocks<Buffer>,
     ) -> Result<(), SessionError> {
-        let Fetched {
+        let FetchedBlocks {
             memory,
             range,
             table,
@@ -501,23 +528,27 @@ impl Session {
         );
         let completion = self
             .connection
-            .post_write_then_send(source, into, message)
+            .post_write_then_send(source, destination, message)
             .await?;
         if bytes <= DEFERRED_BYTES_MAX {
-            self.defer(completion);
+            self.defer_completion(completion);
         }
         Ok(())
     }
 
-    async fn reject(&mut self, fetch: &Fetch, error: ShardError) -> Result<(), SessionError> {
-        let explained = |epoch| {
+    async fn reject(
+        &mut self,
+        fetch: &FetchRequest,
+        error: ShardError,
+    ) -> Result<(), SessionError> {
+        let refined_error = |epoch| {
             self.node_state
                 .epoch_check
-                .explain(error, fetch.shard.target, epoch)
+                .refine_error(error, fetch.shard.disk, epoch)
         };
-        let result = Err(fetch.epoch.map_or(error, explained));
+        let result = Err(fetch.epoch.map_or(error, refined_error));
         self.send(&FromNode::Fetched {
-            request: fetch.request,
+            request: fetch.request_id,
             result,
         })
         .await
@@ -533,7 +564,7 @@ impl Session {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
             return self.send(&FromNode::Verified { request, results }).await;
         }
-        let results = vec![Err(ShardError::UnknownTarget); shards.len()];
+        let results = vec![Err(ShardError::UnknownDisk); shards.len()];
         self.pending_verifies.insert(
             request,
             PendingVerify {
@@ -542,11 +573,11 @@ impl Session {
             },
         );
         for (position, shard) in shards.iter().enumerate() {
-            let pending = self.pending();
+            let pending_response = self.new_pending_response();
             let ShardRef {
                 stripe,
                 index,
-                target: target_id,
+                disk: target_id,
                 ..
             } = *shard;
             let on_done = move |result| {
@@ -559,15 +590,15 @@ impl Session {
                         "found a bad shard; queued for repair"
                     );
                 }
-                pending.send(StorageResponse::Verified {
-                    request,
+                pending_response.send(StorageResponse::Verified {
+                    request_id: request,
                     position,
                     result,
                 });
             };
-            match self.node_state.target(shard.target) {
-                Some(target) => target.verify(ShardKey::from(shard), Box::new(on_done)),
-                None => on_done(Err(self.node_state.unavailable_error(shard.target))),
+            match self.node_state.disk(shard.disk) {
+                Some(store) => store.verify(ShardKey::from(shard), Box::new(on_done)),
+                None => on_done(Err(self.node_state.unavailable_error(shard.disk))),
             }
         }
         Ok(())
@@ -579,20 +610,20 @@ impl Session {
         position: usize,
         result: Result<(), ShardError>,
     ) -> Result<(), SessionError> {
-        let Some(verifying) = self.pending_verifies.get_mut(&request) else {
+        let Some(pending_verify) = self.pending_verifies.get_mut(&request) else {
             return Ok(());
         };
-        if let Some(entry) = verifying.results.get_mut(position) {
+        if let Some(entry) = pending_verify.results.get_mut(position) {
             *entry = result;
         }
-        verifying.remaining -= 1;
-        if verifying.remaining > 0 {
+        pending_verify.remaining -= 1;
+        if pending_verify.remaining > 0 {
             return Ok(());
         }
         let results = self
             .pending_verifies
             .remove(&request)
-            .map(|verifying| verifying.results)
+            .map(|pending_verify| pending_verify.results)
             .unwrap_or_default();
         self.send(&FromNode::Verified { request, results }).await
     }
@@ -602,11 +633,11 @@ impl Session {
             .connection
             .post_send(Bytes::from(message.to_bytes()))
             .await?;
-        self.defer(completion);
+        self.defer_completion(completion);
         Ok(())
     }
 
-    fn defer(&mut self, completion: Completion<()>) {
+    fn defer_completion(&mut self, completion: Completion<()>) {
         self.deferred_completions.push_back(completion);
         if self.deferred_completions.len() > DEFERRED_COMPLETIONS_MAX {
             self.deferred_completions.pop_front();
@@ -614,7 +645,7 @@ impl Session {
     }
 }
 
-fn buffer_bytes(fetch: &Fetch) -> usize {
+fn buffer_bytes(fetch: &FetchRequest) -> usize {
     fetch_buffer_bytes(fetch.bytes as usize)
 }
 
@@ -625,7 +656,7 @@ async fn next_lease(lease: &mut Option<LeaseFuture>) -> Result<Buffer, LeaseErro
     }
 }
 
-pub(super) async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
+pub(super) async fn wait_for_stop(stop_receiver: &mut watch::Receiver<bool>) {
     // An error means that the node was dropped, which also counts as a stop.
-    drop(stopped.wait_for(|stopped| *stopped).await);
+    drop(stop_receiver.wait_for(|stopped| *stopped).await);
 }

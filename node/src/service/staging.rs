@@ -43,7 +43,7 @@ impl Staging {
                 });
         result.ok().map(|_| SlotReservation {
             staging: self.clone(),
-            slots,
+            slot_count: slots,
         })
     }
 }
@@ -51,23 +51,23 @@ impl Staging {
 /// A peer's share of the staging memory, released on drop.
 pub(super) struct SlotReservation {
     staging: Staging,
-    slots: usize,
+    slot_count: usize,
 }
 
 impl SlotReservation {
     /// Leases as many slot buffers as are available now. Waits for the first buffer, because a peer
     /// gets no further buffers during its connection and cannot store anything without one.
     pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
-        let mut memory = Vec::with_capacity(self.slots);
-        if self.slots > 0 {
-            memory.push(pool.lease(RECORD_BYTES_MAX).await?);
+        let mut buffers = Vec::with_capacity(self.slot_count);
+        if self.slot_count > 0 {
+            buffers.push(pool.lease(RECORD_BYTES_MAX).await?);
         }
-        while memory.len() < self.slots
+        while buffers.len() < self.slot_count
             && let Some(buffer) = pool.try_lease(RECORD_BYTES_MAX)
         {
-            memory.push(buffer);
+            buffers.push(buffer);
         }
-        Ok(memory)
+        Ok(buffers)
     }
 }
 
@@ -75,6 +75,6 @@ impl Drop for SlotReservation {
     fn drop(&mut self) {
         self.staging
             .free_slots
-            .fetch_add(self.slots, Ordering::AcqRel);
+            .fetch_add(self.slot_count, Ordering::AcqRel);
     }
 }

@@ -17,9 +17,9 @@ mod backfill;
 use super::appender::{AppendJob, MoveBatch, MovedRecord};
 use super::index::IndexRow;
 use super::queue::Queue;
-use super::record::{RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, Verified};
+use super::record::{RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, VerifiedRecord};
 use super::scan::{Entry, SegmentScanner};
-use super::segment::{FIRST_RECORD, SegmentHeader};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use super::shared::Shared;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
 use std::collections::{HashMap, HashSet};
@@ -47,7 +47,7 @@ pub(super) struct Compactor<D: Disk, M> {
 
 struct Attempt {
     /// Number of live records that remained.
-    records: u64,
+    live_records: u64,
     /// The attempt is repeated in any case once the log's next segment order has passed this value.
     retry_at_order: u64,
 }
@@ -79,7 +79,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     pub(super) fn run(mut self) {
-        while self.wait() {
+        while self.wait_for_next_poll() {
             if self.shared.index.is_partial() {
                 self.backfill();
                 continue;
@@ -99,15 +99,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// Waits for the next poll. Returns false if the disk is stopping or poisoned.
-    fn wait(&self) -> bool {
+    fn wait_for_next_poll(&self) -> bool {
         let mut state = self.shared.space.lock();
-        if !state.stopping && state.gap.is_none() {
+        if !state.is_stopping && state.gap.is_none() {
             self.shared
                 .space
                 .compactor_wakeup
                 .wait_for(&mut state, POLL_INTERVAL);
         }
-        !state.stopping && !self.shared.health.is_poisoned()
+        !state.is_stopping && !self.shared.health.is_poisoned()
     }
 
     fn select_victims(&mut self) -> Vec<SegmentHeader> {
@@ -115,13 +115,13 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         self.shared.space.publish_dead_bytes(&state);
         self.attempts
             .retain(|generation, _| state.generations.contains(generation));
-        let should_retry = |generation, records| {
+        let should_retry = |generation, live_records| {
             let has_changed = |attempt: &Attempt| {
-                records < attempt.records || state.next_order > attempt.retry_at_order
+                live_records < attempt.live_records || state.next_order > attempt.retry_at_order
             };
             self.attempts.get(&generation).is_none_or(has_changed)
         };
-        state.victims(&self.shared.space, should_retry)
+        state.select_victims(&self.shared.space, should_retry)
     }
 
     fn compact_segment(&mut self, header: &SegmentHeader) -> Result<(), ShardError> {
@@ -129,9 +129,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             records,
             mut tombstones,
         } = self.scan_segment(header)?;
-        let usable = self.shared.space.segment_bytes - FIRST_RECORD;
+        let usable_bytes = self.shared.space.segment_bytes - FIRST_RECORD_OFFSET;
         // If the tombstones alone would fill half a segment, wait until some become obsolete.
-        if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable as usize / 2 {
+        if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable_bytes as usize / 2 {
             let victim_tombstone_ids: HashSet<(u64, u64)> =
                 tombstones.iter().map(tombstone_id).collect();
             {
@@ -142,11 +142,11 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                         .filter(|tombstone| state.generations.contains(&tombstone.generation)),
                 );
             }
-            let move_result = self.move_out(header, records, &mut tombstones);
+            let move_result = self.evacuate_segment(header, records, &mut tombstones);
             tombstones.retain(|tombstone| !victim_tombstone_ids.contains(&tombstone_id(tombstone)));
             self.pending_tombstones = tombstones;
             move_result?;
-            self.forget_tombstones(header);
+            self.clear_tombstone_refs(header);
         }
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
@@ -154,12 +154,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .segments
             .get(&header.number)
             .filter(|segment| segment.header.generation_id == header.generation_id);
-        if let Some(remaining) = remaining {
+        if let Some(segment) = remaining {
             let retry_at_order = state.next_order + state.segments.len() as u64 / 2;
             self.attempts.insert(
                 header.generation_id,
                 Attempt {
-                    records: remaining.live.records,
+                    live_records: segment.live_stats.records,
                     retry_at_order,
                 },
             );
@@ -169,7 +169,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Appends the records again, and writes `tombstones` along with those for the old copies.
     /// After an error, `tombstones` holds the unwritten ones.
-    fn move_out(
+    fn evacuate_segment(
         &mut self,
         header: &SegmentHeader,
         records: Vec<(ShardKey, IndexRow)>,
@@ -180,8 +180,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let mut moves = MoveBatch::default();
             let mut bytes = 0;
             while let Some((key, row)) = records.next_if(|(_, row)| {
-                let next = record_bytes(row.payload_bytes as usize) as u32;
-                bytes == 0 || bytes + next <= self.shared.space.move_batch_bytes()
+                let next_bytes = record_bytes(row.payload_bytes as usize) as u32;
+                bytes == 0 || bytes + next_bytes <= self.shared.space.move_batch_bytes()
             }) {
                 bytes += record_bytes(row.payload_bytes as usize) as u32;
                 moves.records.extend(self.read_record(header, key, row));
@@ -190,14 +190,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 moves.tombstones.clone_from(tombstones);
             }
             let has_tombstones = !moves.tombstones.is_empty();
-            let old_copies = self.send(moves)?;
+            let old_copies = self.submit_moves(moves)?;
             if has_tombstones {
                 tombstones.clear();
             }
             tombstones.extend(old_copies);
             self.throttle(u64::from(bytes));
         }
-        self.send(MoveBatch {
+        self.submit_moves(MoveBatch {
             records: Vec::new(),
             tombstones: tombstones.clone(),
         })?;
@@ -207,10 +207,10 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Clears the segment's tombstone references, now that its tombstones have been rewritten
     /// elsewhere.
-    fn forget_tombstones(&self, header: &SegmentHeader) {
+    fn clear_tombstone_refs(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);
-        state.update_free(&self.shared.space);
+        state.update_free_count(&self.shared.space);
         self.shared.space.maintenance_wakeup.notify_one();
     }
 
@@ -229,24 +229,25 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         if generation != header.generation_id {
             return Err(ShardError::NotFound);
         }
-        let mut live = LiveContents::default();
-        let mut scan = SegmentScanner::new(
+        let mut live_contents = LiveContents::default();
+        let mut scanner = SegmentScanner::new(
             &mut self.engine,
             file.as_ref(),
             length,
             *header,
-            FIRST_RECORD,
+            FIRST_RECORD_OFFSET,
             false,
         );
-        while let Some(record) = scan.next_record() {
+        while let Some(record) = scanner.next_record() {
             match record.entry {
                 Entry::Shard(shard) => {
                     let key = ShardKey::from(&shard);
-                    let row = self.shared.find(&key)?;
+                    let row = self.shared.find_copy(&key)?;
                     let is_current = |row: &IndexRow| {
                         (row.segment, row.offset) == (header.number, record.offset)
                     };
-                    live.records
+                    live_contents
+                        .records
                         .extend(row.filter(is_current).map(|row| (key, row)));
                 }
                 Entry::Tombstones(entries) => {
@@ -254,13 +255,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                         entry.generation != header.generation_id
                             && generations.contains(&entry.generation)
                     };
-                    live.tombstones
+                    live_contents
+                        .tombstones
                         .extend(entries.into_iter().filter(is_needed));
                 }
                 Entry::Torn(_) => {}
             }
         }
-        Ok(live)
+        Ok(live_contents)
     }
 
     /// Reads and verifies a record. A damaged or unreadable one stays in place, marked for repair.
@@ -281,7 +283,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 "failed to read a record for compaction"
             );
         }
-        match result.map(|()| Verified::verify(memory, bytes)) {
+        match result.map(|()| VerifiedRecord::verify(memory, bytes)) {
             Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),
             _ if self.shared.locate(&key) == Ok(row) => {
                 self.shared.index.mark_damaged(key);
@@ -291,7 +293,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    fn send(&self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
+    fn submit_moves(&self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
         if moves.records.is_empty() && moves.tombstones.is_empty() {
             return Ok(Vec::new());
         }
@@ -299,7 +301,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         self.queue
             .push(AppendJob::Move(moves, sender))
             .map_err(|_| ShardError::Overloaded)?;
-        receiver.recv().map_err(|_| ShardError::TargetOut)?
+        receiver.recv().map_err(|_| ShardError::DiskOut)?
     }
 
     fn throttle(&self, bytes: u64) {
@@ -311,7 +313,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let deadline = Instant::now() + Duration::from_millis(milliseconds);
         while Instant::now() < deadline
             && !state.is_nearly_full(&self.shared.space)
-            && !state.stopping
+            && !state.is_stopping
         {
             self.shared
                 .space

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
-use tenfour_types::{ClusterId, NodeId, TargetId};
+use tenfour_types::{ClusterId, DiskId, NodeId};
 use thiserror::Error;
 
 /// Failure to open or create a disk.
@@ -15,8 +15,8 @@ pub enum OpenError {
     )]
     Missing,
     /// Creation failed because the directory is already initialised as a disk.
-    #[error("the directory already contains disk {target}")]
-    Exists { target: TargetId },
+    #[error("the directory already contains disk {disk}")]
+    Exists { disk: DiskId },
     /// Creation failed because the directory has segments but no superblock.
     #[error("the directory contains segments but no superblock; refusing to initialise it")]
     NotEmpty,
@@ -33,23 +33,25 @@ pub enum OpenError {
     },
     /// The directory belongs to another disk or node.
     #[error("the directory contains disk {} of node {}, expected disk {} of node {}", found.1, found.0, expected.1, expected.0)]
-    WrongTarget {
-        found: (NodeId, TargetId),
-        expected: (NodeId, TargetId),
+    WrongDisk {
+        found: (NodeId, DiskId),
+        expected: (NodeId, DiskId),
     },
     /// Another process has the disk open.
     #[error("the disk is in use by another process")]
     InUse,
     /// Written by a newer version.
-    #[error("unsupported format version {found}: this version of tenfour reads 1 to {newest}")]
-    Version {
+    #[error(
+        "unsupported format version {found}: this version of tenfour reads 1 to {newest_supported}"
+    )]
+    UnsupportedVersion {
         found: u16,
         /// The newest supported version.
-        newest: u16,
+        newest_supported: u16,
     },
     /// The configuration is invalid.
     #[error("{0}")]
-    Settings(&'static str),
+    InvalidSettings(&'static str),
     /// The index could not be opened, even after a rebuild.
     #[error("failed to open the index: {0}")]
     Index(#[from] fjall::Error),

@@ -6,9 +6,9 @@
 //! corrected checksums: random corruption does not produce such inputs, but our own bugs can.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
-use super::record::{TOMBSTONES_MAX, Verified, read_tombstones, write_tombstones};
+use super::record::{TOMBSTONES_MAX, VerifiedRecord, decode_tombstones, encode_tombstones};
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
-use super::segment::{FIRST_RECORD, SegmentHeader, file_name, parse_segment_number};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name, parse_segment_number};
 use super::superblock::Superblock;
 use crate::disk::{BLOCK_BYTES, Disk, FaultyDisk};
 use std::path::Path;
@@ -25,37 +25,40 @@ const BLOCKS_MAX: usize = 64;
 
 /// Fuzzes one copy of a superblock, unchanged and with a corrected checksum.
 pub fn superblock(bytes: &[u8]) -> bool {
-    let read = |bytes: &[u8]| {
+    let round_trips = |bytes: &[u8]| {
         Superblock::from_bytes(bytes)
             .ok()
             .flatten()
-            .is_some_and(|read| {
+            .is_some_and(|decoded| {
                 assert_eq!(
-                    Superblock::from_bytes(&read.to_bytes()).ok().flatten(),
-                    Some(read)
+                    Superblock::from_bytes(&decoded.to_bytes()).ok().flatten(),
+                    Some(decoded)
                 );
                 true
             })
     };
-    read(&with_block_crcs(bytes, &[0])) | read(bytes)
+    round_trips(&with_block_crcs(bytes, &[0])) | round_trips(bytes)
 }
 
 /// Fuzzes one copy of a segment header, and segment file names.
 pub fn segment(bytes: &[u8]) -> bool {
-    let read = |bytes: &[u8]| {
-        SegmentHeader::from_bytes(bytes).is_some_and(|read| {
-            assert_eq!(SegmentHeader::from_bytes(&read.to_bytes()), Some(read));
+    let round_trips = |bytes: &[u8]| {
+        SegmentHeader::from_bytes(bytes).is_some_and(|decoded| {
+            assert_eq!(
+                SegmentHeader::from_bytes(&decoded.to_bytes()),
+                Some(decoded)
+            );
             true
         })
     };
-    let name = std::str::from_utf8(bytes)
+    let segment_number = std::str::from_utf8(bytes)
         .ok()
         .and_then(parse_segment_number);
     assert!(
-        name.is_none_or(|number| file_name(number).as_bytes() == bytes),
+        segment_number.is_none_or(|number| file_name(number).as_bytes() == bytes),
         "a segment must have exactly one file name"
     );
-    read(&with_block_crcs(bytes, &[0])) | read(bytes) | name.is_some()
+    round_trips(&with_block_crcs(bytes, &[0])) | round_trips(bytes) | segment_number.is_some()
 }
 
 /// Fuzzes the index's row formats.
@@ -63,7 +66,10 @@ pub fn index(bytes: &[u8]) -> bool {
     let row = IndexRow::from_bytes(bytes);
     assert!(row.is_none_or(|row| IndexRow::from_bytes(&row.to_bytes()) == Some(row)));
     let checkpoint = Checkpoint::from_bytes(bytes);
-    assert!(checkpoint.is_none_or(|read| Checkpoint::from_bytes(&read.to_bytes()) == Some(read)));
+    assert!(
+        checkpoint
+            .is_none_or(|decoded| Checkpoint::from_bytes(&decoded.to_bytes()) == Some(decoded))
+    );
     let summary = SegmentSummary::from_bytes(5, bytes);
     assert!(summary.as_ref().is_none_or(|summary| {
         SegmentSummary::from_bytes(5, &summary.to_bytes()).as_ref() == Some(summary)
@@ -78,13 +84,13 @@ pub fn record(bytes: &[u8]) -> bool {
         if let Some(header) = parsed_header {
             assert_header_round_trips(&header, bytes);
         }
-        match Verified::verify(bytes.to_vec(), bytes.len()) {
+        match VerifiedRecord::verify(bytes.to_vec(), bytes.len()) {
             Ok(record) => {
                 assert_eq!(Some(*record.header()), parsed_header);
                 let record_bytes = record.header().record_bytes();
                 let (start, bytes) = (STAMP_BYTES, record.into_memory());
                 assert!(
-                    Verified::verify(bytes.clone(), record_bytes).is_ok(),
+                    VerifiedRecord::verify(bytes.clone(), record_bytes).is_ok(),
                     "a verified record must verify again"
                 );
                 bytes.len() > start
@@ -95,7 +101,7 @@ pub fn record(bytes: &[u8]) -> bool {
             }
         }
     };
-    try_verify(&with_valid_checksums(bytes, Trust::Payload)) | try_verify(bytes)
+    try_verify(&with_valid_checksums(bytes, DigestSource::Payload)) | try_verify(bytes)
 }
 
 fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
@@ -111,102 +117,116 @@ fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
 /// Fuzzes the segment scanner. The input supplies the start of each block, unchanged and with
 /// corrected checksums.
 pub fn scan(bytes: &[u8]) -> bool {
-    let blocks = |trust: Option<Trust>| {
-        let mut file = vec![0; FIRST_RECORD as usize];
+    let build_file = |digest_source: Option<DigestSource>| {
+        let mut file = vec![0; FIRST_RECORD_OFFSET as usize];
         for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(BLOCKS_MAX) {
             let mut block = input.to_vec();
             block.resize(BLOCK_BYTES, 0);
-            file.extend(trust.map_or(block.clone(), |trust| with_valid_checksums(&block, trust)));
+            file.extend(digest_source.map_or(block.clone(), |digest_source| {
+                with_valid_checksums(&block, digest_source)
+            }));
         }
         file
     };
-    let found = [None, Some(Trust::Table), Some(Trust::Payload)].map(|trust| {
-        let file = blocks(trust);
-        let records = scan_and_check(&file, true);
-        // Without payload verification, torn records count as intact.
-        assert!(
-            scan_and_check(&file, false)
-                .iter()
-                .all(|found| !matches!(found.entry, Entry::Torn(_)))
-        );
-        records.len()
-    });
-    found != [0; 3]
+    let record_counts =
+        [None, Some(DigestSource::Table), Some(DigestSource::Payload)].map(|digest_source| {
+            let file = build_file(digest_source);
+            let records = scan_and_check(&file, true);
+            // Without payload verification, torn records count as intact.
+            assert!(
+                scan_and_check(&file, false)
+                    .iter()
+                    .all(|record| !matches!(record.entry, Entry::Torn(_)))
+            );
+            records.len()
+        });
+    record_counts != [0; 3]
 }
 
 /// Scans a segment with these contents, checks the scanner's invariants, and returns the records.
 fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
-    let Ok(handle) = disk.create("segment") else {
+    let Ok(file_handle) = disk.create("segment") else {
         return Vec::new();
     };
-    disk.damage("segment", |bytes| bytes.extend_from_slice(file));
+    disk.corrupt("segment", |bytes| bytes.extend_from_slice(file));
     let (segment_bytes, file_bytes) = (file.len() as u32 - 1, file.len() as u64);
     let header = SegmentHeader {
         generation_id: GENERATION,
         order: 1,
         min_sequence: 3,
-        target_generation: 9,
+        disk_generation: 9,
         segment_bytes,
         number: 5,
     };
     let Ok(mut engine) = disk.engine() else {
         return Vec::new();
     };
-    let mut scan =
-        SegmentScanner::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
+    let mut scanner = SegmentScanner::new(
+        &mut engine,
+        &file_handle,
+        file_bytes,
+        header,
+        0,
+        verify_payloads,
+    );
     let mut records: Vec<ScannedRecord> = Vec::new();
-    let (mut end, mut last_sequence) = (FIRST_RECORD, None);
-    while let Some(scanned) = scan.next_record() {
+    let (mut previous_end, mut last_sequence) = (FIRST_RECORD_OFFSET, None);
+    while let Some(scanned_record) = scanner.next_record() {
         assert!(
-            scanned.offset >= end && scanned.offset % BLOCK_BYTES as u32 == 0,
+            scanned_record.offset >= previous_end
+                && scanned_record.offset % BLOCK_BYTES as u32 == 0,
             "records overlap"
         );
-        let is_torn = matches!(scanned.entry, Entry::Torn(_));
-        end = scanned.offset
+        let is_torn = matches!(scanned_record.entry, Entry::Torn(_));
+        previous_end = scanned_record.offset
             + if is_torn {
                 BLOCK_BYTES as u32
             } else {
-                scanned.record_bytes
+                scanned_record.record_bytes
             };
-        assert!(end <= segment_bytes, "a record extends beyond the segment");
         assert!(
-            scanned.sequence >= 3
-                && last_sequence.is_none_or(|last_sequence| scanned.sequence > last_sequence)
+            previous_end <= segment_bytes,
+            "a record extends beyond the segment"
+        );
+        assert!(
+            scanned_record.sequence >= 3
+                && last_sequence
+                    .is_none_or(|last_sequence| scanned_record.sequence > last_sequence)
         );
         last_sequence = if is_torn {
             last_sequence
         } else {
-            Some(scanned.sequence)
+            Some(scanned_record.sequence)
         };
-        check_entry(&scanned, file, verify_payloads);
-        records.push(scanned);
+        check_entry(&scanned_record, file, verify_payloads);
+        records.push(scanned_record);
     }
     records
 }
 
-fn check_entry(scanned: &ScannedRecord, file: &[u8], verify_payloads: bool) {
-    let start = scanned.offset as usize;
+fn check_entry(scanned_record: &ScannedRecord, file: &[u8], verify_payloads: bool) {
+    let start = scanned_record.offset as usize;
     let record = file
-        .get(start..start + scanned.record_bytes as usize)
+        .get(start..start + scanned_record.record_bytes as usize)
         .unwrap_or_default();
-    match &scanned.entry {
+    match &scanned_record.entry {
         Entry::Tombstones(entries) => {
             assert!(entries.len() <= TOMBSTONES_MAX);
             assert_eq!(
-                read_tombstones(&write_tombstones(entries)).as_ref(),
+                decode_tombstones(&encode_tombstones(entries)).as_ref(),
                 Some(entries)
             );
         }
         Entry::Shard(shard) => {
             assert_eq!(shard.record_bytes(), record.len());
-            let is_intact = Verified::verify(record.to_vec(), record.len()).is_ok();
+            let is_intact = VerifiedRecord::verify(record.to_vec(), record.len()).is_ok();
             assert!(
                 is_intact || !verify_payloads,
                 "a torn record was accepted as intact"
             );
         }
-        Entry::Torn(_) => assert!(Verified::verify(record.to_vec(), record.len()).is_err()),
+        Entry::Torn(_) => assert!(VerifiedRecord::verify(record.to_vec(), record.len()).is_err()),
     }
 }
 
@@ -225,14 +245,14 @@ fn with_block_crcs(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
 
 /// The source from which a record's digest is recomputed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trust {
+enum DigestSource {
     Table,
     Payload,
 }
 
 /// Corrects the checksums of a record's stamp, header, digest and tombstones. With
 /// [`DigestSource::Payload`], also recomputes its block table.
-fn with_valid_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
+fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
         let count = record.get(74..76).map_or(0, |count| {
@@ -251,7 +271,7 @@ fn with_valid_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
         );
         let payload = record
             .get(start..start + payload_bytes)
-            .filter(|_| trust == Trust::Payload);
+            .filter(|_| digest_source == DigestSource::Payload);
         let sums = payload.map(tenfour_erasure::block_sums);
         let sums = sums
             .iter()
@@ -295,7 +315,7 @@ mod tests {
     use tenfour_types::limits::SHARD_BYTES_MIN;
     use tenfour_types::record::Stamp;
     use tenfour_types::{
-        ClusterId, Digest, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
+        ClusterId, Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId,
     };
 
     fn stripe() -> StripeId {
@@ -307,8 +327,8 @@ mod tests {
     }
 
     /// A record of the smallest shard, whose payload repeats one byte.
-    fn shard(index: usize, payload: u8, sequence: u64) -> Vec<u8> {
-        let bytes = vec![payload; SHARD_BYTES_MIN];
+    fn shard(index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
+        let bytes = vec![fill_byte; SHARD_BYTES_MIN];
         let sums = tenfour_erasure::block_sums(&bytes);
         let (index, payload_bytes) = (ShardIndex::new(index).unwrap(), SHARD_BYTES_MIN as u32);
         let digest = shard_digest(stripe(), index, payload_bytes, &sums);
@@ -317,16 +337,16 @@ mod tests {
             index,
             payload_bytes,
             epoch: Epoch(8),
-            target: TargetId(7),
+            disk: DiskId(7),
             digest,
         };
         let mut record = vec![0; header_bytes(SHARD_BYTES_MIN)];
         assert!(header.write(&sums, crc64, &mut record));
         record.extend(bytes);
-        stamped(record, sequence)
+        with_stamp(record, sequence)
     }
 
-    fn stamped(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
+    fn with_stamp(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
         let stamp = Stamp {
             segment: GENERATION,
             sequence,
@@ -351,21 +371,21 @@ mod tests {
                 sequence: number,
             })
             .collect();
-        stamped(write_tombstones(&entries).to_vec(), sequence)
+        with_stamp(encode_tombstones(&entries).to_vec(), sequence)
     }
 
     #[test]
     fn superblock_corpus_passes() {
-        let superblock_of = |target| Superblock {
+        let superblock_for = |disk_id| Superblock {
             cluster: ClusterId([9; 16]),
-            target: TargetId(target),
+            disk_id: DiskId(disk_id),
             node: NodeId(3),
             generation: 0xfeed,
             segment_bytes: 64 << 20,
         };
         let seeds = [
-            ("one", superblock_of(7).to_bytes().to_vec()),
-            ("two", superblock_of(1 << 31).to_bytes().to_vec()),
+            ("one", superblock_for(7).to_bytes().to_vec()),
+            ("two", superblock_for(1 << 31).to_bytes().to_vec()),
         ];
         replay("node_superblock", superblock, &seeds);
     }
@@ -375,7 +395,7 @@ mod tests {
             generation_id: GENERATION,
             order: 4,
             min_sequence: 1 << 20,
-            target_generation: 9,
+            disk_generation: 9,
             segment_bytes: 64 << 20,
             number: 5,
         }
@@ -405,7 +425,7 @@ mod tests {
         };
         let checkpoint = |generations_below, gap| {
             Checkpoint {
-                target_generation: 9,
+                disk_generation: 9,
                 position,
                 generations_below,
                 gap,
@@ -420,7 +440,7 @@ mod tests {
         let summary = |header| {
             SegmentSummary {
                 segment: 5,
-                live,
+                live_stats: live,
                 header,
                 tombstoned_generations: vec![GENERATION, 3],
             }
@@ -435,9 +455,9 @@ mod tests {
                 checkpoint(
                     Some(7),
                     Some(Gap {
-                        from: 1,
-                        to: 3,
-                        end: 8192,
+                        first_order: 1,
+                        last_order: 3,
+                        end_offset: 8192,
                     }),
                 ),
             ),
@@ -467,21 +487,24 @@ mod tests {
                 .collect()
         };
         // Add one extra block, since the last one lies beyond the segment's end.
-        let (empty_block, last) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
-        let two = [shard(0, 0, 3), shard(13, 0, 4), last.clone()];
-        let mixed = [
+        let (empty_block, last_record) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
+        let two_shards = [shard(0, 0, 3), shard(13, 0, 4), last_record.clone()];
+        let mixed_records = [
             shard(0, 0, 3),
             empty_block,
             tombstones(1, 5),
             shard(2, 9, 6),
             shard(3, 0, 5),
             shard(4, 0, 7),
-            last,
+            last_record,
         ];
         let seeds = [
-            ("two", input(&two)),
-            ("mixed", input(&mixed)),
-            ("tombstones", input(&[tombstones(0, 9), two[0].clone()])),
+            ("two", input(&two_shards)),
+            ("mixed", input(&mixed_records)),
+            (
+                "tombstones",
+                input(&[tombstones(0, 9), two_shards[0].clone()]),
+            ),
         ];
         replay("node_scan", scan, &seeds);
     }

@@ -17,7 +17,7 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, read_one};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
-const FILE: &str = "lives";
+const FILE_NAME: &str = "lives";
 const HEADER_BYTES: usize = 64;
 const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
 /// Ring size: many times the number of generations that start between two checkpoints.
@@ -34,11 +34,11 @@ impl<F> GenerationJournal<F> {
     /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another disk.
     pub(super) fn read<D: Disk<File = F>>(
         disk: &D,
-        target_generation: u64,
+        disk_generation: u64,
     ) -> io::Result<Option<Self>> {
-        match try_read(disk, target_generation) {
+        match try_read(disk, disk_generation) {
             Err(error) if is_out_of_descriptors(&error) => Err(error),
-            read => Ok(read.unwrap_or(None)),
+            result => Ok(result.unwrap_or(None)),
         }
     }
 
@@ -47,25 +47,25 @@ impl<F> GenerationJournal<F> {
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
-        newest: &SegmentHeader,
+        newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
-        let existing = Self::read(disk, newest.target_generation)?;
-        if let Some(existing) =
-            existing.filter(|existing| existing.header_for_order(newest.order) == Some(newest))
-        {
+        let existing = Self::read(disk, newest_header.disk_generation)?;
+        if let Some(existing) = existing.filter(|existing| {
+            existing.header_for_order(newest_header.order) == Some(newest_header)
+        }) {
             return Ok(existing);
         }
         remove(disk)?;
-        Self::create(disk, engine, newest).or_else(|error| remove(disk).and(Err(error)))
+        Self::create(disk, engine, newest_header).or_else(|error| remove(disk).and(Err(error)))
     }
 
     fn create<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
-        newest: &SegmentHeader,
+        newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
         let mut journal = Self {
-            file: disk.create(FILE)?,
+            file: disk.create(FILE_NAME)?,
             ring: vec![None; RING_ENTRIES],
         };
         engine.write(
@@ -74,7 +74,7 @@ impl<F> GenerationJournal<F> {
             &[&AlignedBuffer::zeroed(COPIES * RING_BYTES)],
         )?;
         disk.flush_dir()?;
-        journal.record(engine, newest)?;
+        journal.record(engine, newest_header)?;
         Ok(journal)
     }
 
@@ -88,11 +88,11 @@ impl<F> GenerationJournal<F> {
         if let Some(entry) = self.ring.get_mut(position) {
             *entry = Some(*header);
         }
-        let first = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
+        let first_in_block = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (bytes, entry) in block
             .chunks_exact_mut(HEADER_BYTES)
-            .zip(self.ring.iter().skip(first))
+            .zip(self.ring.iter().skip(first_in_block))
         {
             if let Some(entry) = entry {
                 bytes.copy_from_slice(&entry.to_bytes());
@@ -101,7 +101,7 @@ impl<F> GenerationJournal<F> {
         for copy in 0..COPIES {
             engine.write(
                 &self.file,
-                (copy * RING_BYTES + first * HEADER_BYTES) as u64,
+                (copy * RING_BYTES + first_in_block * HEADER_BYTES) as u64,
                 &[&block],
             )?;
         }
@@ -111,7 +111,7 @@ impl<F> GenerationJournal<F> {
     /// Returns the segments in which generation `order - 1` or a later one may have started, or
     /// `None` if the journal does not cover them all.
     pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
-        let newest = self
+        let newest_order = self
             .ring
             .iter()
             .flatten()
@@ -119,8 +119,8 @@ impl<F> GenerationJournal<F> {
             .max()?;
         let previous_order = order
             .checked_sub(1)
-            .filter(|previous_order| *previous_order <= newest)?;
-        (previous_order..=newest)
+            .filter(|previous_order| *previous_order <= newest_order)?;
+        (previous_order..=newest_order)
             .map(|order| self.header_for_order(order).map(|header| header.number))
             .collect()
     }
@@ -140,42 +140,42 @@ fn ring_position(order: u64) -> usize {
 /// Returns whether a journal may exist.
 pub(super) fn exists<D: Disk>(disk: &D) -> bool {
     !disk
-        .identity(FILE)
+        .identity(FILE_NAME)
         .is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// Durably removes the journal, so that generations may start without being recorded.
 fn remove<D: Disk>(disk: &D) -> io::Result<()> {
     if exists(disk) {
-        disk.remove(FILE)?;
+        disk.remove(FILE_NAME)?;
     }
     disk.flush_dir()
 }
 
 fn try_read<D: Disk>(
     disk: &D,
-    target_generation: u64,
+    disk_generation: u64,
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
-    let (file, mut engine) = (disk.open(FILE)?, disk.engine()?);
-    let mut read = |copy: usize| {
+    let (file, mut engine) = (disk.open(FILE_NAME)?, disk.engine()?);
+    let mut read_copy = |copy: usize| {
         let mut ring = AlignedBuffer::zeroed(RING_BYTES);
         read_one(&mut engine, &file, (copy * RING_BYTES) as u64, &mut ring).map(|()| ring)
     };
-    let copies = [read(0), read(1)];
+    let copies = [read_copy(0), read_copy(1)];
     let mut ring = Vec::with_capacity(RING_ENTRIES);
     for start in (0..RING_BYTES).step_by(HEADER_BYTES) {
-        let valid = copies.iter().flatten().filter_map(|copy| {
+        let valid_entries = copies.iter().flatten().filter_map(|copy| {
             let bytes = copy.get(start..start + HEADER_BYTES)?;
             let header = SegmentHeader::from_bytes(bytes)
-                .filter(|header| header.target_generation == target_generation);
+                .filter(|header| header.disk_generation == disk_generation);
             (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
         });
         // If the copies differ, a write was interrupted: take the newer one.
-        let newest = valid.max_by_key(|header| header.map(|header| header.order));
-        let Some(newest) = newest else {
+        let newest_entry = valid_entries.max_by_key(|header| header.map(|header| header.order));
+        let Some(newest_entry) = newest_entry else {
             return Ok(None);
         };
-        ring.push(newest);
+        ring.push(newest_entry);
     }
     Ok(Some(GenerationJournal { file, ring }))
 }
@@ -193,7 +193,7 @@ mod tests {
             generation_id: order << 7,
             order,
             min_sequence: 0,
-            target_generation: GENERATION,
+            disk_generation: GENERATION,
             segment_bytes: 8 << 20,
             number,
         }
@@ -242,7 +242,10 @@ mod tests {
             None,
             "the ring has wrapped around"
         );
-        assert_eq!(segments_since(&disk, 46).map(|all| all.len()), Some(10));
+        assert_eq!(
+            segments_since(&disk, 46).map(|segments| segments.len()),
+            Some(10)
+        );
         // Simulate an earlier version that started a generation without recording it.
         drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());
         assert_eq!(
@@ -260,14 +263,24 @@ mod tests {
         journal.record(&mut engine, &header(6)).unwrap();
         let offset = 6 * HEADER_BYTES + 20;
         for copy in 0..COPIES {
-            let damaged = disk.after_power_cut(0, dir.path());
-            damaged.damage(FILE, |bytes| bytes[copy * RING_BYTES + offset] ^= 1);
-            assert_eq!(segments_since(&damaged, 6), Some(vec![5, 6]), "copy {copy}");
-            damaged.damage(FILE, |bytes| bytes[(1 - copy) * RING_BYTES + offset] ^= 1);
-            assert_eq!(segments_since(&damaged, 6), None, "both copies are damaged");
+            let damaged_disk = disk.after_power_cut(0, dir.path());
+            damaged_disk.corrupt(FILE_NAME, |bytes| bytes[copy * RING_BYTES + offset] ^= 1);
+            assert_eq!(
+                segments_since(&damaged_disk, 6),
+                Some(vec![5, 6]),
+                "copy {copy}"
+            );
+            damaged_disk.corrupt(FILE_NAME, |bytes| {
+                bytes[(1 - copy) * RING_BYTES + offset] ^= 1;
+            });
+            assert_eq!(
+                segments_since(&damaged_disk, 6),
+                None,
+                "both copies are damaged"
+            );
         }
         disk.set_faults(Faults {
-            unreadable_at: Some(0),
+            unreadable_offset: Some(0),
             ..Faults::default()
         });
         assert_eq!(
@@ -296,7 +309,7 @@ mod tests {
         let mut engine = disk.engine().unwrap();
         drop(GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap());
         disk.set_faults(Faults {
-            space_bytes: Some(4096),
+            capacity_bytes: Some(4096),
             ..Faults::default()
         });
         assert!(GenerationJournal::open(&disk, &mut engine, &header(9)).is_err());

@@ -4,7 +4,7 @@
 //! Nothing here reads records. Calls may block on index I/O, so make them only where blocking is
 //! allowed. Invariant: an unreadable index takes the disk out of service.
 
-use super::Target;
+use super::DiskStore;
 use super::record::ShardKey;
 use super::shared::Shared;
 use crate::disk::Disk;
@@ -48,7 +48,7 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
             && let Err(error) = self.index.save_value(name, value)
         {
             tracing::warn!(
-                target_id = %self.health.target,
+                target_id = %self.health.disk_id,
                 name,
                 %error,
                 "failed to save a value in the index"
@@ -60,9 +60,9 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
     }
 }
 
-impl<M> Target<M> {
+impl<M> DiskStore<M> {
     /// Returns the shards that are not in the index, or whose segment is gone. Reads no records.
-    pub fn missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
+    pub fn find_missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
         let mut result = Ok(());
         keys.retain(|key| match self.view.is_missing(key) {
             Ok(is_missing) => is_missing,
@@ -103,7 +103,7 @@ impl<M> Target<M> {
 
     /// Returns the number of stores and fetches since the disk was opened. Background tasks use it
     /// to detect foreground load.
-    pub fn requests(&self) -> u64 {
-        self.view.health().requests.load(Ordering::Relaxed)
+    pub fn request_count(&self) -> u64 {
+        self.view.health().request_count.load(Ordering::Relaxed)
     }
 }

@@ -8,7 +8,7 @@ use super::errors::is_out_of_descriptors;
 use super::generation_journal::{self, GenerationJournal};
 use super::index::FrozenRows;
 use super::rebuild::RebuildLimiter;
-use super::segment::{FIRST_RECORD, SegmentHeader, file_name};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 use super::shared::Shared;
 use super::space::{State, WriteHead};
 use crate::disk::{AlignedBuffer, Disk, Engine, write_zeroes};
@@ -33,12 +33,12 @@ pub(super) struct Maintenance<D: Disk> {
     /// Separate descriptors for the active and the next segment. The kernel reports a write-back
     /// error once per descriptor, so zeroing must not consume the error that the appender's flush
     /// should see.
-    files: Vec<(u32, D::File)>,
+    zeroing_files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
     last_check: Instant,
     /// When checkpoint writes started failing despite free space.
     index_failing_since: Option<Instant>,
-    rebuilds: RebuildLimiter,
+    rebuild_limiter: RebuildLimiter,
     /// `None` while no checkpoint relies on it, or if the disk has no space for it.
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
@@ -47,10 +47,14 @@ pub(super) struct Maintenance<D: Disk> {
 
 enum Task {
     Stop,
-    Check,
-    Rebuild,
-    Zero { number: u32, from: u32, to: u32 },
-    Prepare,
+    PeriodicCheck,
+    RebuildIndex,
+    Zero {
+        segment_number: u32,
+        start: u32,
+        end: u32,
+    },
+    PrepareSegment,
     Checkpoint(FrozenRows),
 }
 
@@ -62,16 +66,16 @@ impl<D: Disk> Maintenance<D> {
             Vec::new(),
             Instant::now(),
         );
-        let rebuilds = RebuildLimiter::default();
+        let rebuild_limiter = RebuildLimiter::default();
         let (index_failing_since, journal, next_header_check) = (None, None, 0);
         Ok(Self {
             shared,
             engine,
             zeroes,
-            files,
+            zeroing_files: files,
             last_check,
             index_failing_since,
-            rebuilds,
+            rebuild_limiter,
             journal,
             next_header_check,
         })
@@ -81,18 +85,22 @@ impl<D: Disk> Maintenance<D> {
         loop {
             let result = match self.next_task() {
                 Task::Stop => return self.shut_down(),
-                Task::Check => self.periodic_check(),
-                Task::Rebuild => self.rebuild(),
-                Task::Zero { number, from, to } => self.zero(number, from, to),
-                Task::Prepare => self.prepare(),
-                Task::Checkpoint(frozen) => self.checkpoint(frozen),
+                Task::PeriodicCheck => self.periodic_check(),
+                Task::RebuildIndex => self.rebuild_index(),
+                Task::Zero {
+                    segment_number: number,
+                    start: start_offset,
+                    end: end_offset,
+                } => self.zero_range(number, start_offset, end_offset),
+                Task::PrepareSegment => self.prepare_next_segment(),
+                Task::Checkpoint(frozen_rows) => self.checkpoint(frozen_rows),
             };
             match result {
                 Ok(()) => {}
                 // The task failed before it changed anything, so it is picked again.
                 Err(error) if is_out_of_descriptors(&error) => {
                     tracing::warn!(
-                        target_id = %self.shared.health.target,
+                        target_id = %self.shared.health.disk_id,
                         %error,
                         "out of file descriptors; disk maintenance will retry"
                     );
@@ -102,7 +110,7 @@ impl<D: Disk> Maintenance<D> {
             }
             if self.shared.health.is_poisoned() {
                 let mut state = self.shared.space.lock();
-                state.stopping = true;
+                state.is_stopping = true;
                 self.shared.space.space_ready.notify_all();
                 return;
             }
@@ -115,19 +123,19 @@ impl<D: Disk> Maintenance<D> {
         let mut state = space.lock();
         loop {
             let zero_ahead_bytes = state.zero_ahead_bytes();
-            let urgent_task = zero_step(&state.active, zero_ahead_bytes / 2);
+            let urgent_task = zero_step(&state.active_head, zero_ahead_bytes / 2);
             let is_broken = self.shared.index.is_broken();
             let is_checkpoint_pending =
-                state.checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
-            if state.stopping && !is_checkpoint_pending {
+                state.pending_checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
+            if state.is_stopping && !is_checkpoint_pending {
                 return Task::Stop;
             }
-            if !state.stopping {
+            if !state.is_stopping {
                 if let Some(task) = urgent_task {
                     return task;
                 }
                 let needs_next_segment = state
-                    .active
+                    .active_head
                     .as_ref()
                     .is_none_or(|head| head.needs_next_segment(0));
                 let is_full = if state.needs_spare {
@@ -135,19 +143,22 @@ impl<D: Disk> Maintenance<D> {
                 } else {
                     state.is_full
                 };
-                if state.next.is_none() && needs_next_segment && !is_full {
-                    return Task::Prepare;
+                if state.next_head.is_none() && needs_next_segment && !is_full {
+                    return Task::PrepareSegment;
                 }
-                if is_broken && !state.is_appending && self.rebuilds.can_start(Instant::now()) {
+                if is_broken
+                    && !state.is_appending
+                    && self.rebuild_limiter.can_start(Instant::now())
+                {
                     state.is_rebuilding = true;
-                    return Task::Rebuild;
+                    return Task::RebuildIndex;
                 }
             }
-            if is_checkpoint_pending && let Some(frozen) = state.checkpoint.take() {
-                return Task::Checkpoint(frozen);
+            if is_checkpoint_pending && let Some(frozen_rows) = state.pending_checkpoint.take() {
+                return Task::Checkpoint(frozen_rows);
             }
-            let background_step = zero_step(&state.active, zero_ahead_bytes)
-                .or_else(|| zero_step(&state.next, zero_ahead_bytes / 2));
+            let background_step = zero_step(&state.active_head, zero_ahead_bytes)
+                .or_else(|| zero_step(&state.next_head, zero_ahead_bytes / 2));
             if let Some(task) = background_step {
                 return task;
             }
@@ -156,7 +167,7 @@ impl<D: Disk> Maintenance<D> {
                 self.last_check = Instant::now();
                 state.clear_full();
                 state.is_checkpoint_blocked = false;
-                return Task::Check;
+                return Task::PeriodicCheck;
             }
             space
                 .maintenance_wakeup
@@ -175,12 +186,13 @@ impl<D: Disk> Maintenance<D> {
     fn check_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
-            let mut next = state
+            let mut segments = state
                 .segments
                 .range(self.next_header_check..)
                 .chain(&state.segments);
-            next.next()
-                .filter(|_| state.checkpoints_headers)
+            segments
+                .next()
+                .filter(|_| state.includes_headers_in_checkpoints)
                 .map(|(_, segment)| segment.header)
         };
         let Some(header) = header else { return Ok(()) };
@@ -191,21 +203,21 @@ impl<D: Disk> Maintenance<D> {
             Err(_) => return Ok(()),
             Ok(file) => [file],
         };
-        let stored = SegmentHeader::read(&mut self.engine, &files);
-        if !stored
+        let read_results = SegmentHeader::read(&mut self.engine, &files);
+        if !read_results
             .iter()
-            .any(|stored| matches!(stored, Ok(Some(stored)) if *stored == header))
+            .any(|stored_header| matches!(stored_header, Ok(Some(stored)) if *stored == header))
         {
             tracing::warn!(
-                target_id = %self.shared.health.target,
+                target_id = %self.shared.health.disk_id,
                 segment = header.number,
                 "rewriting a damaged segment header"
             );
-            let written = files
+            let write_result = files
                 .iter()
                 .try_for_each(|file| header.write(&mut self.engine, file));
             // Some filesystems need free space to overwrite data. The next cycle retries.
-            return written.or_else(|error| {
+            return write_result.or_else(|error| {
                 if is_no_space(&error) {
                     Ok(())
                 } else {
@@ -219,54 +231,64 @@ impl<D: Disk> Maintenance<D> {
     fn shut_down(&self) {
         if let Err(error) = self.shared.index.discard_if_broken() {
             tracing::warn!(
-                target_id = %self.shared.health.target,
+                target_id = %self.shared.health.disk_id,
                 %error,
                 "failed to remove a damaged index"
             );
         }
     }
 
-    fn rebuild(&mut self) -> io::Result<()> {
-        let result = self.rebuilds.run(&self.shared);
+    fn rebuild_index(&mut self) -> io::Result<()> {
+        let result = self.rebuild_limiter.try_rebuild(&self.shared);
         self.shared.space.lock().is_rebuilding = false;
         (self.index_failing_since, self.last_check) = (None, Instant::now());
         result.map_err(|error| io::Error::other(format!("rebuilding the index: {error}")))
     }
 
-    fn zero(&mut self, number: u32, from: u32, to: u32) -> io::Result<()> {
+    fn zero_range(&mut self, number: u32, start_offset: u32, end_offset: u32) -> io::Result<()> {
         if self
-            .files
+            .zeroing_files
             .iter()
             .all(|(open_number, _)| *open_number != number)
         {
-            self.files.truncate(1);
-            self.files
+            self.zeroing_files.truncate(1);
+            self.zeroing_files
                 .insert(0, (number, self.shared.disk.open(&file_name(number))?));
         }
         let Some((_, file)) = self
-            .files
+            .zeroing_files
             .iter()
             .find(|(open_number, _)| *open_number == number)
         else {
             return Ok(());
         };
-        let written = write_zeroes(&mut self.engine, file, &self.zeroes, from.into(), to.into())
-            .and_then(|()| self.engine.flush(file));
-        let zeroed = match written {
-            Ok(()) => Ok(to),
+        let write_result = write_zeroes(
+            &mut self.engine,
+            file,
+            &self.zeroes,
+            start_offset.into(),
+            end_offset.into(),
+        )
+        .and_then(|()| self.engine.flush(file));
+        let zeroed_up_to = match write_result {
+            Ok(()) => Ok(end_offset),
             Err(error) if is_no_space(&error) => Err(()),
             Err(error) => return Err(error),
         };
         let mut state = self.shared.space.lock();
-        let State { active, next, .. } = &mut *state;
+        let State {
+            active_head: active,
+            next_head: next,
+            ..
+        } = &mut *state;
         for head in [active, next]
             .into_iter()
             .flatten()
-            .filter(|head| head.number == number)
+            .filter(|head| head.segment_number == number)
         {
-            match zeroed {
-                Ok(to) => head.zeroed = head.zeroed.max(to),
-                Err(()) => head.limit = head.zeroed,
+            match zeroed_up_to {
+                Ok(end_offset) => head.zeroed_end = head.zeroed_end.max(end_offset),
+                Err(()) => head.limit_offset = head.zeroed_end,
             }
         }
         self.shared.space.space_ready.notify_all();
@@ -275,36 +297,36 @@ impl<D: Disk> Maintenance<D> {
 
     /// Prepares the next segment, by recycling a dead one or creating a file. A crash here leaves a
     /// file with no valid header and no records, which the next start removes.
-    fn prepare(&mut self) -> io::Result<()> {
+    fn prepare_next_segment(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
         self.open_journal()?;
-        let (recycled, number, order, min_sequence, free, wants_spare) = {
+        let (recycled_number, number, order, min_sequence, free_segments, wants_spare) = {
             let mut state = shared.space.lock();
             let wants_spare = std::mem::take(&mut state.needs_spare);
-            let spare = if wants_spare {
+            let spare_segments = if wants_spare {
                 0
             } else {
                 shared.space.spare_segments()
             };
-            let recyclable = state.recyclable();
-            let free = state.free_segments_given(&shared.space, &recyclable);
-            state.free = state.free.max(free);
-            if free <= spare {
+            let recyclable_segments = state.recyclable_segments();
+            let free_segments = state.free_segments_with(&shared.space, &recyclable_segments);
+            state.free_segment_count = state.free_segment_count.max(free_segments);
+            if free_segments <= spare_segments {
                 drop(state);
                 self.mark_full(wants_spare);
                 return Ok(());
             }
-            let recycled = recyclable.first().copied();
-            let unused = (0..)
+            let recycled_number = recyclable_segments.first().copied();
+            let unused_number = (0..)
                 .find(|number| !state.segments.contains_key(number))
                 .unwrap_or(u32::MAX);
             (
-                recycled,
-                recycled.unwrap_or(unused),
+                recycled_number,
+                recycled_number.unwrap_or(unused_number),
                 state.next_order,
                 state.next_sequence,
-                free,
+                free_segments,
                 wants_spare,
             )
         };
@@ -312,28 +334,28 @@ impl<D: Disk> Maintenance<D> {
             generation_id: rand::random(),
             order,
             min_sequence,
-            target_generation: shared.superblock_file.superblock.generation,
+            disk_generation: shared.superblock_file.superblock.generation,
             segment_bytes: shared.space.segment_bytes,
             number,
         };
-        let recorded = self
+        let journal_result = self
             .journal
             .as_mut()
             .map_or(Ok(()), |journal| journal.record(&mut self.engine, &header));
-        let prepared = recorded.and_then(|()| match recycled {
-            Some(_) => self.recycle(&header),
-            None => self.create(&header),
+        let result = journal_result.and_then(|()| match recycled_number {
+            Some(_) => self.recycle_segment(&header),
+            None => self.create_segment(&header),
         });
-        if prepared.is_err() {
+        if result.is_err() {
             // Skip this order, which may already be in the journal. It is consumed only now, so
             // checkpoints taken meanwhile report it as not yet started.
             shared.space.lock().next_order += 1;
         }
-        match prepared {
-            Ok(head) => self.publish(header, head, free - 1),
+        match result {
+            Ok(head) => self.publish_segment(header, head, free_segments - 1),
             Err(error) if is_no_space(&error) => {
                 let name = file_name(number);
-                if recycled.is_none() && shared.disk.list()?.contains(&name) {
+                if recycled_number.is_none() && shared.disk.list()?.contains(&name) {
                     shared.disk.remove(&name)?;
                 }
                 self.mark_full(wants_spare);
@@ -353,22 +375,24 @@ impl<D: Disk> Maintenance<D> {
             return Ok(());
         }
         let disk = &self.shared.disk;
-        let (is_needed, newest) = {
+        let (is_needed, newest_header) = {
             let state = self.shared.space.lock();
-            (state.checkpoints_headers, state.newest())
+            (state.includes_headers_in_checkpoints, state.newest_header())
         };
-        let Some(newest) = newest else { return Ok(()) };
+        let Some(newest_header) = newest_header else {
+            return Ok(());
+        };
         let can_create = is_needed && self.shared.has_space_for_index();
         if !can_create && !generation_journal::exists(disk) {
             return Ok(());
         }
-        match GenerationJournal::open(disk, &mut self.engine, &newest) {
+        match GenerationJournal::open(disk, &mut self.engine, &newest_header) {
             Err(error) if is_no_space(&error) && !generation_journal::exists(disk) => Ok(()),
-            opened => opened.map(|journal| self.journal = Some(journal)),
+            result => result.map(|journal| self.journal = Some(journal)),
         }
     }
 
-    fn create(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
+    fn create_segment(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let shared = &self.shared;
         let name = file_name(header.number);
         let file = shared.disk.create(&name)?;
@@ -382,46 +406,46 @@ impl<D: Disk> Maintenance<D> {
             }
             return Err(error);
         }
-        let (start, limit) = (FIRST_RECORD, header.segment_bytes);
+        let (start, limit) = (FIRST_RECORD_OFFSET, header.segment_bytes);
         Ok(WriteHead {
-            number: header.number,
+            segment_number: header.number,
             file: Arc::new(file),
-            end: start,
-            zeroed: start,
-            limit,
+            end_offset: start,
+            zeroed_end: start,
+            limit_offset: limit,
         })
     }
 
-    fn recycle(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
+    fn recycle_segment(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let (file, _) = self.shared.open_segment(header.number)?;
         let length = u32::try_from(self.shared.disk.length(&file)?).unwrap_or(u32::MAX);
         header.write(&mut self.engine, &file)?;
-        let zeroed = length.min(header.segment_bytes).max(FIRST_RECORD);
+        let zeroed_up_to = length.min(header.segment_bytes).max(FIRST_RECORD_OFFSET);
         Ok(WriteHead {
-            number: header.number,
+            segment_number: header.number,
             file,
-            end: FIRST_RECORD,
-            zeroed,
-            limit: header.segment_bytes,
+            end_offset: FIRST_RECORD_OFFSET,
+            zeroed_end: zeroed_up_to,
+            limit_offset: header.segment_bytes,
         })
     }
 
     /// Hands a prepared segment to the appender. `free_segments` is the number of other free
     /// segments.
-    fn publish(&self, header: SegmentHeader, head: WriteHead<D::File>, free: u64) {
+    fn publish_segment(&self, header: SegmentHeader, head: WriteHead<D::File>, free_segments: u64) {
         let mut state = self.shared.space.lock();
         let is_new = !state.start_generation(header);
-        state.files_left -= u64::from(is_new).min(state.files_left);
+        state.creatable_files -= u64::from(is_new).min(state.creatable_files);
         state.cache_file(header.number, Arc::clone(&head.file));
-        state.next = Some(head);
-        state.free = free;
+        state.next_head = Some(head);
+        state.free_segment_count = free_segments;
         self.shared.space.space_ready.notify_all();
     }
 
     fn mark_full(&self, is_completely_full: bool) {
         let mut state = self.shared.space.lock();
         if !state.is_full {
-            tracing::warn!(target_id = %self.shared.health.target, "no space for another segment");
+            tracing::warn!(target_id = %self.shared.health.disk_id, "no space for another segment");
         }
         state.is_full = true;
         state.is_completely_full |= is_completely_full;
@@ -430,24 +454,24 @@ impl<D: Disk> Maintenance<D> {
 
     /// Writes rows to the index. If the disk is full they stay in memory, which is safe since they
     /// can be recovered from the segments.
-    fn checkpoint(&mut self, frozen: FrozenRows) -> io::Result<()> {
+    fn checkpoint(&mut self, frozen_rows: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal() {
             tracing::warn!(
-                target_id = %self.shared.health.target,
+                target_id = %self.shared.health.disk_id,
                 %error,
                 "failed to open the segment generation journal; the next start will read all \
                  segment headers"
             );
         }
-        let is_written = has_space && self.write_index(&frozen);
+        let is_written = has_space && self.write_index(&frozen_rows);
         let mut state = self.shared.space.lock();
         if is_written {
             (state.checkpointed_order, state.checkpointed_gap) =
-                (frozen.position.order, frozen.meta.gap);
-            state.update_free(&self.shared.space);
+                (frozen_rows.position.order, frozen_rows.meta.gap);
+            state.update_free_count(&self.shared.space);
         } else {
-            (state.checkpoint, state.is_checkpoint_blocked) = (Some(frozen), true);
+            (state.pending_checkpoint, state.is_checkpoint_blocked) = (Some(frozen_rows), true);
         }
         self.shared.space.space_ready.notify_all();
         Ok(())
@@ -455,14 +479,14 @@ impl<D: Disk> Maintenance<D> {
 
     /// Returns whether the rows were written. fjall does not recover from errors such as a full
     /// disk, so it is reopened for the next attempt.
-    fn write_index(&mut self, frozen: &FrozenRows) -> bool {
+    fn write_index(&mut self, frozen_rows: &FrozenRows) -> bool {
         let index = &self.shared.index;
-        let opened = if self.index_failing_since.is_some() {
+        let reopen_result = if self.index_failing_since.is_some() {
             index.reopen()
         } else {
             Ok(())
         };
-        let Err(error) = opened.and_then(|()| index.write(frozen)) else {
+        let Err(error) = reopen_result.and_then(|()| index.write(frozen_rows)) else {
             self.index_failing_since = None;
             return true;
         };
@@ -474,7 +498,7 @@ impl<D: Disk> Maintenance<D> {
             return false;
         }
         tracing::warn!(
-            target_id = %self.shared.health.target,
+            target_id = %self.shared.health.disk_id,
             %error,
             "failed to write the index; reopening it"
         );
@@ -496,23 +520,28 @@ fn is_transient(error: &fjall::Error, failing_for: Duration) -> bool {
 /// small, since the appender may be waiting for it.
 fn zero_step<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<Task> {
     let head = head.as_ref()?;
-    let goal = head.end.saturating_add(ahead_bytes).min(head.limit);
-    if head.zeroed >= goal {
+    let goal_offset = head
+        .end_offset
+        .saturating_add(ahead_bytes)
+        .min(head.limit_offset);
+    if head.zeroed_end >= goal_offset {
         return None;
     }
     let step_max = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
-    let step = head
-        .zeroed
-        .saturating_sub(head.end)
+    let step_bytes = head
+        .zeroed_end
+        .saturating_sub(head.end_offset)
         .clamp(ZERO_STEP_BYTES_MIN, step_max);
-    let (from, to) = (
-        head.zeroed,
-        head.zeroed.saturating_add(step).min(head.limit),
+    let (start_offset, end_offset) = (
+        head.zeroed_end,
+        head.zeroed_end
+            .saturating_add(step_bytes)
+            .min(head.limit_offset),
     );
     Some(Task::Zero {
-        number: head.number,
-        from,
-        to,
+        segment_number: head.segment_number,
+        start: start_offset,
+        end: end_offset,
     })
 }
 
@@ -529,13 +558,13 @@ mod tests {
 
     #[test]
     fn unexplained_index_failure_is_retried_for_a_minute() {
-        let (soon, late) = (Duration::from_secs(2), Duration::from_secs(61));
-        let without_descriptors = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
-        assert!(is_transient(&without_descriptors, late));
+        let (short_time, long_time) = (Duration::from_secs(2), Duration::from_secs(61));
+        let emfile_error = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
+        assert!(is_transient(&emfile_error, long_time));
         assert!(
-            is_transient(&fjall::Error::Poisoned, soon)
-                && !is_transient(&fjall::Error::Poisoned, late)
+            is_transient(&fjall::Error::Poisoned, short_time)
+                && !is_transient(&fjall::Error::Poisoned, long_time)
         );
-        assert!(!is_transient(&fjall::Error::Unrecoverable, soon));
+        assert!(!is_transient(&fjall::Error::Unrecoverable, short_time));
     }
 }

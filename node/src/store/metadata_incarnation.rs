@@ -18,8 +18,8 @@ use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
 use tenfour_types::MetaGroupId;
 
-const FILE: &str = "metadata";
-const TEMP_FILE: &str = "metadata.new";
+const FILE_NAME: &str = "metadata";
+const TEMP_FILE_NAME: &str = "metadata.new";
 const MAGIC: [u8; 8] = *b"10-4meta";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 32;
@@ -33,20 +33,20 @@ pub struct MetadataIncarnation {
     /// The service's `StateMark`.
     pub mark: u128,
     /// Each metadata group's applied log index, which must never decrease.
-    pub applied: BTreeMap<MetaGroupId, u64>,
+    pub applied_indexes: BTreeMap<MetaGroupId, u64>,
 }
 
 impl MetadataIncarnation {
     fn to_bytes(&self) -> Vec<u8> {
-        let groups = self.applied.len().min(GROUPS_MAX);
+        let group_count = self.applied_indexes.len().min(GROUPS_MAX);
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&VERSION.to_le_bytes());
-        out.extend_from_slice(&(groups as u16).to_le_bytes());
+        out.extend_from_slice(&(group_count as u16).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.mark.to_le_bytes());
-        for (group, applied) in self.applied.iter().take(groups) {
+        for (group, applied_index) in self.applied_indexes.iter().take(group_count) {
             out.extend_from_slice(&u64::from(group.0).to_le_bytes());
-            out.extend_from_slice(&applied.to_le_bytes());
+            out.extend_from_slice(&applied_index.to_le_bytes());
         }
         out.extend_from_slice(&crc64(&out).to_le_bytes());
         out
@@ -55,24 +55,27 @@ impl MetadataIncarnation {
     fn from_bytes(block: &[u8]) -> Option<Self> {
         let mut fields = Fields(block);
         let (magic, version): ([u8; 8], _) = (fields.take()?, u16::from_le_bytes(fields.take()?));
-        let groups = usize::from(u16::from_le_bytes(fields.take()?));
-        let (body, crc) = block.split_at_checked(HEADER_BYTES + groups * GROUP_BYTES)?;
+        let group_count = usize::from(u16::from_le_bytes(fields.take()?));
+        let (body, crc) = block.split_at_checked(HEADER_BYTES + group_count * GROUP_BYTES)?;
         if (magic, version) != (MAGIC, VERSION) || !crc.starts_with(&crc64(body).to_le_bytes()) {
             return None;
         }
         fields.take::<4>()?;
         let mark = u128::from_le_bytes(fields.take()?);
-        let mut applied = BTreeMap::new();
-        for _ in 0..groups {
+        let mut applied_indexes = BTreeMap::new();
+        for _ in 0..group_count {
             let group = MetaGroupId(u16::try_from(u64::from_le_bytes(fields.take()?)).ok()?);
-            applied.insert(group, u64::from_le_bytes(fields.take()?));
+            applied_indexes.insert(group, u64::from_le_bytes(fields.take()?));
         }
-        Some(Self { mark, applied })
+        Some(Self {
+            mark,
+            applied_indexes,
+        })
     }
 
     /// Reads the record. Returns `None` if it was never written, and an error if it is damaged.
     pub(super) fn read<D: Disk>(disk: &D) -> io::Result<Option<Self>> {
-        let file = match disk.open(FILE) {
+        let file = match disk.open(FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
@@ -85,7 +88,7 @@ impl MetadataIncarnation {
 
     /// Writes the record durably.
     pub(super) fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
-        super::small_file::replace(disk, FILE, TEMP_FILE, &self.to_bytes())
+        super::small_file::replace(disk, FILE_NAME, TEMP_FILE_NAME, &self.to_bytes())
     }
 }
 
@@ -99,20 +102,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         assert_eq!(MetadataIncarnation::read(&disk).unwrap(), None);
-        let first = MetadataIncarnation {
+        let first_incarnation = MetadataIncarnation {
             mark: 7 << 99,
-            applied: [(MetaGroupId(1), 5), (MetaGroupId(2), 1 << 40)].into(),
+            applied_indexes: [(MetaGroupId(1), 5), (MetaGroupId(2), 1 << 40)].into(),
         };
-        first.write(&disk).unwrap();
+        first_incarnation.write(&disk).unwrap();
         let many_groups = MetadataIncarnation {
             mark: 8,
-            applied: (1..=1000).map(|group| (MetaGroupId(group), 3)).collect(),
+            applied_indexes: (1..=1000).map(|group| (MetaGroupId(group), 3)).collect(),
         };
         let disk = disk.after_power_cut(0, dir.path());
-        assert_eq!(MetadataIncarnation::read(&disk).unwrap(), Some(first));
+        assert_eq!(
+            MetadataIncarnation::read(&disk).unwrap(),
+            Some(first_incarnation)
+        );
         many_groups.write(&disk).unwrap();
         let loaded = MetadataIncarnation::read(&disk).unwrap().unwrap();
-        assert_eq!((loaded.mark, loaded.applied.len()), (8, GROUPS_MAX));
+        assert_eq!((loaded.mark, loaded.applied_indexes.len()), (8, GROUPS_MAX));
         for offset in [
             0,
             9,
@@ -122,7 +128,7 @@ mod tests {
             HEADER_BYTES + GROUPS_MAX * GROUP_BYTES + 7,
         ] {
             let disk = disk.after_power_cut(0, dir.path());
-            disk.damage(FILE, |bytes| bytes[offset] ^= 1);
+            disk.corrupt(FILE_NAME, |bytes| bytes[offset] ^= 1);
             assert!(MetadataIncarnation::read(&disk).is_err(), "{offset}");
         }
     }

@@ -9,7 +9,7 @@
 //! creates.
 
 mod appender;
-mod async_target;
+mod async_disk;
 mod compact;
 mod errors;
 mod fields;
@@ -43,15 +43,15 @@ pub use appender::commit::{DeleteCallback, Durable, StoreCallback, StoreOutcome}
 pub use errors::OpenError;
 pub use index::{Page, StoredCopy};
 pub use metadata_incarnation::MetadataIncarnation;
-pub use offline::OfflineTarget;
+pub use offline::OfflineDiskStore;
 pub use progress::Progress;
-pub use reader::{FetchCallback, FetchRange, Fetched, VerifyCallback, fetch_buffer_bytes};
-pub use record::{RecordMemory, ShardKey, Verified};
-pub use segment::{FIRST_RECORD, SegmentHeader, file_name};
+pub use reader::{FetchCallback, FetchRange, FetchedBlocks, VerifyCallback, fetch_buffer_bytes};
+pub use record::{RecordMemory, ShardKey, VerifiedRecord};
+pub use segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 pub use shared::OnPoison;
-pub use superblock::{SUPERBLOCK, Superblock, superblock_of};
+pub use superblock::{SUPERBLOCK, Superblock, read_superblock_in};
 pub(crate) use topology::TOPOLOGY_BYTES_MAX;
-pub use topology::topology_of;
+pub use topology::read_topology_in;
 
 use crate::disk::{BLOCK_BYTES, Disk, IoMode};
 use appender::{AppendJob, Appender};
@@ -67,10 +67,10 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use tenfour_types::level::CHECKPOINTED_HEADERS;
 use tenfour_types::metrics::DiskMetrics;
-use tenfour_types::shard_service::{ShardError, TargetStatus, Topology};
-use tenfour_types::{ClusterId, Level, NodeId, TargetId};
+use tenfour_types::shard_service::{DiskStatus, ShardError, Topology};
+use tenfour_types::{ClusterId, DiskId, Level, NodeId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use view::TargetView;
+use view::StoreView;
 
 /// Maximum number of queued jobs for a disk's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
@@ -80,10 +80,10 @@ const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
 #[derive(Clone, Copy, Debug)]
-pub struct TargetSettings {
+pub struct DiskSettings {
     pub cluster: ClusterId,
     pub node: NodeId,
-    pub target: TargetId,
+    pub disk_id: DiskId,
     /// Maximum total size of the segments; at least two segments.
     pub capacity_bytes: u64,
     /// Segment size for a new disk. An existing disk keeps its own.
@@ -96,20 +96,20 @@ pub struct ReadOptions {
     /// The caller verifies the blocks against the returned table. They are verified here only if
     /// the copy is known to be damaged; a caller that finds damage reports it with
     /// [`DiskStore::verify`].
-    pub unverified: bool,
+    pub skip_verification: bool,
     /// Gives client reads priority over this one, without starving it.
-    pub background: bool,
+    pub is_background: bool,
 }
 
 /// The shard store of one open disk. Dropping it closes the disk cleanly.
-pub struct Target<M> {
+pub struct DiskStore<M> {
     append_queue: Arc<Queue<AppendJob<M>>>,
-    read: Arc<Lanes<M>>,
-    view: Arc<dyn TargetView>,
+    read_queues: Arc<Lanes<M>>,
+    view: Arc<dyn StoreView>,
     threads: Mutex<Threads>,
-    settings: TargetSettings,
+    settings: DiskSettings,
     /// Held shared while relying on a copy's presence, and exclusively while tombstoning copies.
-    lock_for_tombstoning: RwLock<()>,
+    tombstone_lock: RwLock<()>,
     /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
 }
@@ -122,18 +122,18 @@ struct Threads {
     compactor: Option<JoinHandle<()>>,
 }
 
-impl<M: RecordMemory> Target<M> {
+impl<M: RecordMemory> DiskStore<M> {
     /// Initialises an empty directory as a new disk. The caller must ensure that the id was never
     /// used: an empty directory cannot replace a known disk.
     pub fn create<D: Disk>(
         disk: D,
-        settings: TargetSettings,
+        settings: DiskSettings,
         on_poison: OnPoison,
     ) -> Result<Self, OpenError> {
         check_settings(&settings)?;
         let superblock = Superblock {
             cluster: settings.cluster,
-            target: settings.target,
+            disk_id: settings.disk_id,
             node: settings.node,
             generation: rand::random(),
             segment_bytes: settings.segment_bytes,
@@ -152,7 +152,7 @@ impl<M: RecordMemory> Target<M> {
     /// Opens an existing disk, and scans all unindexed segments.
     pub fn open<D: Disk>(
         disk: D,
-        settings: TargetSettings,
+        settings: DiskSettings,
         on_poison: OnPoison,
     ) -> Result<Self, OpenError> {
         Self::open_with_progress(disk, settings, on_poison, &Progress::default(), usize::MAX)
@@ -162,14 +162,14 @@ impl<M: RecordMemory> Target<M> {
     /// are scanned in the background while the disk serves ([`Self::rebuild_progress`]).
     pub fn open_with_progress<D: Disk>(
         disk: D,
-        settings: TargetSettings,
+        settings: DiskSettings,
         on_poison: OnPoison,
         progress: &Progress,
         segments_max: usize,
     ) -> Result<Self, OpenError> {
         check_settings(&settings)?;
         let superblock_file =
-            superblock::open(&disk, (settings.cluster, settings.node, settings.target))?;
+            superblock::open(&disk, (settings.cluster, settings.node, settings.disk_id))?;
         Self::start(
             disk,
             superblock_file,
@@ -183,15 +183,15 @@ impl<M: RecordMemory> Target<M> {
     fn start<D: Disk>(
         disk: D,
         superblock_file: superblock::OpenSuperblock<D::File>,
-        settings: TargetSettings,
+        settings: DiskSettings,
         on_poison: OnPoison,
         progress: &Progress,
         segments_max: usize,
     ) -> Result<Self, OpenError> {
-        let open::Recovered {
+        let open::RecoveredState {
             index,
             space,
-            torn_offsets: torn,
+            torn_offsets,
         } = open::recover(
             &disk,
             &superblock_file.superblock,
@@ -200,7 +200,7 @@ impl<M: RecordMemory> Target<M> {
             segments_max,
         )?;
         let topology = Mutex::new(topology::read(&disk).map(Arc::new));
-        let health = Arc::new(Health::new(settings.target, disk.dir(), on_poison));
+        let health = Arc::new(Health::new(settings.disk_id, disk.dir(), on_poison));
         let shared = Arc::new(Shared {
             disk,
             superblock_file,
@@ -210,24 +210,24 @@ impl<M: RecordMemory> Target<M> {
             rebuild_progress: Progress::default(),
         });
         shared.update_free_segments()?;
-        let append = Arc::new(Queue::new(QUEUE_JOBS_MAX));
-        let read = Arc::new(Lanes::new(QUEUE_JOBS_MAX));
-        let view: Arc<dyn TargetView> = Arc::new(Arc::clone(&shared));
+        let append_queue = Arc::new(Queue::new(QUEUE_JOBS_MAX));
+        let read_queues = Arc::new(Lanes::new(QUEUE_JOBS_MAX));
+        let view: Arc<dyn StoreView> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
-        let target = Self {
-            append_queue: Arc::clone(&append),
-            read: Arc::clone(&read),
+        let store = Self {
+            append_queue: Arc::clone(&append_queue),
+            read_queues: Arc::clone(&read_queues),
             view,
             threads,
             settings,
-            lock_for_tombstoning: RwLock::new(()),
+            tombstone_lock: RwLock::new(()),
             topology,
         };
         let maintenance = Maintenance::new(Arc::clone(&shared))?;
-        let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append))?;
-        let appender = Appender::new(Arc::clone(&shared), append, torn)?;
-        let reader = |queue: &Arc<Queue<Job<M>>>| {
-            let (shared, queue, unreadable) = (
+        let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
+        let appender = Appender::new(Arc::clone(&shared), append_queue, torn_offsets)?;
+        let new_reader = |queue: &Arc<Queue<Job<M>>>| {
+            let (shared, queue, read_failures) = (
                 Arc::clone(&shared),
                 Arc::clone(queue),
                 ReadFailures::default(),
@@ -237,17 +237,17 @@ impl<M: RecordMemory> Target<M> {
                 engine,
                 shared,
                 queue,
-                target: settings.target,
-                unreadable,
+                disk_id: settings.disk_id,
+                read_failures,
             })
         };
         let readers = [
-            ("read", reader(&read.long)?),
-            ("read-short", reader(&read.short)?),
+            ("read", new_reader(&read_queues.long_lane)?),
+            ("read-short", new_reader(&read_queues.short_lane)?),
         ];
-        let health = target.view.health();
-        let mut threads = target.threads.lock();
-        let on_panic = |name| target.panic_handler(name);
+        let health = store.view.health();
+        let mut threads = store.threads.lock();
+        let on_panic = |name| store.panic_handler(name);
         threads.maintenance = Some(spawn(
             "zero",
             health,
@@ -272,43 +272,47 @@ impl<M: RecordMemory> Target<M> {
             on_panic("compact"),
         )?);
         drop(threads);
-        Ok(target)
+        Ok(store)
     }
 
     /// Returns the handler for a storage thread's panic. It rejects all queued and future jobs, so
     /// that none waits for the dead thread.
-    fn panic_handler(&self, thread: &'static str) -> impl FnOnce(&str) + Send + 'static {
-        let (view, append, read) = (
+    fn panic_handler(&self, thread_name: &'static str) -> impl FnOnce(&str) + Send + 'static {
+        let (view, append_queue, read_queues) = (
             Arc::clone(&self.view),
             Arc::clone(&self.append_queue),
-            Arc::clone(&self.read),
+            Arc::clone(&self.read_queues),
         );
         move |reason| {
             view.health().poison(
                 "a storage thread panicked",
-                &format_args!("{thread}: {reason}"),
+                &format_args!("{thread_name}: {reason}"),
             );
             view.stop();
-            append.close();
-            read.close();
-            append
+            append_queue.close();
+            read_queues.close();
+            append_queue
                 .drain()
                 .into_iter()
-                .for_each(|job| job.reject(ShardError::TargetOut));
-            read.drain()
-                .for_each(|job| job.reject(ShardError::TargetOut));
+                .for_each(|job| job.reject(ShardError::DiskOut));
+            read_queues
+                .drain()
+                .for_each(|job| job.reject(ShardError::DiskOut));
         }
     }
 
-    pub fn id(&self) -> TargetId {
-        self.settings.target
+    pub fn id(&self) -> DiskId {
+        self.settings.disk_id
     }
 
     /// Appends a record in the next group commit. A shard that is already durable is acknowledged
     /// without being written again.
-    pub fn store(&self, record: Verified<M>, callback: StoreCallback<M>) {
-        self.view.health().requests.fetch_add(1, Ordering::Relaxed);
-        let rejection = self.check_target(record.header().target);
+    pub fn store(&self, record: VerifiedRecord<M>, callback: StoreCallback<M>) {
+        self.view
+            .health()
+            .request_count
+            .fetch_add(1, Ordering::Relaxed);
+        let rejection = self.rejection_for(record.header().disk);
         if let Some(error) = rejection {
             return callback(StoreOutcome {
                 memory: record.into_memory(),
@@ -318,7 +322,7 @@ impl<M: RecordMemory> Target<M> {
         let (job, error) = match self.append_queue.push(AppendJob::Store(record, callback)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
-            Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
+            Err(PushError::Closed(job)) => (job, ShardError::DiskOut),
         };
         job.reject(error);
     }
@@ -329,7 +333,7 @@ impl<M: RecordMemory> Target<M> {
         let (job, error) = match self.append_queue.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
-            Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
+            Err(PushError::Closed(job)) => (job, ShardError::DiskOut),
         };
         job.reject(error);
     }
@@ -348,45 +352,48 @@ impl<M: RecordMemory> Target<M> {
         memory: M,
         callback: FetchCallback<M>,
     ) {
-        self.view.health().requests.fetch_add(1, Ordering::Relaxed);
+        self.view
+            .health()
+            .request_count
+            .fetch_add(1, Ordering::Relaxed);
         let ReadOptions {
-            unverified,
-            background,
+            skip_verification,
+            is_background,
         } = options;
-        self.read(
+        self.submit_read(
             Job::Fetch {
                 request: range,
-                unverified,
+                skip_verification,
                 memory,
                 callback,
             },
-            background,
+            is_background,
         );
     }
 
     /// Reads and verifies a whole record, at background priority.
     pub fn verify(&self, key: ShardKey, callback: VerifyCallback) {
-        self.read(Job::Verify(key, callback), true);
+        self.submit_read(Job::Verify(key, callback), true);
     }
 
-    fn read(&self, job: Job<M>, background: bool) {
-        let (job, error) = match self.read.push(job, background) {
+    fn submit_read(&self, job: Job<M>, is_background: bool) {
+        let (job, error) = match self.read_queues.push(job, is_background) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
-            Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
+            Err(PushError::Closed(job)) => (job, ShardError::DiskOut),
         };
         job.reject(error);
     }
 
-    fn check_target(&self, requested: TargetId) -> Option<ShardError> {
-        if requested != self.settings.target {
-            return Some(ShardError::UnknownTarget);
+    fn rejection_for(&self, requested_disk: DiskId) -> Option<ShardError> {
+        if requested_disk != self.settings.disk_id {
+            return Some(ShardError::UnknownDisk);
         }
-        self.is_poisoned().then_some(ShardError::TargetOut)
+        self.is_poisoned().then_some(ShardError::DiskOut)
     }
 }
 
-impl<M> Target<M> {
+impl<M> DiskStore<M> {
     /// Returns whether the disk was taken out of service.
     pub fn is_poisoned(&self) -> bool {
         self.view.health().is_poisoned()
@@ -398,27 +405,27 @@ impl<M> Target<M> {
     }
 
     /// Returns the disk's I/O mode.
-    pub fn disk_kind(&self) -> IoMode {
-        self.view.kind()
+    pub fn io_mode(&self) -> IoMode {
+        self.view.io_mode()
     }
 
     /// Returns the shards that must be rebuilt: those whose copies are damaged, unreadable or
     /// missing, and have not been stored again.
-    pub fn damaged(&self) -> Vec<ShardKey> {
-        self.view.damaged()
+    pub fn damaged_keys(&self) -> Vec<ShardKey> {
+        self.view.damaged_keys()
     }
 
     /// Blocks tombstoning while the guard is held. Repair holds the guard while confirming a copy.
     /// A deleter rechecks the cluster map after acquiring the exclusive lock, so the deleter's map
     /// is at least as new as the map under which repair needed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
-        self.lock_for_tombstoning.read().await
+        self.tombstone_lock.read().await
     }
 
     /// Acquires the exclusive tombstoning lock. The deleter must hold it from before its final
     /// metadata query until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
-        self.lock_for_tombstoning.write().await
+        self.tombstone_lock.write().await
     }
 
     /// Reads the record of the metadata service from disk. Returns `None` if there is none, and an
@@ -448,7 +455,7 @@ impl<M> Target<M> {
     /// reads.
     pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         if self.is_poisoned() {
-            return Err(ShardError::TargetOut);
+            return Err(ShardError::DiskOut);
         }
         self.view.copies(after, limit.max(1))
     }
@@ -475,23 +482,23 @@ impl<M> Target<M> {
 
     /// Sets the cluster feature level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format
     /// that earlier versions cannot read.
-    pub fn set_level(&self, level: Level) {
-        if level >= CHECKPOINTED_HEADERS {
+    pub fn set_feature_level(&self, feature_level: Level) {
+        if feature_level >= CHECKPOINTED_HEADERS {
             self.view.enable_header_checkpoints();
         }
     }
 
     /// Returns the disk's health and usage.
-    pub fn status(&self) -> TargetStatus {
-        let (shards, used_bytes) = self.view.totals();
+    pub fn status(&self) -> DiskStatus {
+        let (shards, used_bytes) = self.view.live_totals();
         let health = self.view.health();
-        TargetStatus {
-            target: self.settings.target,
+        DiskStatus {
+            disk: self.settings.disk_id,
             healthy: self.is_in_service(),
             shards,
             used_bytes,
             capacity_bytes: self.view.bytes_for_shards(),
-            flushes: health.flushes.load(Ordering::Relaxed),
+            flushes: health.flush_count.load(Ordering::Relaxed),
         }
     }
 
@@ -499,11 +506,11 @@ impl<M> Target<M> {
     pub fn metrics(&self) -> DiskMetrics {
         let timing = &self.view.health().timing;
         DiskMetrics {
-            target: self.settings.target,
-            writes: timing.writes.times(),
-            flushes: timing.flushes.times(),
-            reads: timing.reads.times(),
-            waiting: (self.append_queue.len() + self.read.len()) as u64,
+            disk: self.settings.disk_id,
+            writes: timing.writes.latencies(),
+            flushes: timing.flushes.latencies(),
+            reads: timing.reads.latencies(),
+            waiting: (self.append_queue.len() + self.read_queues.len()) as u64,
             busy_ms: timing.busy_ms(),
             errors: timing.errors.load(Ordering::Relaxed),
             unread_segments: self.rebuild_progress().map_or(0, Progress::remaining),
@@ -519,7 +526,7 @@ impl<M> Target<M> {
             compactor,
         } = std::mem::take(&mut *self.threads.lock());
         self.append_queue.close();
-        self.read.close();
+        self.read_queues.close();
         for thread in appender.into_iter().chain(readers) {
             join(thread);
         }
@@ -530,7 +537,7 @@ impl<M> Target<M> {
     }
 }
 
-impl<M> Drop for Target<M> {
+impl<M> Drop for DiskStore<M> {
     fn drop(&mut self) {
         self.close();
     }
@@ -542,24 +549,24 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-fn check_settings(settings: &TargetSettings) -> Result<(), OpenError> {
-    let TargetSettings {
+fn check_settings(settings: &DiskSettings) -> Result<(), OpenError> {
+    let DiskSettings {
         segment_bytes,
         capacity_bytes,
         ..
     } = *settings;
     if !(segment_bytes as usize).is_multiple_of(BLOCK_BYTES) {
-        return Err(OpenError::Settings(
+        return Err(OpenError::InvalidSettings(
             "the segment size must be a multiple of 4096 bytes",
         ));
     }
-    if segment_bytes <= FIRST_RECORD || segment_bytes > SEGMENT_BYTES_MAX {
-        return Err(OpenError::Settings(
+    if segment_bytes <= FIRST_RECORD_OFFSET || segment_bytes > SEGMENT_BYTES_MAX {
+        return Err(OpenError::InvalidSettings(
             "the segment size must be more than 8 KiB and at most 1 GiB",
         ));
     }
     if capacity_bytes < 2 * u64::from(segment_bytes) {
-        return Err(OpenError::Settings(
+        return Err(OpenError::InvalidSettings(
             "the capacity must be at least two segments",
         ));
     }

@@ -6,11 +6,11 @@
 
 use super::errors::OpenError;
 use super::index::{Index, Page, REBUILD_MESSAGE};
-use super::open::{Recovered, recover};
+use super::open::{RecoveredState, recover};
 use super::progress::Progress;
 use super::record::ShardKey;
 use super::segment::{SegmentHeader, file_name};
-use super::superblock::{self, Superblock, superblock_of};
+use super::superblock::{self, Superblock, read_superblock_in};
 use crate::disk::{AlignedBuffer, Disk, RealDisk, RealFile, read_one};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,22 +20,22 @@ use tenfour_types::record::{ShardHeader, Stamp, header_bytes, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
 /// A disk opened without its node.
-pub struct OfflineTarget {
+pub struct OfflineDiskStore {
     disk: RealDisk,
     superblock_file: superblock::OpenSuperblock<RealFile>,
     index: Index,
     segments: BTreeMap<u32, SegmentHeader>,
 }
 
-impl OfflineTarget {
+impl OfflineDiskStore {
     /// Opens the disk in `dir`, which must belong to `cluster`. Blocks.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
-        let superblock = superblock_of(dir)?.ok_or(OpenError::Missing)?;
+        let superblock = read_superblock_in(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;
         let superblock_file =
-            superblock::open(&disk, (cluster, superblock.node, superblock.target))?;
+            superblock::open(&disk, (cluster, superblock.node, superblock.disk_id))?;
         // The capacity is irrelevant, since nothing is appended.
-        let recovered = || {
+        let run_recovery = || {
             recover(
                 &disk,
                 &superblock_file.superblock,
@@ -44,16 +44,16 @@ impl OfflineTarget {
                 usize::MAX,
             )
         };
-        let Recovered {
+        let RecoveredState {
             mut index,
             mut space,
             ..
-        } = recovered()?;
+        } = run_recovery()?;
         // Check the index now, since there is no thread to rebuild it later.
         if let Err(error) = index.read_all() {
             tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
             drop(index.recreate()?);
-            Recovered { index, space, .. } = recovered()?;
+            RecoveredState { index, space, .. } = run_recovery()?;
         }
         let segments = space
             .lock()
@@ -103,7 +103,7 @@ impl OfflineTarget {
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let is_expected = (stamp.segment, stamp.sequence) == (segment.generation_id, row.sequence)
             && ShardKey::from(&header) == *key
-            && header.target == self.superblock_file.superblock.target;
+            && header.disk == self.superblock_file.superblock.disk_id;
         let block_checksums = header
             .read_table(&record)
             .map_err(|_| ShardError::Damaged)?;

@@ -14,8 +14,8 @@ use super::generation_journal::GenerationJournal;
 use super::index::{Index, REBUILD_MESSAGE};
 use super::progress::Progress;
 use super::replay::{LogEnd, Replay};
-use super::segment::{FIRST_RECORD, SegmentHeader, file_name, parse_segment_number};
-use super::shared::target_span;
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name, parse_segment_number};
+use super::shared::disk_span;
 use super::space::{Segment, Space, WriteHead};
 use super::superblock::Superblock;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
@@ -30,7 +30,7 @@ use tenfour_types::Scaled;
 const SEQUENCE_GAP: u64 = 1 << 20;
 
 /// A disk's recovered state.
-pub(super) struct Recovered<D: Disk> {
+pub(super) struct RecoveredState<D: Disk> {
     pub(super) index: Index,
     pub(super) space: Space<D::File>,
     /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased
@@ -56,28 +56,28 @@ pub(super) fn recover<D: Disk>(
     capacity_bytes: u64,
     progress: &Progress,
     segments_max: usize,
-) -> Result<Recovered<D>, OpenError> {
-    let _span = target_span(superblock.target, &disk.dir()).entered();
+) -> Result<RecoveredState<D>, OpenError> {
+    let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
     let dir = disk.index_dir();
-    let opened_index = Index::open(&dir, superblock.generation)?;
+    let open_result = Index::open(&dir, superblock.generation)?;
     // Keep a damaged index until the segment headers have been read, since the disk itself may be
     // failing.
-    let segments = load_segments(disk, superblock, opened_index.as_ref().ok(), progress)?;
-    let index = opened_index.or_else(|reason| {
+    let segments = load_segments(disk, superblock, open_result.as_ref().ok(), progress)?;
+    let index = open_result.or_else(|reason| {
         tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
         Index::create(&dir, superblock.generation)
     })?;
     let replay = |index| {
         let mut replay = Replay::<D>::new(disk, index, segments.clone(), progress)?;
-        replay.run(segments_max).map(|end| (replay, end))
+        replay.run(segments_max).map(|log_end| (replay, log_end))
     };
-    let (replay, end) = match replay(index) {
+    let (replay, log_end) = match replay(index) {
         // fjall detects corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
             replay(Index::create(&dir, superblock.generation)?)?
         }
-        replayed => replayed?,
+        result => result?,
     };
     let Replay {
         index,
@@ -86,20 +86,24 @@ pub(super) fn recover<D: Disk>(
         ..
     } = replay;
     state.next_sequence += SEQUENCE_GAP;
-    if let Some(LogEnd { number, offset }) = end {
+    if let Some(LogEnd {
+        segment_number: number,
+        offset,
+    }) = log_end
+    {
         let file = Arc::new(disk.open(&file_name(number))?);
         state.cache_file(number, Arc::clone(&file));
         // Zero again from here, since the space past the end may never have been flushed.
-        state.active = Some(WriteHead {
-            number,
+        state.active_head = Some(WriteHead {
+            segment_number: number,
             file,
-            end: offset,
-            zeroed: offset,
-            limit: superblock.segment_bytes,
+            end_offset: offset,
+            zeroed_end: offset,
+            limit_offset: superblock.segment_bytes,
         });
     }
     let space = Space::new(superblock.segment_bytes, capacity_bytes, state);
-    Ok(Recovered {
+    Ok(RecoveredState {
         index,
         space,
         torn_offsets,
@@ -116,58 +120,58 @@ fn load_segments<D: Disk>(
     progress: &Progress,
 ) -> Result<BTreeMap<u32, Segment>, OpenError> {
     let mut engine = disk.engine()?;
-    let mut changed = false;
-    let mut names: BTreeSet<String> = disk.list()?.into_iter().collect();
-    let mut numbers: Vec<u32> = names
+    let mut is_dir_changed = false;
+    let mut file_names: BTreeSet<String> = disk.list()?.into_iter().collect();
+    let mut segment_numbers: Vec<u32> = file_names
         .iter()
         .filter_map(|name| parse_segment_number(name))
         .collect();
     // Creation order, which approximates the order on disk.
-    numbers.sort_unstable();
-    let mut checkpointed = match index {
+    segment_numbers.sort_unstable();
+    let mut known_headers = match index {
         Some(index) => checkpointed_headers(disk, superblock, index)?,
         None => BTreeMap::new(),
     };
-    checkpointed.retain(|number, _| numbers.binary_search(number).is_ok());
-    let unchecked_segments: Vec<u32> = numbers
+    known_headers.retain(|number, _| segment_numbers.binary_search(number).is_ok());
+    let unchecked_segments: Vec<u32> = segment_numbers
         .iter()
         .copied()
-        .filter(|number| !checkpointed.contains_key(number))
+        .filter(|number| !known_headers.contains_key(number))
         .collect();
-    let mut read = read_headers(disk, &mut engine, &unchecked_segments, progress);
-    if !checkpointed.is_empty()
-        && !read
+    let mut read_result = read_headers(disk, &mut engine, &unchecked_segments, progress);
+    if !known_headers.is_empty()
+        && !read_result
             .as_ref()
-            .is_ok_and(|(_, unreadable)| unreadable.is_empty())
+            .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
     {
         // A few segments are not enough to tell whether the disk is failing.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
-        checkpointed.clear();
-        read = read_headers(disk, &mut engine, &numbers, progress);
+        known_headers.clear();
+        read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
     }
-    let (headers, unreadable) = read?;
-    let mut segments: BTreeMap<u32, Segment> = checkpointed
+    let (headers, unreadable_segments) = read_result?;
+    let mut segments: BTreeMap<u32, Segment> = known_headers
         .into_iter()
         .map(|(number, header)| (number, Segment::new(header)))
         .collect();
-    for (number, error) in unreadable {
+    for (number, error) in unreadable_segments {
         tracing::error!(
             segment = number,
             %error,
             "failed to read a segment header; quarantining the segment"
         );
-        quarantine(disk, &mut names, number)?;
-        changed = true;
+        quarantine(disk, &mut file_names, number)?;
+        is_dir_changed = true;
     }
     for (number, header) in headers {
         match header.filter(|header| {
-            header.number == number && header.target_generation == superblock.generation
+            header.number == number && header.disk_generation == superblock.generation
         }) {
             Some(header) => {
                 segments.insert(number, Segment::new(header));
             }
             None => {
-                changed = true;
+                is_dir_changed = true;
                 let name = file_name(number);
                 if header.is_none() && is_blank(disk, &mut engine, &disk.open(&name)?)? {
                     disk.remove(&name)?;
@@ -177,12 +181,12 @@ fn load_segments<D: Disk>(
                         "a segment header is damaged or belongs to another disk; quarantining the \
                          segment"
                     );
-                    quarantine(disk, &mut names, number)?;
+                    quarantine(disk, &mut file_names, number)?;
                 }
             }
         }
     }
-    if changed {
+    if is_dir_changed {
         disk.flush_dir()?;
     }
     Ok(segments)
@@ -195,20 +199,22 @@ fn checkpointed_headers<D: Disk>(
     superblock: &Superblock,
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
-    let checkpointed = index.checkpoint().and_then(|checkpoint| {
+    let load_result = index.checkpoint().and_then(|checkpoint| {
         let generations_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
         generations_below
             .map(|generations_below| Ok((generations_below, index.segment_summaries()?)))
             .transpose()
     });
-    let (generations_below, summaries) = match checkpointed {
-        Ok(Some(checkpointed)) => checkpointed,
+    let (generations_below, summaries) = match load_result {
+        Ok(Some(checkpoint_data)) => checkpoint_data,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // After an error, replay rebuilds the index.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
     let journal = GenerationJournal::read(disk, superblock.generation)?;
-    let Some(recent) = journal.and_then(|journal| journal.segments_since(generations_below)) else {
+    let Some(recent_segments) =
+        journal.and_then(|journal| journal.segments_since(generations_below))
+    else {
         tracing::warn!(
             "cannot tell which segments were reused since the last checkpoint; reading all \
              segment headers"
@@ -216,14 +222,14 @@ fn checkpointed_headers<D: Disk>(
         return Ok(BTreeMap::new());
     };
     let matches_superblock = |header: &SegmentHeader| {
-        (header.target_generation, header.segment_bytes)
+        (header.disk_generation, header.segment_bytes)
             == (superblock.generation, superblock.segment_bytes)
     };
     let headers = summaries
         .into_iter()
-        .filter_map(|(number, checkpointed)| Some((number, checkpointed.header?)));
+        .filter_map(|(number, summary)| Some((number, summary.header?)));
     let is_trusted = |(number, header): &(u32, SegmentHeader)| {
-        header.number == *number && matches_superblock(header) && !recent.contains(number)
+        header.number == *number && matches_superblock(header) && !recent_segments.contains(number)
     };
     Ok(headers.filter(is_trusted).collect())
 }
@@ -232,25 +238,25 @@ fn checkpointed_headers<D: Disk>(
 fn read_headers<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
-    numbers: &[u32],
+    segment_numbers: &[u32],
     progress: &Progress,
 ) -> Result<Headers, OpenError> {
-    let (mut headers, mut unreadable) = (Vec::new(), Vec::new());
-    for batch in numbers.chunks(HEADER_BATCH) {
-        progress.step()?;
+    let (mut headers, mut unreadable_segments) = (Vec::new(), Vec::new());
+    for batch in segment_numbers.chunks(HEADER_BATCH) {
+        progress.record_step()?;
         for (number, header) in read_with_retries(disk, engine, batch)? {
             match header {
                 Ok(header) => headers.push((number, header)),
-                Err(error) => unreadable.push((number, error)),
+                Err(error) => unreadable_segments.push((number, error)),
             }
         }
-        let is_failing =
-            unreadable.len() > UNREADABLE_SEGMENTS_MAX || unreadable.len() == numbers.len();
-        if is_failing && let Some((_, error)) = unreadable.pop() {
+        let is_failing = unreadable_segments.len() > UNREADABLE_SEGMENTS_MAX
+            || unreadable_segments.len() == segment_numbers.len();
+        if is_failing && let Some((_, error)) = unreadable_segments.pop() {
             return Err(error.into());
         }
     }
-    Ok((headers, unreadable))
+    Ok((headers, unreadable_segments))
 }
 
 /// Reads these segments' headers, retrying after a pause so that a transient fault does not cost an
@@ -258,9 +264,9 @@ fn read_headers<D: Disk>(
 fn read_with_retries<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
-    numbers: &[u32],
+    segment_numbers: &[u32],
 ) -> io::Result<BTreeMap<u32, io::Result<Option<SegmentHeader>>>> {
-    let mut read = |numbers: &[u32]| {
+    let mut read_batch = |numbers: &[u32]| {
         let files = numbers
             .iter()
             .map(|number| disk.open(&file_name(*number)))
@@ -273,44 +279,49 @@ fn read_with_retries<D: Disk>(
                 .collect::<Vec<_>>(),
         )
     };
-    let mut headers: BTreeMap<_, _> = read(numbers)?.into_iter().collect();
+    let mut headers: BTreeMap<_, _> = read_batch(segment_numbers)?.into_iter().collect();
     for _ in 0..HEADER_RETRIES {
-        let unreadable: Vec<u32> = headers
+        let unreadable_segments: Vec<u32> = headers
             .iter()
             .filter(|(_, header)| header.is_err())
             .map(|(number, _)| *number)
             .collect();
-        if unreadable.is_empty() {
+        if unreadable_segments.is_empty() {
             break;
         }
-        tracing::warn!(segments = ?unreadable, "failed to read some segment headers; retrying");
+        tracing::warn!(segments = ?unreadable_segments, "failed to read some segment headers; retrying");
         std::thread::sleep(HEADER_RETRY_DELAY.scaled());
-        headers.extend(read(&unreadable)?);
+        headers.extend(read_batch(&unreadable_segments)?);
     }
     Ok(headers)
 }
 
 /// Renames a segment to a unique name that recovery ignores, which frees its number for reuse.
-fn quarantine<D: Disk>(disk: &D, names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
+fn quarantine<D: Disk>(disk: &D, file_names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
     let name = file_name(number);
     let mut new_name = format!("damaged-{name}");
     for suffix in 2.. {
-        if !names.contains(&new_name) {
+        if !file_names.contains(&new_name) {
             break;
         }
         new_name = format!("damaged-{name}-{suffix}");
     }
     disk.rename(&name, &new_name)?;
-    names.insert(new_name);
+    file_names.insert(new_name);
     Ok(())
 }
 
 /// Returns whether nothing follows the header, as after a crash during segment creation.
 fn is_blank<D: Disk>(disk: &D, engine: &mut D::Engine, file: &D::File) -> Result<bool, OpenError> {
-    if disk.length(file)? <= u64::from(FIRST_RECORD) {
+    if disk.length(file)? <= u64::from(FIRST_RECORD_OFFSET) {
         return Ok(true);
     }
-    let mut first = AlignedBuffer::zeroed(BLOCK_BYTES);
-    let read = read_one(engine, file, u64::from(FIRST_RECORD), &mut first);
-    Ok(read.is_ok() && first.iter().all(|byte| *byte == 0))
+    let mut first_block = AlignedBuffer::zeroed(BLOCK_BYTES);
+    let read_result = read_one(
+        engine,
+        file,
+        u64::from(FIRST_RECORD_OFFSET),
+        &mut first_block,
+    );
+    Ok(read_result.is_ok() && first_block.iter().all(|byte| *byte == 0))
 }

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub struct Progress {
     segments_scanned: AtomicU64,
-    total: AtomicU64,
-    steps: AtomicU64,
+    segments_total: AtomicU64,
+    step_count: AtomicU64,
     is_stopped: AtomicBool,
 }
 
@@ -18,19 +18,19 @@ impl Progress {
     pub fn segments(&self) -> (u64, u64) {
         (
             self.segments_scanned.load(Ordering::Relaxed),
-            self.total.load(Ordering::Relaxed),
+            self.segments_total.load(Ordering::Relaxed),
         )
     }
 
     /// Returns the number of segments left to scan.
     pub fn remaining(&self) -> u64 {
-        let (read, total) = self.segments();
-        total.saturating_sub(read)
+        let (segments_scanned, total) = self.segments();
+        total.saturating_sub(segments_scanned)
     }
 
     /// Returns a counter that advances whenever the disk responds.
     pub fn steps(&self) -> u64 {
-        self.steps.load(Ordering::Relaxed)
+        self.step_count.load(Ordering::Relaxed)
     }
 
     /// Cancels the scan, which then fails at its next step.
@@ -38,9 +38,10 @@ impl Progress {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn begin(&self, segments: usize) {
+    pub(super) fn start(&self, segments: usize) {
         self.segments_scanned.store(0, Ordering::Relaxed);
-        self.total.store(segments as u64, Ordering::Relaxed);
+        self.segments_total
+            .store(segments as u64, Ordering::Relaxed);
     }
 
     pub(super) fn record_segment_scanned(&self) {
@@ -48,8 +49,8 @@ impl Progress {
     }
 
     /// Records that the disk has responded. Fails if the scan was cancelled.
-    pub(super) fn step(&self) -> io::Result<()> {
-        self.steps.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn record_step(&self) -> io::Result<()> {
+        self.step_count.fetch_add(1, Ordering::Relaxed);
         match self.is_stopped.load(Ordering::Relaxed) {
             true => Err(io::Error::new(
                 ErrorKind::Interrupted,

@@ -22,31 +22,31 @@ const BUSY_WINDOW: Duration = Duration::from_millis(100);
 /// Jobs waiting for one thread.
 pub(super) struct Queue<T> {
     state: Mutex<State<T>>,
-    arrived: Condvar,
+    job_available: Condvar,
     capacity: usize,
     /// A queue whose foreground jobs also make this one count as busy.
     sibling: Option<Arc<Queue<T>>>,
 }
 
 struct State<T> {
-    jobs: VecDeque<T>,
-    background: VecDeque<T>,
+    foreground_jobs: VecDeque<T>,
+    background_jobs: VecDeque<T>,
     /// When the last foreground job was taken.
     last_foreground: Option<Instant>,
-    closed: bool,
+    is_closed: bool,
 }
 
 impl<T> Queue<T> {
     pub(super) fn new(capacity: usize) -> Self {
         let state = State {
-            jobs: VecDeque::new(),
-            background: VecDeque::new(),
+            foreground_jobs: VecDeque::new(),
+            background_jobs: VecDeque::new(),
             last_foreground: None,
-            closed: false,
+            is_closed: false,
         };
         Self {
             state: Mutex::new(state),
-            arrived: Condvar::new(),
+            job_available: Condvar::new(),
             capacity,
             sibling: None,
         }
@@ -54,51 +54,51 @@ impl<T> Queue<T> {
 
     /// Creates a queue with the same capacity as `sibling_queue`. Its background jobs also yield to
     /// the foreground jobs of `sibling_queue`.
-    pub(super) fn sibling(other: &Arc<Self>) -> Self {
+    pub(super) fn with_sibling(sibling_queue: &Arc<Self>) -> Self {
         Self {
-            sibling: Some(Arc::clone(other)),
-            ..Self::new(other.capacity)
+            sibling: Some(Arc::clone(sibling_queue)),
+            ..Self::new(sibling_queue.capacity)
         }
     }
 
     /// Adds a job, or returns it if the queue is full or closed.
     pub(super) fn push(&self, job: T) -> Result<(), PushError<T>> {
-        self.add(job, |state| &mut state.jobs)
+        self.add(job, |state| &mut state.foreground_jobs)
     }
 
     /// Like `push`, for a background job.
     pub(super) fn push_background(&self, job: T) -> Result<(), PushError<T>> {
-        self.add(job, |state| &mut state.background)
+        self.add(job, |state| &mut state.background_jobs)
     }
 
     fn add(
         &self,
         job: T,
-        lane: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>,
+        select_lane: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>,
     ) -> Result<(), PushError<T>> {
         let mut state = self.state.lock();
-        if state.closed {
+        if state.is_closed {
             return Err(PushError::Closed(job));
         }
-        let lane = lane(&mut state);
+        let lane = select_lane(&mut state);
         if lane.len() >= self.capacity {
             return Err(PushError::Full(job));
         }
         lane.push_back(job);
         drop(state);
-        self.arrived.notify_one();
+        self.job_available.notify_one();
         Ok(())
     }
 
     /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to
     /// `batch`. Returns false if the queue is closed and empty.
-    pub(super) fn take(&self, batch: &mut Vec<T>, limit: usize) -> bool {
+    pub(super) fn take_batch(&self, batch: &mut Vec<T>, limit: usize) -> bool {
         let mut state = self.state.lock();
-        while state.jobs.is_empty() && state.background.is_empty() {
-            if state.closed {
+        while state.foreground_jobs.is_empty() && state.background_jobs.is_empty() {
+            if state.is_closed {
                 return false;
             }
-            self.arrived.wait(&mut state);
+            self.job_available.wait(&mut state);
         }
         state.take_batch(
             batch,
@@ -110,7 +110,7 @@ impl<T> Queue<T> {
     }
 
     /// Like `take_batch`, but does not wait.
-    pub(super) fn try_take(&self, batch: &mut Vec<T>, limit: usize) {
+    pub(super) fn try_take_batch(&self, batch: &mut Vec<T>, limit: usize) {
         let is_sibling_active = self.is_sibling_busy(BUSY_WINDOW);
         self.state
             .lock()
@@ -121,13 +121,13 @@ impl<T> Queue<T> {
     pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
         self.sibling
             .as_ref()
-            .is_some_and(|other| other.had_foreground_job(window))
+            .is_some_and(|sibling_queue| sibling_queue.had_foreground_job(window))
     }
 
     /// Returns whether this queue had a foreground job within this time.
     fn had_foreground_job(&self, window: Duration) -> bool {
         let state = self.state.lock();
-        !state.jobs.is_empty()
+        !state.foreground_jobs.is_empty()
             || state
                 .last_foreground
                 .is_some_and(|last_foreground| last_foreground.elapsed() < window)
@@ -135,21 +135,21 @@ impl<T> Queue<T> {
 
     pub(super) fn len(&self) -> usize {
         let state = self.state.lock();
-        state.jobs.len() + state.background.len()
+        state.foreground_jobs.len() + state.background_jobs.len()
     }
 
     /// Removes all waiting jobs. Used when the consumer thread is gone.
     pub(super) fn drain(&self) -> VecDeque<T> {
         let mut state = self.state.lock();
-        let mut all_jobs = std::mem::take(&mut state.jobs);
-        all_jobs.append(&mut state.background);
+        let mut all_jobs = std::mem::take(&mut state.foreground_jobs);
+        all_jobs.append(&mut state.background_jobs);
         all_jobs
     }
 
     /// Rejects further jobs. Queued jobs are still executed.
     pub(super) fn close(&self) {
-        self.state.lock().closed = true;
-        self.arrived.notify_all();
+        self.state.lock().is_closed = true;
+        self.job_available.notify_all();
     }
 }
 
@@ -161,9 +161,9 @@ impl<T> State<T> {
         now: Instant,
         is_sibling_busy: bool,
     ) {
-        let count = self.jobs.len().min(limit);
-        batch.extend(self.jobs.drain(..count));
-        if count > 0 {
+        let foreground_count = self.foreground_jobs.len().min(limit);
+        batch.extend(self.foreground_jobs.drain(..foreground_count));
+        if foreground_count > 0 {
             self.last_foreground = Some(now);
         }
         let is_busy = is_sibling_busy
@@ -171,12 +171,12 @@ impl<T> State<T> {
                 .last_foreground
                 .is_some_and(|last_foreground| now.duration_since(last_foreground) < BUSY_WINDOW);
         let divisor = if is_busy { BACKGROUND_DIVISOR } else { 1 };
-        let background = self
-            .background
+        let background_count = self
+            .background_jobs
             .len()
             .div_ceil(divisor)
             .min(BACKGROUND_BATCH_MAX);
-        batch.extend(self.background.drain(..background));
+        batch.extend(self.background_jobs.drain(..background_count));
     }
 }
 
@@ -193,15 +193,15 @@ mod tests {
     #[test]
     fn background_jobs_yield_but_never_starve() {
         let queue = Queue::new(100);
-        let push = |background: u32, foreground: u32| {
-            (0..background).for_each(|job| assert!(queue.push_background(job).is_ok()));
-            (0..foreground).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
+        let push = |background_count: u32, foreground_count: u32| {
+            (0..background_count).for_each(|job| assert!(queue.push_background(job).is_ok()));
+            (0..foreground_count).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
         };
         let take = |now: Instant| {
             let mut batch = Vec::new();
             queue.state.lock().take_batch(&mut batch, 32, now, false);
-            let foreground = batch.iter().filter(|job| **job >= 1000).count();
-            (foreground, batch.len() - foreground)
+            let foreground_count = batch.iter().filter(|job| **job >= 1000).count();
+            (foreground_count, batch.len() - foreground_count)
         };
         let hour = Duration::from_secs(3600);
         push(60, 0);
@@ -230,11 +230,11 @@ mod tests {
     #[test]
     fn background_jobs_yield_to_sibling_queue() {
         let sibling = Arc::new(Queue::new(100));
-        let queue = Queue::sibling(&sibling);
+        let queue = Queue::with_sibling(&sibling);
         assert!((0..20).all(|job| queue.push_background(job).is_ok()));
         let take = || {
             let mut batch = Vec::new();
-            assert!(queue.take(&mut batch, 32));
+            assert!(queue.take_batch(&mut batch, 32));
             batch.len()
         };
         assert!(sibling.push(20).is_ok());
@@ -252,12 +252,12 @@ mod tests {
         queue.close();
         let mut batch = Vec::new();
         assert!(
-            queue.take(&mut batch, 32) && queue.take(&mut batch, 32),
+            queue.take_batch(&mut batch, 32) && queue.take_batch(&mut batch, 32),
             "queued jobs are still taken after close"
         );
         batch.sort_unstable();
         assert_eq!(
-            (batch, queue.take(&mut Vec::new(), 32)),
+            (batch, queue.take_batch(&mut Vec::new(), 32)),
             (vec![0, 1, 3], false)
         );
     }

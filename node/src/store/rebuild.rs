@@ -5,7 +5,7 @@
 //! unindexed range of the log). Invariant: every lookup in the new index takes into account that
 //! the index may be incomplete.
 
-use super::Target;
+use super::DiskStore;
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::index::Index;
 use super::progress::Progress;
@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Limits how often a damaged index is replaced.
 #[derive(Default)]
 pub(super) struct RebuildLimiter {
-    started: Vec<Instant>,
+    start_times: Vec<Instant>,
     not_before: Option<Instant>,
 }
 
@@ -34,17 +34,17 @@ impl RebuildLimiter {
     }
 
     /// Starts a rebuild. An error means that the disk must be taken out of service.
-    pub(super) fn run<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
+    pub(super) fn try_rebuild<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
         let now = Instant::now();
-        self.started
-            .retain(|started| now.saturating_duration_since(*started) < WINDOW);
-        if self.started.len() >= REBUILDS_MAX {
+        self.start_times
+            .retain(|started_at| now.saturating_duration_since(*started_at) < WINDOW);
+        if self.start_times.len() >= REBUILDS_MAX {
             return Err(
                 io::Error::other("the index was damaged too many times within a day").into(),
             );
         }
-        self.started.push(now);
-        let target_id = shared.health.target;
+        self.start_times.push(now);
+        let target_id = shared.health.disk_id;
         match start_rebuild(shared) {
             Ok(()) => {
                 tracing::info!(
@@ -55,7 +55,7 @@ impl RebuildLimiter {
             }
             Err(error) if is_transient(&error) => {
                 tracing::warn!(%target_id, %error, "failed to start the index rebuild; will retry");
-                self.started.pop();
+                self.start_times.pop();
                 self.not_before = Some(Instant::now() + RETRY_INTERVAL);
                 Ok(())
             }
@@ -96,13 +96,13 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     )?;
     let mut state = shared.space.lock();
     state.mark_all_unindexed();
-    shared.index.begin_gap();
+    shared.index.start_gap();
     shared.index.replace_with(new_index);
     shared.space.compactor_wakeup.notify_all();
     Ok(())
 }
 
-impl<M> Target<M> {
+impl<M> DiskStore<M> {
     /// Returns the progress of an index rebuild, if one is running. Meanwhile the disk stores and
     /// reads shards, but returns a retryable error for unindexed shards, deletes nothing and lists
     /// no copies.
@@ -125,7 +125,7 @@ impl<M> Target<M> {
 impl<F> Space<F> {
     /// Returns whether records may be appended. If so, they may be until [`Space::end_append`] is
     /// called.
-    pub(super) fn begin_append(&self) -> bool {
+    pub(super) fn try_start_append(&self) -> bool {
         let mut state = self.lock();
         state.is_appending = !state.is_rebuilding;
         state.is_appending

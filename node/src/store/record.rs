@@ -113,18 +113,18 @@ impl From<&ShardKey> for CopyKey {
 }
 
 /// A verified record in memory with zeroed padding, ready to be stamped and written.
-pub struct Verified<M> {
+pub struct VerifiedRecord<M> {
     memory: M,
     header: ShardHeader,
 }
 
-impl<M: RecordMemory> Verified<M> {
+impl<M: RecordMemory> VerifiedRecord<M> {
     /// Verifies the record at the start of `memory`, of which the first `received_bytes` were
     /// received. The caller must have exclusive access to the memory.
-    pub fn verify(mut memory: M, bytes: usize) -> Result<Self, (M, ShardError)> {
-        match check(&memory, bytes) {
+    pub fn verify(mut memory: M, received_bytes: usize) -> Result<Self, (M, ShardError)> {
+        match verify_record(&memory, received_bytes) {
             Ok(header) => {
-                pad(&header, &mut memory);
+                zero_padding(&header, &mut memory);
                 Ok(Self { memory, header })
             }
             Err(error) => Err((memory, error)),
@@ -147,7 +147,7 @@ impl<M: RecordMemory> Verified<M> {
         if !header.write(block_sums, crc64, header_buffer) {
             return None;
         }
-        pad(&header, &mut memory);
+        zero_padding(&header, &mut memory);
         Some(Self { memory, header })
     }
 
@@ -181,17 +181,19 @@ fn payload_end(header: &ShardHeader) -> usize {
 }
 
 /// Zeroes the padding after the payload.
-fn pad(header: &ShardHeader, memory: &mut [u8]) {
+fn zero_padding(header: &ShardHeader, memory: &mut [u8]) {
     if let Some(padding) = memory.get_mut(payload_end(header)..header.record_bytes()) {
         padding.fill(0);
     }
 }
 
-fn check(memory: &[u8], bytes: usize) -> Result<ShardHeader, ShardError> {
-    let record = memory.get(..bytes).ok_or(ShardError::Malformed)?;
+fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, ShardError> {
+    let record = memory.get(..received_bytes).ok_or(ShardError::Malformed)?;
     let header = ShardHeader::read(record, crc64).map_err(|_| ShardError::Malformed)?;
     let end = payload_end(&header);
-    if (bytes != end && bytes != header.record_bytes()) || memory.len() < header.record_bytes() {
+    if (received_bytes != end && received_bytes != header.record_bytes())
+        || memory.len() < header.record_bytes()
+    {
         return Err(ShardError::Malformed);
     }
     let block_checksums = header
@@ -215,7 +217,7 @@ pub struct Tombstone {
 
 const MAGIC: [u8; 8] = *b"10-4gone";
 const VERSION: u16 = 1;
-const HEADER: std::ops::Range<usize> = 64..TABLE_OFFSET;
+const HEADER_RANGE: std::ops::Range<usize> = 64..TABLE_OFFSET;
 const ENTRY_BYTES: usize = 56;
 /// Maximum number of entries per tombstone record.
 pub const TOMBSTONES_MAX: usize = (BLOCK_BYTES - TABLE_OFFSET) / ENTRY_BYTES;
@@ -253,7 +255,7 @@ impl Tombstone {
 }
 
 /// Encodes an unstamped tombstone record. Entries beyond [`TOMBSTONES_MAX`] are ignored.
-pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
+pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let entries = entries.get(..TOMBSTONES_MAX).unwrap_or(entries);
     let body: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
@@ -267,7 +269,7 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     header_buffer.extend_from_slice(&crc64(&header_buffer).to_le_bytes());
     for (dest, byte) in block
         .iter_mut()
-        .skip(HEADER.start)
+        .skip(HEADER_RANGE.start)
         .zip(header_buffer.into_iter().chain(body))
     {
         *dest = byte;
@@ -276,8 +278,8 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
 }
 
 /// Decodes a tombstone record. Returns `None` if it is not a valid one.
-pub fn read_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
-    let (header_buffer, crc) = record.get(HEADER)?.split_at_checked(56)?;
+pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
+    let (header_buffer, crc) = record.get(HEADER_RANGE)?.split_at_checked(56)?;
     if crc64(header_buffer).to_le_bytes() != crc {
         return None;
     }
@@ -304,7 +306,7 @@ mod tests {
     use tenfour_erasure::block_sums;
     use tenfour_types::limits::SHARD_ALIGN_BYTES;
     use tenfour_types::record::{record_bytes, shard_digest};
-    use tenfour_types::{Epoch, LeaseId, MetaGroupId, TargetId};
+    use tenfour_types::{DiskId, Epoch, LeaseId, MetaGroupId};
 
     fn tombstone(number: u64) -> Tombstone {
         let stripe = StripeId {
@@ -327,18 +329,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tombstones_survive_and_any_damage_is_seen(count in 0..=TOMBSTONES_MAX, at: usize, bit in 0..8u32) {
+        fn tombstones_round_trip_and_bit_flips_are_detected(count in 0..=TOMBSTONES_MAX, at: usize, bit in 0..8u32) {
             let entries: Vec<_> = (0..count as u64).map(tombstone).collect();
-            let mut block = write_tombstones(&entries);
-            prop_assert_eq!(read_tombstones(&block), Some(entries));
+            let mut block = encode_tombstones(&entries);
+            prop_assert_eq!(decode_tombstones(&block), Some(entries));
             prop_assert!(ShardHeader::read(&block, crc64).is_err(), "a tombstone must not decode as a shard");
             let at = 64 + at % (64 + count * ENTRY_BYTES);
             block[at] ^= 1 << bit;
-            prop_assert_eq!(read_tombstones(&block), None);
+            prop_assert_eq!(decode_tombstones(&block), None);
         }
 
         #[test]
-        fn a_record_is_the_same_whether_its_payload_was_verified_before_or_is_now(units in 1usize..3000) {
+        fn record_built_from_verified_payload_passes_verification(units in 1usize..3000) {
             let bytes = units * SHARD_ALIGN_BYTES;
             let start = header_bytes(bytes);
             let mut memory = vec![0xaa; record_bytes(bytes)];
@@ -346,20 +348,20 @@ mod tests {
             let sums = block_sums(&memory[start..start + bytes]).to_vec();
             let (stripe, index) = (tombstone(7).key.stripe, ShardIndex::new(3).unwrap());
             let digest = shard_digest(stripe, index, bytes as u32, &sums);
-            let (epoch, target) = (Epoch(9), TargetId(5));
-            let header = ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch, target, digest };
-            prop_assert!(Verified::from_verified_payload(vec![0; record_bytes(bytes) - 1], header, &sums).is_none());
-            prop_assert!(Verified::from_verified_payload(memory.clone(), header, &sums[1..]).is_none());
-            let made = Verified::from_verified_payload(memory, header, &sums).unwrap();
-            let copy = made.bytes().to_vec();
-            let Ok(read) = Verified::verify(copy, start + bytes) else { panic!("the record failed verification") };
-            prop_assert_eq!((read.header(), read.bytes()), (made.header(), made.bytes()));
+            let (epoch, disk_id) = (Epoch(9), DiskId(5));
+            let header = ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch, disk: disk_id, digest };
+            prop_assert!(VerifiedRecord::from_verified_payload(vec![0; record_bytes(bytes) - 1], header, &sums).is_none());
+            prop_assert!(VerifiedRecord::from_verified_payload(memory.clone(), header, &sums[1..]).is_none());
+            let built_record = VerifiedRecord::from_verified_payload(memory, header, &sums).unwrap();
+            let copy = built_record.bytes().to_vec();
+            let Ok(verified_record) = VerifiedRecord::verify(copy, start + bytes) else { panic!("the record failed verification") };
+            prop_assert_eq!((verified_record.header(), verified_record.bytes()), (built_record.header(), built_record.bytes()));
         }
 
         #[test]
-        fn no_bytes_make_the_readers_panic(bytes in proptest::collection::vec(any::<u8>(), 0..5000), claimed: usize) {
-            let _ = read_tombstones(&bytes);
-            let _ = Verified::verify(bytes, claimed % 6000);
+        fn decoders_never_panic_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..5000), claimed_bytes: usize) {
+            let _ = decode_tombstones(&bytes);
+            let _ = VerifiedRecord::verify(bytes, claimed_bytes % 6000);
         }
     }
 }

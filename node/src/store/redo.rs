@@ -12,20 +12,20 @@ use std::collections::BTreeMap;
 
 /// The index changes for one record.
 #[derive(Default)]
-pub(super) struct Redo {
+pub(super) struct RedoChanges {
     /// The record's copy, unless the index has a later one.
-    pub(super) added: Option<(ShardKey, IndexRow)>,
+    pub(super) added_row: Option<(ShardKey, IndexRow)>,
     /// The older copy that it supersedes.
-    replaced: Option<IndexRow>,
+    replaced_row: Option<IndexRow>,
     /// The indexed copy, if it is this one or a later one.
-    pub(super) newest: Option<(ShardKey, IndexRow)>,
+    pub(super) newest_row: Option<(ShardKey, IndexRow)>,
     /// The copies that the record's tombstones delete.
-    tombstoned: BTreeMap<ShardKey, IndexRow>,
+    tombstoned_rows: BTreeMap<ShardKey, IndexRow>,
     /// The segment generations that its tombstones refer to.
     tombstoned_generations: Vec<u64>,
 }
 
-impl Redo {
+impl RedoChanges {
     pub(super) fn new(
         index: &Index,
         segment: u32,
@@ -42,10 +42,12 @@ impl Redo {
                     sequence: record.sequence,
                 };
                 match index.get(&key)? {
-                    Some(newest) if newest.sequence >= row.sequence => {
-                        redo.newest = Some((key, newest));
+                    Some(indexed_row) if indexed_row.sequence >= row.sequence => {
+                        redo.newest_row = Some((key, indexed_row));
                     }
-                    older => (redo.added, redo.replaced) = (Some((key, row)), older),
+                    older_row => {
+                        (redo.added_row, redo.replaced_row) = (Some((key, row)), older_row);
+                    }
                 }
             }
             Entry::Tombstones(entries) => {
@@ -53,7 +55,7 @@ impl Redo {
                     let row = index
                         .get(&entry.key)?
                         .filter(|row| row.sequence == entry.sequence);
-                    redo.tombstoned.extend(row.map(|row| (entry.key, row)));
+                    redo.tombstoned_rows.extend(row.map(|row| (entry.key, row)));
                 }
                 redo.tombstoned_generations
                     .extend(entries.iter().map(|entry| entry.generation));
@@ -66,21 +68,23 @@ impl Redo {
     /// Applies the changes to the index and the segments' live counts.
     pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment: u32) {
         let Self {
-            added,
-            replaced,
-            tombstoned,
+            added_row: added,
+            replaced_row: replaced,
+            tombstoned_rows: tombstoned,
             tombstoned_generations,
             ..
         } = self;
         replaced
             .iter()
             .chain(tombstoned.values())
-            .for_each(|row| state.account(row, false));
-        added.iter().for_each(|(_, row)| state.account(row, true));
+            .for_each(|row| state.update_live_stats(row, false));
+        added
+            .iter()
+            .for_each(|(_, row)| state.update_live_stats(row, true));
         if !tombstoned_generations.is_empty() {
             state.add_tombstone_refs(segment, tombstoned_generations.into_iter());
         }
-        let removed = tombstoned.into_keys().map(|key| (key, None));
-        index.apply(removed.chain(added.map(|(key, row)| (key, Some(row)))));
+        let removals = tombstoned.into_keys().map(|key| (key, None));
+        index.apply(removals.chain(added.map(|(key, row)| (key, Some(row)))));
     }
 }

@@ -4,9 +4,9 @@ use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
 use super::index::{Gap, Index, Position, ROWS_BEFORE_CHECKPOINT, SegmentSummary};
 use super::progress::Progress;
-use super::redo::Redo;
+use super::redo::RedoChanges;
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
-use super::segment::{FIRST_RECORD, SegmentHeader, file_name};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 use super::space::{Segment, State};
 use crate::disk::{AlignedBuffer, Disk, Engine, read_one};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,19 +19,24 @@ const REWRITE_CHUNK_BYTES: u32 = 1 << 20;
 
 /// The end of the log, as found by replay.
 pub(super) struct LogEnd {
-    pub(super) number: u32,
+    pub(super) segment_number: u32,
     pub(super) offset: u32,
 }
 
 /// Rewrites and flushes a range. After a failed flush, the kernel drops the dirty state, so a later
 /// flush would succeed without writing the data.
-fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Result<(), OpenError> {
+fn rewrite_range<E: Engine>(
+    engine: &mut E,
+    file: &E::File,
+    range_start: u32,
+    range_end: u32,
+) -> Result<(), OpenError> {
     let mut memory = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
-    for start in (from..to).step_by(REWRITE_CHUNK_BYTES as usize) {
-        let bytes = (to - start).min(REWRITE_CHUNK_BYTES) as usize;
-        let part = memory.get_mut(..bytes).unwrap_or_default();
-        match read_one(engine, file, start.into(), part) {
-            Ok(()) => engine.write(file, start.into(), &[part])?,
+    for start in (range_start..range_end).step_by(REWRITE_CHUNK_BYTES as usize) {
+        let bytes = (range_end - start).min(REWRITE_CHUNK_BYTES) as usize;
+        let chunk = memory.get_mut(..bytes).unwrap_or_default();
+        match read_one(engine, file, start.into(), chunk) {
+            Ok(()) => engine.write(file, start.into(), &[chunk])?,
             Err(error) => tracing::warn!(start, %error, "failed to read the end of the log"),
         }
     }
@@ -44,12 +49,12 @@ fn lacks_summaries<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
     summaries: &BTreeMap<u32, SegmentSummary>,
-    from: Position,
+    checkpoint_position: Position,
 ) -> io::Result<bool> {
     for (number, segment) in segments {
-        if segment.header.order <= from.order
+        if segment.header.order <= checkpoint_position.order
             && !summaries.contains_key(number)
-            && disk.length(&disk.open(&file_name(*number))?)? > u64::from(FIRST_RECORD)
+            && disk.length(&disk.open(&file_name(*number))?)? > u64::from(FIRST_RECORD_OFFSET)
         {
             return Ok(true);
         }
@@ -74,7 +79,7 @@ pub(super) struct Replay<'a, D: Disk> {
     engine: D::Engine,
     pub(super) index: Index,
     pub(super) state: State<D::File>,
-    from: Position,
+    start_position: Position,
     pub(super) torn_offsets: Vec<u32>,
     progress: &'a Progress,
 }
@@ -93,38 +98,41 @@ impl<'a, D: Disk> Replay<'a, D> {
             .max()
             .unwrap_or(0);
         let (mut checkpoint, mut summaries) = (index.checkpoint()?, index.segment_summaries()?);
-        let mut from = checkpoint
+        let mut start_position = checkpoint
             .map(|checkpoint| checkpoint.position)
             .unwrap_or_default();
-        if from.order > highest_order || lacks_summaries(disk, &segments, &summaries, from)? {
+        if start_position.order > highest_order
+            || lacks_summaries(disk, &segments, &summaries, start_position)?
+        {
             tracing::warn!(
                 "the index is ahead of the segments or omits one of them; rebuilding it"
             );
             index = index.recreate()?;
-            (checkpoint, summaries, from) = (None, BTreeMap::new(), Position::default());
+            (checkpoint, summaries, start_position) = (None, BTreeMap::new(), Position::default());
         }
-        let mut unsummarised = BTreeSet::new();
+        let mut unsummarised_segments = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
             // A summary of another generation of the segment does not apply.
-            let summary = summaries
-                .remove(number)
-                .filter(|summary| order <= from.order && summary.live.order == order);
+            let summary = summaries.remove(number).filter(|summary| {
+                order <= start_position.order && summary.live_stats.order == order
+            });
             match summary {
                 Some(summary) => {
-                    segment.live = summary.live;
+                    segment.live_stats = summary.live_stats;
                     segment
                         .tombstoned_generations
                         .extend(summary.tombstoned_generations);
                 }
                 None => {
-                    unsummarised.insert(*number);
+                    unsummarised_segments.insert(*number);
                 }
             }
         }
         let generations_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
-        let mut state = State::new(segments, from.next_sequence);
-        (state.dirty, state.checkpoints_headers) = (unsummarised, generations_below.is_some());
+        let mut state = State::new(segments, start_position.next_sequence);
+        (state.dirty_segments, state.includes_headers_in_checkpoints) =
+            (unsummarised_segments, generations_below.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // A full disk may have consumed order numbers for generations that never started. If one of
@@ -136,7 +144,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             engine: disk.engine()?,
             index,
             state,
-            from,
+            start_position,
             torn_offsets: Vec::new(),
             progress,
         })
@@ -154,17 +162,17 @@ impl<'a, D: Disk> Replay<'a, D> {
             .map(|segment| segment.header)
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
-        self.state.checkpointed_order = self.from.order;
+        self.state.checkpointed_order = self.start_position.order;
         // A preallocated segment may be empty. The segment that may hold a torn write is the last
         // one with records, or else the one that was active at the checkpoint.
-        let first = headers
+        let first_index = headers
             .iter()
-            .position(|header| header.order == self.from.order)
+            .position(|header| header.order == self.start_position.order)
             .unwrap_or(0);
-        let mut last = first;
-        for (position, header) in headers.iter().enumerate().skip(first + 1).rev() {
+        let mut last_index = first_index;
+        for (position, header) in headers.iter().enumerate().skip(first_index + 1).rev() {
             if self.holds_records(header)? {
-                last = position;
+                last_index = position;
                 break;
             }
         }
@@ -176,86 +184,96 @@ impl<'a, D: Disk> Replay<'a, D> {
         self.state.next_sequence = self.state.next_sequence.max(min_sequence);
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
-        headers.truncate(last + 1);
+        headers.truncate(last_index + 1);
         // If the segment that was active at the checkpoint is lost and nothing was written since,
         // the log ends with the previous segment. Without an end, the next checkpoint would precede
         // all segments, and the following start would count them as empty and overwrite them.
         let previous_segment = headers
             .last()
             .copied()
-            .filter(|header| header.order < self.from.order);
-        headers.retain(|header| header.order >= self.from.order || is_in_gap(header.order));
+            .filter(|header| header.order < self.start_position.order);
+        headers
+            .retain(|header| header.order >= self.start_position.order || is_in_gap(header.order));
         let is_deferred = headers.len() > segments_max;
-        self.progress.begin(headers.len());
+        self.progress.start(headers.len());
         if is_deferred && gap.is_none() {
             return self.defer_to_backfill(headers.last());
         }
-        let mut end = None;
-        for (remaining, header) in (0..headers.len()).rev().zip(headers) {
+        let mut log_end = None;
+        for (segments_remaining, header) in (0..headers.len()).rev().zip(headers) {
             let range = match is_in_gap(header.order) {
                 true if !is_deferred => ReplayRange::Gap,
-                true if header.order < self.from.order => continue,
-                _ if header.order == self.from.order => ReplayRange::Log(self.from.offset),
-                _ => ReplayRange::Log(FIRST_RECORD),
+                true if header.order < self.start_position.order => continue,
+                _ if header.order == self.start_position.order => {
+                    ReplayRange::Log(self.start_position.offset)
+                }
+                _ => ReplayRange::Log(FIRST_RECORD_OFFSET),
             };
-            let offset =
-                self.replay_segment(&header, range, remaining == 0 && previous_segment.is_none())?;
+            let offset = self.replay_segment(
+                &header,
+                range,
+                segments_remaining == 0 && previous_segment.is_none(),
+            )?;
             if range == ReplayRange::Gap {
-                self.state.gap = self.state.gap.and_then(|gap| gap.after(header.order));
+                self.state.gap = self
+                    .state
+                    .gap
+                    .and_then(|gap| gap.remaining_after(header.order));
             }
-            end = Some(LogEnd {
-                number: header.number,
+            log_end = Some(LogEnd {
+                segment_number: header.number,
                 offset,
             });
         }
         // Treat the previous segment as full: recovery would not look for records appended to it.
         Ok(previous_segment
             .map(|header| LogEnd {
-                number: header.number,
+                segment_number: header.number,
                 offset: header.segment_bytes,
             })
-            .or(end))
+            .or(log_end))
     }
 
     /// Records a gap from the checkpoint to the end of the log in `newest_segment`.
     fn defer_to_backfill(
         &mut self,
-        newest: Option<&SegmentHeader>,
+        newest_segment: Option<&SegmentHeader>,
     ) -> Result<Option<LogEnd>, OpenError> {
-        let Some(newest) = newest else {
+        let Some(newest_segment) = newest_segment else {
             return Ok(None);
         };
-        let from = if newest.order == self.from.order {
-            self.from.offset
+        let start_offset = if newest_segment.order == self.start_position.order {
+            self.start_position.offset
         } else {
-            FIRST_RECORD
+            FIRST_RECORD_OFFSET
         };
-        let offset = self.replay_segment(newest, ReplayRange::LogEnd(from), true)?;
+        let offset =
+            self.replay_segment(newest_segment, ReplayRange::LogEnd(start_offset), true)?;
         self.state.gap = Some(Gap {
-            from: self.from.order,
-            to: newest.order,
-            end: offset,
+            first_order: self.start_position.order,
+            last_order: newest_segment.order,
+            end_offset: offset,
         });
-        self.index.begin_gap();
+        self.index.start_gap();
         Ok(Some(LogEnd {
-            number: newest.number,
+            segment_number: newest_segment.number,
             offset,
         }))
     }
 
     fn holds_records(&mut self, header: &SegmentHeader) -> Result<bool, OpenError> {
-        self.progress.step()?;
+        self.progress.record_step()?;
         let file = self.disk.open(&file_name(header.number))?;
         let length = self.disk.length(&file)?;
-        let mut scan = SegmentScanner::new(
+        let mut scanner = SegmentScanner::new(
             &mut self.engine,
             &file,
             length,
             *header,
-            FIRST_RECORD,
+            FIRST_RECORD_OFFSET,
             false,
         );
-        Ok(scan.next_record().is_some())
+        Ok(scanner.next_record().is_some())
     }
 
     /// Flushes and replays one segment. Returns the offset for the next record.
@@ -269,31 +287,40 @@ impl<'a, D: Disk> Replay<'a, D> {
         let length = self.disk.length(&file)?;
         let mut engine = self.disk.engine()?;
         engine.flush(&file)?;
-        let from = match range {
-            ReplayRange::Log(from) | ReplayRange::LogEnd(from) => from.max(FIRST_RECORD),
-            ReplayRange::Gap => FIRST_RECORD,
+        let start_offset = match range {
+            ReplayRange::Log(offset) | ReplayRange::LogEnd(offset) => {
+                offset.max(FIRST_RECORD_OFFSET)
+            }
+            ReplayRange::Gap => FIRST_RECORD_OFFSET,
         };
-        let mut scan = SegmentScanner::new(&mut engine, &file, length, *header, from, may_be_torn);
-        let mut end = from;
-        while let Some(record) = scan.next_record() {
-            self.progress.step()?;
+        let mut scanner = SegmentScanner::new(
+            &mut engine,
+            &file,
+            length,
+            *header,
+            start_offset,
+            may_be_torn,
+        );
+        let mut end_offset = start_offset;
+        while let Some(record) = scanner.next_record() {
+            self.progress.record_step()?;
             let is_torn = matches!(record.entry, Entry::Torn(_));
             if !is_torn {
-                end = record.offset + record.record_bytes;
+                end_offset = record.offset + record.record_bytes;
             }
             self.state.next_sequence = self.state.next_sequence.max(record.sequence + 1);
             if is_torn || !matches!(range, ReplayRange::LogEnd(_)) {
                 self.replay_record(header, &record)?;
             }
-            if self.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
+            if self.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
                 // While replaying a gap, keep the old position: the log after the gap is already
                 // indexed up to there.
                 let position = match range {
-                    ReplayRange::Gap => self.from,
+                    ReplayRange::Gap => self.start_position,
                     _ => Position {
                         order: header.order,
-                        offset: end,
+                        offset: end_offset,
                         next_sequence,
                     },
                 };
@@ -301,20 +328,20 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
         }
         self.progress.record_segment_scanned();
-        let is_tail_unreadable = scan.is_tail_unreadable();
+        let is_tail_unreadable = scanner.is_tail_unreadable();
         if may_be_torn {
-            let last_group = from.max(end.saturating_sub(LAST_GROUP_BYTES));
-            rewrite(&mut engine, &file, last_group, end)?;
+            let last_group_start = start_offset.max(end_offset.saturating_sub(LAST_GROUP_BYTES));
+            rewrite_range(&mut engine, &file, last_group_start, end_offset)?;
             if is_tail_unreadable {
                 tracing::warn!(
                     segment = header.number,
-                    end,
+                    end = end_offset,
                     "the rest of the segment is unreadable; no more records will be appended to it"
                 );
                 return Ok(header.segment_bytes);
             }
         }
-        Ok(end)
+        Ok(end_offset)
     }
 
     fn replay_record(
@@ -333,8 +360,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             return Ok(());
         }
-        let redo = Redo::new(&self.index, segment.number, record)?;
-        if let Some((key, _)) = redo.added.filter(|_| record.is_unreadable) {
+        let redo = RedoChanges::new(&self.index, segment.number, record)?;
+        if let Some((key, _)) = redo.added_row.filter(|_| record.is_unreadable) {
             self.index.mark_damaged(key);
         }
         redo.apply(&self.index, &mut self.state, segment.number);
@@ -343,10 +370,10 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     fn checkpoint(&mut self, position: Position) -> Result<(), OpenError> {
         let state = &mut self.state;
-        if let Some(frozen) = self.index.freeze(position, || state.checkpoint_meta()) {
-            self.index.write(&frozen)?;
+        if let Some(frozen_rows) = self.index.freeze(position, || state.checkpoint_meta()) {
+            self.index.write(&frozen_rows)?;
             (self.state.checkpointed_order, self.state.checkpointed_gap) =
-                (position.order, frozen.meta.gap);
+                (position.order, frozen_rows.meta.gap);
         }
         Ok(())
     }
@@ -363,19 +390,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
-        let summaries = || CheckpointMeta {
+        let make_meta = || CheckpointMeta {
             segments: Vec::new(),
             generations_below: Some(9),
             gap: None,
         };
         index
-            .write(&index.freeze(Position::default(), summaries).unwrap())
+            .write(&index.freeze(Position::default(), make_meta).unwrap())
             .unwrap();
         let header = SegmentHeader {
             generation_id: 5,
             order: 3,
             min_sequence: 0,
-            target_generation: 1,
+            disk_generation: 1,
             segment_bytes: 8 << 20,
             number: 0,
         };

@@ -12,15 +12,15 @@
 //!
 //! Invariant: the scan never panics on any input, and visits each block once.
 
-use super::record::{ShardKey, Tombstone, read_tombstones};
-use super::segment::{FIRST_RECORD, SegmentHeader};
+use super::record::{ShardKey, Tombstone, decode_tombstones};
+use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, read_one};
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes};
 
 /// Read size when only headers are needed.
 const WINDOW_BYTES: u32 = 64 << 10;
-const BLOCK: u32 = BLOCK_BYTES as u32;
+const BLOCK_BYTES_U32: u32 = BLOCK_BYTES as u32;
 
 /// A record found by the scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,22 +65,22 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         file: &'a E::File,
         file_bytes: u64,
         segment: SegmentHeader,
-        from: u32,
+        start_offset: u32,
         verify_payloads: bool,
     ) -> Self {
         let end = u32::try_from(file_bytes)
             .unwrap_or(u32::MAX)
             .min(segment.segment_bytes);
         let window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(WINDOW_BYTES as usize));
-        let offset = from.max(FIRST_RECORD);
-        let (window_start, window_bytes, sequence_above) = (0, 0, None);
+        let offset = start_offset.max(FIRST_RECORD_OFFSET);
+        let (window_start, window_bytes, last_sequence) = (0, 0, None);
         Self {
             engine,
             file,
             segment,
             end,
             offset,
-            last_sequence: sequence_above,
+            last_sequence,
             is_tail_unreadable: false,
             has_unreadable: false,
             verify_payloads,
@@ -94,12 +94,12 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     pub(super) fn next_record(&mut self) -> Option<ScannedRecord> {
         while self
             .offset
-            .checked_add(BLOCK)
+            .checked_add(BLOCK_BYTES_U32)
             .is_some_and(|end| end <= self.end)
         {
             match self.try_record() {
                 Some(record) if matches!(record.entry, Entry::Torn(_)) => {
-                    self.offset += BLOCK;
+                    self.offset += BLOCK_BYTES_U32;
                     return Some(record);
                 }
                 Some(record) => {
@@ -108,7 +108,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
                     self.is_tail_unreadable = false;
                     return Some(record);
                 }
-                None => self.offset += BLOCK,
+                None => self.offset += BLOCK_BYTES_U32,
             }
         }
         None
@@ -127,16 +127,16 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     /// Decodes the record at the current offset, if there is one.
     fn try_record(&mut self) -> Option<ScannedRecord> {
         let offset = self.offset;
-        let Some(first) = self.bytes(offset, BLOCK) else {
+        let Some(first_block) = self.read_range(offset, BLOCK_BYTES_U32) else {
             (self.is_tail_unreadable, self.has_unreadable) = (true, true);
             return None;
         };
-        let stamp = Stamp::read(first, crc64).ok()?;
-        let tombstones = read_tombstones(first);
-        let shard = ShardHeader::read(first, crc64)
+        let stamp = Stamp::read(first_block, crc64).ok()?;
+        let tombstones = decode_tombstones(first_block);
+        let shard = ShardHeader::read(first_block, crc64)
             .ok()
-            .filter(|shard| shard.read_table(first).is_ok());
-        let in_order = self.last_sequence.map_or(
+            .filter(|shard| shard.read_table(first_block).is_ok());
+        let is_in_order = self.last_sequence.map_or(
             stamp.sequence >= self.segment.min_sequence,
             |previous_sequence| stamp.sequence > previous_sequence,
         );
@@ -145,7 +145,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             .is_some_and(|end| end <= self.end);
         if stamp.segment != self.segment.generation_id
             || !stamp.belongs_at(offset)
-            || !in_order
+            || !is_in_order
             || !fits
         {
             return None;
@@ -153,7 +153,9 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let record_bytes = stamp.record_bytes;
         let mut is_unreadable = false;
         let entry = match (tombstones, shard) {
-            (Some(tombstones), _) if record_bytes == BLOCK => Entry::Tombstones(tombstones),
+            (Some(tombstones), _) if record_bytes == BLOCK_BYTES_U32 => {
+                Entry::Tombstones(tombstones)
+            }
             (_, Some(shard)) if shard.record_bytes() == record_bytes as usize => {
                 let is_intact = if self.verify_payloads {
                     self.is_intact(&shard, offset)
@@ -180,11 +182,14 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
 
     /// Verifies a shard's payload. Returns `None` if it is unreadable.
     fn is_intact(&mut self, shard: &ShardHeader, offset: u32) -> Option<bool> {
-        let record = self.bytes(offset, shard.record_bytes() as u32)?;
-        let payload = shard.payload_bytes as usize;
-        let start = header_bytes(payload);
+        let record = self.read_range(offset, shard.record_bytes() as u32)?;
+        let payload_bytes = shard.payload_bytes as usize;
+        let start = header_bytes(payload_bytes);
         Some(
-            match (shard.read_table(record), record.get(start..start + payload)) {
+            match (
+                shard.read_table(record),
+                record.get(start..start + payload_bytes),
+            ) {
                 (Ok(block_checksums), Some(payload)) => {
                     verify_blocks(payload, 0, &block_checksums).is_ok()
                 }
@@ -194,7 +199,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     }
 
     /// Returns a range of the segment through the read window, or `None` if it is unreadable.
-    fn bytes(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
+    fn read_range(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
         let is_in_window =
             offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
         if !is_in_window {
@@ -203,19 +208,19 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             } else {
                 WINDOW_BYTES
             };
-            let max_bytes = (self.end - offset) / BLOCK * BLOCK;
+            let max_bytes = (self.end - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
             let read_bytes = read_bytes.max(bytes).min(max_bytes);
-            self.load(offset, read_bytes)
-                .or_else(|| self.load(offset, bytes))?;
+            self.load_window(offset, read_bytes)
+                .or_else(|| self.load_window(offset, bytes))?;
         }
         let start = (offset - self.window_start) as usize;
         self.window.get(start..start + bytes as usize)
     }
 
-    fn load(&mut self, offset: u32, bytes: u32) -> Option<()> {
+    fn load_window(&mut self, offset: u32, bytes: u32) -> Option<()> {
         self.window_bytes = 0;
-        let into = self.window.get_mut(..bytes as usize)?;
-        match read_one(self.engine, self.file, u64::from(offset), into) {
+        let buffer = self.window.get_mut(..bytes as usize)?;
+        match read_one(self.engine, self.file, u64::from(offset), buffer) {
             Ok(()) => {
                 (self.window_start, self.window_bytes) = (offset, bytes);
                 Some(())

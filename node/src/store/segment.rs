@@ -19,7 +19,7 @@ use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
 
 /// Offset of the first record.
-pub const FIRST_RECORD: u32 = 2 * BLOCK_BYTES as u32;
+pub const FIRST_RECORD_OFFSET: u32 = 2 * BLOCK_BYTES as u32;
 const MAGIC: [u8; 8] = *b"10-4segm";
 const VERSION: u16 = 1;
 const CRC_OFFSET: usize = 56;
@@ -35,7 +35,7 @@ pub struct SegmentHeader {
     /// Lower bound for the sequences of this generation's records.
     pub min_sequence: u64,
     /// The disk's generation, from its superblock.
-    pub target_generation: u64,
+    pub disk_generation: u64,
     pub segment_bytes: u32,
     /// The number in the file name.
     pub number: u32,
@@ -74,7 +74,7 @@ impl SegmentHeader {
             self.generation_id,
             self.order,
             self.min_sequence,
-            self.target_generation,
+            self.disk_generation,
         ] {
             body.extend_from_slice(&number.to_le_bytes());
         }
@@ -99,7 +99,7 @@ impl SegmentHeader {
             generation_id: u64::from_le_bytes(fields.take()?),
             order: u64::from_le_bytes(fields.take()?),
             min_sequence: u64::from_le_bytes(fields.take()?),
-            target_generation: u64::from_le_bytes(fields.take()?),
+            disk_generation: u64::from_le_bytes(fields.take()?),
             segment_bytes: u32::from_le_bytes(fields.take()?),
             number: u32::from_le_bytes(fields.take()?),
         };
@@ -132,17 +132,17 @@ impl SegmentHeader {
             .flat_map(|file| [(file, 0), (file, BLOCK_BYTES as u64)]);
         let mut reads: Vec<_> = copies
             .zip(blocks.chunks_exact_mut(BLOCK_BYTES))
-            .map(|((file, offset), into)| Read {
+            .map(|((file, offset), buffer)| Read {
                 file,
                 offset,
-                buffer: into,
+                buffer,
                 result: Ok(()),
             })
             .collect();
         engine.read(&mut reads);
-        let newest = |copies: &mut [Read<'_, E::File>]| {
-            let readable = copies.iter().filter(|copy| copy.result.is_ok());
-            let newest_valid = readable
+        let newest_header = |copies: &mut [Read<'_, E::File>]| {
+            let readable_copies = copies.iter().filter(|copy| copy.result.is_ok());
+            let newest_valid = readable_copies
                 .filter_map(|copy| Self::from_bytes(copy.buffer))
                 .max_by_key(|header| header.order);
             let errors = copies
@@ -160,7 +160,7 @@ impl SegmentHeader {
                 None => Ok(newest_valid),
             }
         };
-        reads.chunks_mut(2).map(newest).collect()
+        reads.chunks_mut(2).map(newest_header).collect()
     }
 }
 
@@ -174,16 +174,16 @@ mod tests {
             generation_id: 1,
             order: 2,
             min_sequence: 3,
-            target_generation: 4,
+            disk_generation: 4,
             segment_bytes: 5,
             number: 6,
         };
         let bytes = header.to_bytes();
         assert_eq!(SegmentHeader::from_bytes(&bytes), Some(header));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::from_bytes(&damaged), None, "bit {bit}");
+            let mut damaged_bytes = bytes;
+            damaged_bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(SegmentHeader::from_bytes(&damaged_bytes), None, "bit {bit}");
         }
     }
 

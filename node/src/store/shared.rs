@@ -18,11 +18,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 use tenfour_types::shard_service::ShardError;
 
 /// Called once, from a storage thread, when a disk is poisoned.
-pub type OnPoison = Arc<dyn Fn(TargetId) + Send + Sync>;
+pub type OnPoison = Arc<dyn Fn(DiskId) + Send + Sync>;
 
 pub(super) struct Shared<D: Disk> {
     pub(super) disk: D,
@@ -36,52 +36,56 @@ pub(super) struct Shared<D: Disk> {
 
 /// Whether the disk is in service, and its counters.
 pub(super) struct Health {
-    pub(super) target: TargetId,
+    pub(super) disk_id: DiskId,
     dir: PathBuf,
-    pub(super) flushes: AtomicU64,
+    pub(super) flush_count: AtomicU64,
     pub(super) timing: DiskTimers,
     /// Set by the first failure and never cleared, so a poisoned disk always has a reason.
-    reason: OnceLock<String>,
+    poison_reason: OnceLock<String>,
     on_poison: OnPoison,
     /// Number of stores and fetches since the disk was opened.
-    pub(super) requests: AtomicU64,
+    pub(super) request_count: AtomicU64,
 }
 
 impl Health {
-    pub(super) fn new(target: TargetId, dir: PathBuf, on_poison: OnPoison) -> Self {
+    pub(super) fn new(disk_id: DiskId, dir: PathBuf, on_poison: OnPoison) -> Self {
         let (flushes, requests) = (AtomicU64::new(0), AtomicU64::new(0));
         let (timing, reason) = (DiskTimers::default(), OnceLock::new());
         Self {
-            target,
+            disk_id,
             dir,
-            flushes,
+            flush_count: flushes,
             timing,
-            reason,
+            poison_reason: reason,
             on_poison,
-            requests,
+            request_count: requests,
         }
     }
 
     pub(super) fn is_poisoned(&self) -> bool {
-        self.reason.get().is_some()
+        self.poison_reason.get().is_some()
     }
 
     pub(super) fn reason(&self) -> Option<&str> {
-        self.reason.get().map(String::as_str)
+        self.poison_reason.get().map(String::as_str)
     }
 
     /// Takes the disk out of service until it is reopened.
-    pub(super) fn poison(&self, what: &str, reason: &dyn Display) {
-        if self.reason.set(format!("{what}: {reason}")).is_ok() {
+    pub(super) fn poison(&self, operation: &str, reason: &dyn Display) {
+        if self
+            .poison_reason
+            .set(format!("{operation}: {reason}"))
+            .is_ok()
+        {
             let dir = self.dir.display();
             tracing::error!(
-                target_id = %self.target,
+                target_id = %self.disk_id,
                 folder = %dir,
-                what,
+                what = operation,
                 why = %reason,
                 "taking the disk out of service"
             );
-            (self.on_poison)(self.target);
+            (self.on_poison)(self.disk_id);
         }
     }
 }
@@ -116,7 +120,7 @@ impl<D: Disk> Shared<D> {
 
     /// Recomputes how many more segment files fit on the disk.
     pub(super) fn update_file_capacity(&self) -> io::Result<()> {
-        let free = self.disk.free_bytes()?;
+        let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
         // The size of a closed or incomplete index is not representative.
@@ -127,29 +131,32 @@ impl<D: Disk> Shared<D> {
         }
         // Reserve the full index's size. Otherwise segments could take the space for its rows,
         // without which nothing can be deleted.
-        let expected = state.full_index_bytes;
-        let expected =
-            expected.unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
+        let known_index_bytes = state.full_index_bytes;
+        let expected_index_bytes = known_index_bytes
+            .unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
         // The index grows with the data, and needs its own size again while it merges files.
-        let mut reserved = segment_bytes + index_bytes.max(expected);
-        for head in [&state.active, &state.next].into_iter().flatten() {
-            reserved += u64::from(head.limit).saturating_sub(self.disk.length(&head.file)?);
+        let mut reserved_bytes = segment_bytes + index_bytes.max(expected_index_bytes);
+        for head in [&state.active_head, &state.next_head].into_iter().flatten() {
+            reserved_bytes +=
+                u64::from(head.limit_offset).saturating_sub(self.disk.length(&head.file)?);
         }
-        state.files_left = free.saturating_sub(reserved) / segment_bytes.max(1);
+        state.creatable_files = free_bytes.saturating_sub(reserved_bytes) / segment_bytes.max(1);
         Ok(())
     }
 
     /// Updates the number of free segments, taking free disk space into account.
     pub(super) fn update_free_segments(&self) -> io::Result<()> {
         self.update_file_capacity()?;
-        self.space.lock().update_free(&self.space);
+        self.space.lock().update_free_count(&self.space);
         Ok(())
     }
 
     /// Returns whether there is space for an index write. fjall does not recover from a failed one.
     pub(super) fn has_space_for_index(&self) -> bool {
-        let needed = u64::from(self.space.segment_bytes) / 4;
-        self.disk.free_bytes().is_ok_and(|free| free >= needed)
+        let needed_bytes = u64::from(self.space.segment_bytes) / 4;
+        self.disk
+            .free_bytes()
+            .is_ok_and(|free_bytes| free_bytes >= needed_bytes)
     }
 
     /// Handles an index read error. Usually returns a retryable error, since the index will become
@@ -157,12 +164,12 @@ impl<D: Disk> Shared<D> {
     pub(super) fn handle_index_error(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
             tracing::debug!(
-                target_id = %self.health.target,
+                target_id = %self.health.disk_id,
                 %error,
                 "the index is temporarily unreadable"
             );
         } else if self.health.is_poisoned() {
-            return ShardError::TargetOut;
+            return ShardError::DiskOut;
         } else {
             self.mark_index_broken(error);
         }
@@ -174,7 +181,7 @@ impl<D: Disk> Shared<D> {
         if self.index.mark_broken() {
             let dir = self.disk.index_dir();
             tracing::error!(
-                target_id = %self.health.target,
+                target_id = %self.health.disk_id,
                 folder = %dir.display(),
                 %error,
                 "{REBUILD_MESSAGE}"
@@ -198,7 +205,7 @@ impl<D: Disk> Shared<D> {
 
     /// Like `locate`, but returns `NotFound` even if an unindexed copy may exist.
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let row = self.health.timing.lookups.run(|| self.index.get(key));
+        let row = self.health.timing.lookups.time(|| self.index.get(key));
         let row = row
             .map_err(|error| self.handle_index_error(&error))?
             .ok_or(ShardError::NotFound)?;
@@ -212,7 +219,7 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Like `locate`, but returns `None` if there is no copy. Fails if the index is unavailable.
-    pub(super) fn find(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
+    pub(super) fn find_copy(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
         match self.locate(key) {
             Ok(row) => Ok(Some(row)),
             Err(ShardError::NotFound | ShardError::Damaged) => Ok(None),
@@ -239,7 +246,7 @@ impl<D: Disk> Shared<D> {
             .get(&number)
             .map(|segment| segment.header.generation_id);
         let generation = generation.ok_or(io::ErrorKind::NotFound)?;
-        if let Some(file) = self.space.file(number) {
+        if let Some(file) = self.space.cached_file(number) {
             return Ok((file, generation));
         }
         let file = Arc::new(self.disk.open(&super::segment::file_name(number))?);
@@ -249,7 +256,7 @@ impl<D: Disk> Shared<D> {
 }
 
 /// Returns a span that adds the disk's id and directory to each log line.
-pub(super) fn target_span(target: TargetId, dir: &Path) -> tracing::Span {
+pub(super) fn disk_span(target: DiskId, dir: &Path) -> tracing::Span {
     tracing::error_span!("disk", %target, folder = %dir.display())
 }
 
@@ -260,21 +267,21 @@ pub(super) fn spawn(
     run: impl FnOnce() + Send + 'static,
     on_panic: impl FnOnce(&str) + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, OpenError> {
-    let (target, span) = (health.target, target_span(health.target, &health.dir));
+    let (disk_id, span) = (health.disk_id, disk_span(health.disk_id, &health.dir));
     let run = move || {
         let _span = span.entered();
         // Unwinding is safe: it releases the locks that guard the shared state, and the disk is
         // taken out of service.
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
-            let literal = panic.downcast_ref::<&str>().copied();
+        if let Err(panic_payload) = catch_unwind(AssertUnwindSafe(run)) {
+            let static_message = panic_payload.downcast_ref::<&str>().copied();
             on_panic(
-                literal
-                    .or_else(|| panic.downcast_ref().map(String::as_str))
+                static_message
+                    .or_else(|| panic_payload.downcast_ref().map(String::as_str))
                     .unwrap_or("no panic message"),
             );
         }
     };
     Ok(std::thread::Builder::new()
-        .name(format!("{name}-{target}"))
+        .name(format!("{name}-{disk_id}"))
         .spawn(run)?)
 }

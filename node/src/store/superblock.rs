@@ -17,7 +17,7 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, FileIdentity, RealDi
 use std::io::ErrorKind;
 use std::path::Path;
 use tenfour_erasure::crc64;
-use tenfour_types::{ClusterId, NodeId, TargetId};
+use tenfour_types::{ClusterId, DiskId, NodeId};
 
 /// File name of the superblock.
 pub const SUPERBLOCK: &str = "superblock";
@@ -30,7 +30,7 @@ const CRC_OFFSET: usize = 56;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
     pub cluster: ClusterId,
-    pub target: TargetId,
+    pub disk_id: DiskId,
     /// The node on which the disk was created.
     pub node: NodeId,
     /// Chosen at random when the disk is created. The disk's segments and index carry the same
@@ -56,7 +56,7 @@ impl Superblock {
         body.extend_from_slice(&VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
         body.extend_from_slice(&self.cluster.0);
-        body.extend_from_slice(&self.target.0.to_le_bytes());
+        body.extend_from_slice(&self.disk_id.0.to_le_bytes());
         body.extend_from_slice(&self.node.0.to_le_bytes());
         body.extend_from_slice(&self.generation.to_le_bytes());
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
@@ -83,7 +83,7 @@ impl Superblock {
             fields.take::<6>()?;
             let superblock = Self {
                 cluster: ClusterId(fields.take()?),
-                target: TargetId(u32::from_le_bytes(fields.take()?)),
+                disk_id: DiskId(u32::from_le_bytes(fields.take()?)),
                 node: NodeId(u32::from_le_bytes(fields.take()?)),
                 generation: u64::from_le_bytes(fields.take()?),
                 segment_bytes: u32::from_le_bytes(fields.take()?),
@@ -92,9 +92,9 @@ impl Superblock {
         };
         match parse() {
             Some((VERSION, superblock)) => Ok(Some(superblock)),
-            Some((found, _)) => Err(OpenError::Version {
-                found,
-                newest: VERSION,
+            Some((version, _)) => Err(OpenError::UnsupportedVersion {
+                found: version,
+                newest_supported: VERSION,
             }),
             None => Ok(None),
         }
@@ -102,12 +102,12 @@ impl Superblock {
 }
 
 /// Reads the superblock in `dir`, or returns `None` if there is none. Works while the disk is open.
-pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
-    let read = || {
-        let disk = RealDisk::open_plain(dir)?;
+pub fn read_superblock_in(dir: &Path) -> Result<Option<Superblock>, OpenError> {
+    let try_read = || {
+        let disk = RealDisk::open_buffered(dir)?;
         read(&disk, &disk.open(SUPERBLOCK)?)
     };
-    match read() {
+    match try_read() {
         Err(OpenError::Disk(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result,
     }
@@ -119,17 +119,17 @@ pub(super) fn create<D: Disk>(
     disk: &D,
     superblock: Superblock,
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
-    let names = disk.list()?;
-    let exists = names.iter().any(|name| name == SUPERBLOCK);
-    if exists && let Some(existing) = read(disk, &disk.open(SUPERBLOCK)?)? {
+    let file_names = disk.list()?;
+    let has_superblock = file_names.iter().any(|name| name == SUPERBLOCK);
+    if has_superblock && let Some(existing) = read(disk, &disk.open(SUPERBLOCK)?)? {
         return Err(OpenError::Exists {
-            target: existing.target,
+            disk: existing.disk_id,
         });
     }
-    if names.iter().any(|name| is_segment(name)) {
+    if file_names.iter().any(|name| is_segment(name)) {
         return Err(OpenError::NotEmpty);
     }
-    if exists {
+    if has_superblock {
         disk.remove(SUPERBLOCK)?;
     }
     let file = disk.create(SUPERBLOCK)?;
@@ -152,7 +152,7 @@ pub(super) fn create<D: Disk>(
 /// Opens the superblock of an existing disk, and rejects it unless it has the expected identity.
 pub(super) fn open<D: Disk>(
     disk: &D,
-    expected: (ClusterId, NodeId, TargetId),
+    expected: (ClusterId, NodeId, DiskId),
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
     let file = match disk.open(SUPERBLOCK) {
         Ok(file) => file,
@@ -161,18 +161,18 @@ pub(super) fn open<D: Disk>(
     };
     disk.lock(&file).map_err(|_| OpenError::InUse)?;
     let superblock = read(disk, &file)?.ok_or(OpenError::SuperblockDamaged)?;
-    let (cluster, node, target) = expected;
+    let (cluster, node, disk_id) = expected;
     if superblock.cluster != cluster {
         return Err(OpenError::WrongCluster {
             found: superblock.cluster,
             expected: cluster,
         });
     }
-    if (superblock.node, superblock.target) != (node, target) {
-        let found = (superblock.node, superblock.target);
-        return Err(OpenError::WrongTarget {
-            found,
-            expected: (node, target),
+    if (superblock.node, superblock.disk_id) != (node, disk_id) {
+        let actual = (superblock.node, superblock.disk_id);
+        return Err(OpenError::WrongDisk {
+            found: actual,
+            expected: (node, disk_id),
         });
     }
     Ok(OpenSuperblock {

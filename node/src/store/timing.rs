@@ -10,15 +10,15 @@ use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Maximum number of concurrent operations of one kind, which is the number of reader threads.
-const THREADS: usize = 2;
+const CONCURRENT_OPS_MAX: usize = 2;
 
 /// Times one kind of operation, of which up to [`CONCURRENT_OPS_MAX`] run at once.
 #[derive(Default)]
 pub(super) struct OpTimer {
-    times: Histogram,
+    latencies: Histogram,
     /// Per thread, the start of its current operation in milliseconds after [`START`], plus one; 0
     /// while idle.
-    started_ms: [AtomicU64; THREADS],
+    started_ms: [AtomicU64; CONCURRENT_OPS_MAX],
 }
 
 fn now_ms() -> u64 {
@@ -26,7 +26,7 @@ fn now_ms() -> u64 {
 }
 
 impl OpTimer {
-    pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(super) fn time<T>(&self, operation: impl FnOnce() -> T) -> T {
         let now = now_ms();
         let try_claim = |started_ms: &&AtomicU64| {
             started_ms
@@ -35,26 +35,26 @@ impl OpTimer {
         };
         let slot = self.started_ms.iter().find(try_claim);
         let started = Instant::now();
-        let result = work();
-        self.times.record(started.elapsed());
+        let result = operation();
+        self.latencies.record(started.elapsed());
         if let Some(started_ms) = slot {
             started_ms.store(0, Ordering::Relaxed);
         }
         result
     }
 
-    pub(super) fn times(&self) -> HistogramSnapshot {
-        self.times.snapshot()
+    pub(super) fn latencies(&self) -> HistogramSnapshot {
+        self.latencies.snapshot()
     }
 
     /// Returns the age of the oldest operation in progress.
     fn busy_ms(&self) -> u64 {
-        let started = self
+        let start_times = self
             .started_ms
             .iter()
             .map(|started_ms| started_ms.load(Ordering::Relaxed))
             .filter(|started_ms| *started_ms > 0);
-        started
+        start_times
             .min()
             .map_or(0, |started_ms| now_ms().saturating_sub(started_ms))
     }
@@ -106,14 +106,17 @@ mod tests {
     fn hung_operation_is_visible_before_it_finishes() {
         let timing = DiskTimers::default();
         assert_eq!(timing.busy_ms(), 0);
-        let busy_ms = timing.flushes.run(|| {
+        let busy_ms = timing.flushes.time(|| {
             std::thread::sleep(Duration::from_millis(20));
             // Another operation finishing does not hide the one in progress.
-            timing.flushes.run(|| {});
+            timing.flushes.time(|| {});
             timing.busy_ms()
         });
         assert!(busy_ms >= 19, "{busy_ms}");
-        assert_eq!((timing.busy_ms(), timing.flushes.times().count()), (0, 2));
+        assert_eq!(
+            (timing.busy_ms(), timing.flushes.latencies().count()),
+            (0, 2)
+        );
         assert!(
             timing
                 .count_errors(Err(io::ErrorKind::UnexpectedEof.into()))

@@ -8,7 +8,7 @@
 //! The file is replaced atomically, by a rename.
 
 use super::fields::Fields;
-use super::superblock::superblock_of;
+use super::superblock::read_superblock_in;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, RealDisk, read_one};
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -16,25 +16,25 @@ use tenfour_erasure::crc64;
 use tenfour_types::shard_service::Topology;
 use tenfour_types::{ClusterId, Wire};
 
-const FILE: &str = "topology";
-const TEMP_FILE: &str = "topology.new";
+const FILE_NAME: &str = "topology";
+const TEMP_FILE_NAME: &str = "topology.new";
 const MAGIC: [u8; 8] = *b"10-4topo";
 /// Maximum file size; far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the topology stored in `dir`, if that is a disk of `cluster`. Blocks.
-pub fn topology_of(dir: &Path, cluster: ClusterId) -> Option<Topology> {
-    superblock_of(dir)
+pub fn read_topology_in(dir: &Path, cluster: ClusterId) -> Option<Topology> {
+    read_superblock_in(dir)
         .ok()?
         .filter(|superblock| superblock.cluster == cluster)?;
-    read(&RealDisk::open_plain(dir).ok()?)
+    read(&RealDisk::open_buffered(dir).ok()?)
 }
 
 /// Reads the topology. Returns `None` if the file is missing or damaged; the node then rewrites it,
 /// and other disks have copies.
 pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
-    let read = || {
-        let file = disk.open(FILE)?;
+    let try_read = || {
+        let file = disk.open(FILE_NAME)?;
         let length = disk.length(&file)? as usize;
         if !(1..=TOPOLOGY_BYTES_MAX).contains(&length) || !length.is_multiple_of(BLOCK_BYTES) {
             return Err(ErrorKind::InvalidData.into());
@@ -43,7 +43,7 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
         read_one(&mut disk.engine()?, &file, 0, &mut bytes)?;
         decode(&bytes).ok_or_else(|| io::Error::from(ErrorKind::InvalidData))
     };
-    let result: io::Result<Topology> = read();
+    let result: io::Result<Topology> = try_read();
     if let Some(error) = result
         .as_ref()
         .err()
@@ -81,7 +81,7 @@ pub(super) fn write<D: Disk>(disk: &D, topology: &Topology) -> io::Result<()> {
         &body,
     ]
     .concat();
-    super::small_file::replace(disk, FILE, TEMP_FILE, &bytes)
+    super::small_file::replace(disk, FILE_NAME, TEMP_FILE_NAME, &bytes)
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(read(&disk.after_power_cut(0, dir.path())), Some(topology));
         for offset in [0, 9, 13, 20, 5000] {
             let disk = disk.after_power_cut(0, dir.path());
-            disk.damage(FILE, |bytes| bytes[offset] ^= 1);
+            disk.corrupt(FILE_NAME, |bytes| bytes[offset] ^= 1);
             assert_eq!(read(&disk), None, "{offset}");
         }
     }

@@ -14,12 +14,12 @@ use tenfour_types::shard_service::{ShardError, Topology};
 
 /// The part of the shared state that [`DiskStore`](super::DiskStore) uses, independent of the disk
 /// type.
-pub(super) trait TargetView: Inventory {
+pub(super) trait StoreView: Inventory {
     fn health(&self) -> &Health;
-    fn totals(&self) -> (u64, u64);
+    fn live_totals(&self) -> (u64, u64);
     fn bytes_for_shards(&self) -> u64;
-    fn kind(&self) -> IoMode;
-    fn damaged(&self) -> Vec<ShardKey>;
+    fn io_mode(&self) -> IoMode;
+    fn damaged_keys(&self) -> Vec<ShardKey>;
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
     fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
@@ -32,21 +32,21 @@ pub(super) trait TargetView: Inventory {
     fn compaction_counters(&self) -> (&AtomicU64, &AtomicU64);
 }
 
-impl<D: Disk> TargetView for Arc<Shared<D>> {
+impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn health(&self) -> &Health {
         &self.health
     }
-    fn totals(&self) -> (u64, u64) {
-        self.space.totals()
+    fn live_totals(&self) -> (u64, u64) {
+        self.space.live_totals()
     }
     fn bytes_for_shards(&self) -> u64 {
         self.space.bytes_for_shards()
     }
-    fn kind(&self) -> IoMode {
+    fn io_mode(&self) -> IoMode {
         self.disk.io_mode()
     }
-    fn damaged(&self) -> Vec<ShardKey> {
-        self.index.damaged()
+    fn damaged_keys(&self) -> Vec<ShardKey> {
+        self.index.damaged_keys()
     }
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         let generation = self.index.generation();
@@ -85,7 +85,7 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
     }
     fn stop(&self) {
         self.rebuild_progress.stop();
-        self.space.lock().stopping = true;
+        self.space.lock().is_stopping = true;
         self.space.maintenance_wakeup.notify_all();
         self.space.space_ready.notify_all();
         self.space.compactor_wakeup.notify_all();

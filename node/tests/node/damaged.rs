@@ -1,6 +1,6 @@
 //! Helpers to damage an index, and to wait while a disk rebuilds it.
 
-use crate::support::TestTarget;
+use crate::support::TestStore;
 use fjall::{Database, KeyspaceCreateOptions};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -32,12 +32,12 @@ pub fn retry_while_busy<T>(
 
 /// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the disk may
 /// return deleted shards.
-pub fn after_rebuild<T>(
-    target: &TestTarget,
+pub fn retry_until_rebuilt<T>(
+    disk_store: &TestStore,
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
     retry_while_busy(|| {
-        let is_complete = || target.is_poisoned() || target.rebuild_progress().is_none();
+        let is_complete = || disk_store.is_poisoned() || disk_store.rebuild_progress().is_none();
         let response = if is_complete() {
             operation()
         } else {
@@ -53,8 +53,8 @@ pub fn after_rebuild<T>(
 
 /// Flushes fjall's memtables to its tables, as it would under load. Fails if they are already
 /// damaged.
-pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
-    let database = Database::builder(index).open()?;
+pub fn flush_memtables(index_dir: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
+    let database = Database::builder(index_dir).open()?;
     for name in keyspaces {
         let keyspace = database.keyspace(name, KeyspaceCreateOptions::default)?;
         keyspace.rotate_memtable_and_wait()?;
@@ -63,12 +63,12 @@ pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
 }
 
 /// Lists the files under `dir` recursively.
-pub fn files(dir: &Path) -> Vec<PathBuf> {
+pub fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            paths.extend(files(&path));
+            paths.extend(list_files(&path));
         } else {
             paths.push(path);
         }
@@ -78,7 +78,7 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Inverts up to 16 bytes at `offset`.
-pub fn flip(path: &Path, offset: u64) {
+pub fn flip_bytes(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut bytes = vec![0; 16.min(file.metadata().unwrap().len() - offset) as usize];
     file.read_exact_at(&mut bytes, offset).unwrap();

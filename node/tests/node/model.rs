@@ -2,9 +2,11 @@
 //! and power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and
 //! no others may appear.
 
-use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
+use crate::damaged::{
+    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_busy,
+};
 use crate::support::{
-    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, open_early, settings,
+    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, open_with_backfill, settings,
     start_store, verify, wait,
 };
 use proptest::prelude::*;
@@ -17,9 +19,9 @@ use tenfour_node::store::file_name;
 use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
-const SEGMENT: u32 = 128 << 10;
-const SEGMENTS: u64 = 40;
-const NUMBERS: u64 = 24;
+const SEGMENT_BYTES: u32 = 128 << 10;
+const SEGMENT_COUNT: u64 = 40;
+const SHARD_COUNT: u64 = 24;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -27,13 +29,13 @@ enum Step {
     Delete(Vec<u64>),
     /// A clean close and reopen, keeping or deleting the index.
     Reopen {
-        index: bool,
+        keep_index: bool,
     },
     /// Inverts 16 bytes of an index file, while the disk is closed or open.
-    Flip {
-        file: usize,
+    CorruptIndex {
+        file_index: usize,
         offset: u64,
-        open: bool,
+        is_open: bool,
     },
     /// A power cut with stores in flight. Each unflushed block may or may not survive.
     PowerCut {
@@ -48,69 +50,70 @@ enum ShardState {
     Present,
     Absent,
     /// Not acknowledged before the power cut.
-    Either,
+    Unknown,
 }
 
 struct Model {
     fixture: Fixture,
-    target: Option<TestTarget>,
+    disk_store: Option<TestStore>,
     shards: BTreeMap<u64, ShardState>,
     old_index: Option<PathBuf>,
-    copies: u32,
+    index_copies: u32,
     level: Level,
     /// Number of segments read at startup before the disk serves requests.
     foreground_segments: usize,
 }
 
-fn length(path: &Path) -> u64 {
+fn file_length(path: &Path) -> u64 {
     path.metadata().unwrap().len()
 }
 
-fn bytes_of(number: u64) -> usize {
+fn shard_size(number: u64) -> usize {
     [64, 3904, 20_032, 60_032][(number % 4) as usize]
 }
 
 impl Model {
     fn new(level: Level, foreground_segments: usize) -> Self {
         let fixture = Fixture::new();
-        let target = create(fixture.disk.clone(), settings(SEGMENT, SEGMENTS)).unwrap();
-        target.set_level(level);
-        let shards = (0..NUMBERS)
+        let disk_store =
+            create(fixture.disk.clone(), settings(SEGMENT_BYTES, SEGMENT_COUNT)).unwrap();
+        disk_store.set_feature_level(level);
+        let shards = (0..SHARD_COUNT)
             .map(|number| (number, ShardState::Absent))
             .collect();
         Self {
             fixture,
-            target: Some(target),
+            disk_store: Some(disk_store),
             shards,
             old_index: None,
-            copies: 0,
+            index_copies: 0,
             level,
             foreground_segments,
         }
     }
 
-    fn open_target(&self) -> Option<TestTarget> {
-        let target = open_early(
+    fn open_store(&self) -> Option<TestStore> {
+        let disk_store = open_with_backfill(
             self.fixture.disk.clone(),
-            settings(SEGMENT, SEGMENTS),
+            settings(SEGMENT_BYTES, SEGMENT_COUNT),
             self.foreground_segments,
         )
         .unwrap();
-        target.set_level(self.level);
-        Some(target)
+        disk_store.set_feature_level(self.level);
+        Some(disk_store)
     }
 
-    fn target(&self) -> &TestTarget {
-        self.target.as_ref().unwrap()
+    fn disk_store(&self) -> &TestStore {
+        self.disk_store.as_ref().unwrap()
     }
 
-    fn start(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
+    fn start_stores(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
         numbers
             .iter()
             .map(|number| {
                 (
                     *number,
-                    start_store(self.target(), *number, bytes_of(*number)),
+                    start_store(self.disk_store(), *number, shard_size(*number)),
                 )
             })
             .collect()
@@ -119,40 +122,45 @@ impl Model {
     fn step(&mut self, step: &Step) {
         match step {
             Step::Store(numbers) => {
-                for (number, response) in self.start(numbers) {
+                for (number, response) in self.start_stores(numbers) {
                     let response = wait(&response);
-                    let retry = || wait(&start_store(self.target(), number, bytes_of(number)));
-                    let stored = if response == Err(ShardError::Overloaded) {
+                    let retry =
+                        || wait(&start_store(self.disk_store(), number, shard_size(number)));
+                    let result = if response == Err(ShardError::Overloaded) {
                         retry_while_busy(retry)
                     } else {
                         response
                     };
-                    assert_eq!(stored, Ok(()));
+                    assert_eq!(result, Ok(()));
                     self.shards.insert(number, ShardState::Present);
                 }
             }
             Step::Delete(numbers) => {
                 let keys: Vec<_> = numbers
                     .iter()
-                    .map(|number| key(*number, bytes_of(*number)))
+                    .map(|number| key(*number, shard_size(*number)))
                     .collect();
                 assert_eq!(
-                    retry_while_busy(|| delete(self.target(), keys.clone())),
+                    retry_while_busy(|| delete(self.disk_store(), keys.clone())),
                     Ok(())
                 );
                 self.shards
                     .extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
             }
-            Step::Reopen { index } => {
-                self.target = None;
+            Step::Reopen { keep_index: index } => {
+                self.disk_store = None;
                 if *index {
                     self.save_index_copy();
                 } else {
                     std::fs::remove_dir_all(self.fixture.index_dir()).unwrap();
                 }
-                self.target = self.open_target();
+                self.disk_store = self.open_store();
             }
-            Step::Flip { file, offset, open } => self.flip(*file, *offset, *open),
+            Step::CorruptIndex {
+                file_index: file,
+                offset,
+                is_open: open,
+            } => self.corrupt_index(*file, *offset, *open),
             Step::PowerCut {
                 in_flight,
                 seed,
@@ -161,28 +169,28 @@ impl Model {
         }
     }
 
-    fn flip(&mut self, file: usize, offset: u64, is_open: bool) {
-        self.target = None;
+    fn corrupt_index(&mut self, file_index: usize, offset: u64, is_open: bool) {
+        self.disk_store = None;
         let dir = self.fixture.index_dir();
         // Fails if earlier damage has not been detected yet.
-        let _ = flush(&dir, &["rows", "meta"]);
-        let before = if is_open { self.open_target() } else { None };
-        let files: Vec<_> = files(&dir)
+        let _ = flush_memtables(&dir, &["rows", "meta"]);
+        let open_store = if is_open { self.open_store() } else { None };
+        let files: Vec<_> = list_files(&dir)
             .into_iter()
-            .filter(|path| length(path) > 0)
+            .filter(|path| file_length(path) > 0)
             .collect();
-        let path = &files[file % files.len()];
-        flip(path, offset % length(path));
-        self.target = before.or_else(|| self.open_target());
+        let path = &files[file_index % files.len()];
+        flip_bytes(path, offset % file_length(path));
+        self.disk_store = open_store.or_else(|| self.open_store());
     }
 
     fn save_index_copy(&mut self) {
-        self.copies += 1;
+        self.index_copies += 1;
         let copy = self
             .fixture
             .dir
             .path()
-            .join(format!("copy-{}", self.copies));
+            .join(format!("copy-{}", self.index_copies));
         copy_dir(&self.fixture.index_dir(), &copy);
         self.old_index = Some(copy);
     }
@@ -192,35 +200,35 @@ impl Model {
             flush_delay: Duration::from_micros(seed % 3 * 300),
             ..Faults::default()
         });
-        let started = self.start(in_flight);
+        let pending_stores = self.start_stores(in_flight);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
-        for (number, response) in &started {
-            let acknowledged = response.try_recv() == Ok(Ok(()));
+        for (number, response) in &pending_stores {
+            let is_acknowledged = response.try_recv() == Ok(Ok(()));
             let state = self.shards.entry(*number).or_insert(ShardState::Absent);
             *state = match *state {
-                _ if acknowledged => ShardState::Present,
+                _ if is_acknowledged => ShardState::Present,
                 ShardState::Present => ShardState::Present,
-                _ => ShardState::Either,
+                _ => ShardState::Unknown,
             };
         }
         let old_index = self.old_index.clone().filter(|_| stale_index);
         self.fixture.cut_power(seed, old_index.as_deref());
-        self.target = None;
-        self.target = self.open_target();
+        self.disk_store = None;
+        self.disk_store = self.open_store();
     }
 
     fn check(&mut self) {
-        let mut present = 0;
+        let mut present_count = 0;
         for (number, state) in &mut self.shards {
-            let target = self.target.as_ref().unwrap();
-            let bytes = bytes_of(*number);
-            let result = after_rebuild(target, || fetch(target, *number, bytes));
+            let disk_store = self.disk_store.as_ref().unwrap();
+            let bytes = shard_size(*number);
+            let result = retry_until_rebuilt(disk_store, || fetch(disk_store, *number, bytes));
             assert_eq!(
-                after_rebuild(target, || verify(target, *number, bytes)),
+                retry_until_rebuilt(disk_store, || verify(disk_store, *number, bytes)),
                 result
             );
             let expected = match (*state, result) {
-                (ShardState::Present, _) | (ShardState::Either, Ok(())) => Ok(()),
+                (ShardState::Present, _) | (ShardState::Unknown, Ok(())) => Ok(()),
                 _ => Err(ShardError::NotFound),
             };
             assert_eq!(result, expected, "shard {number}, which is {state:?}");
@@ -229,53 +237,57 @@ impl Model {
             } else {
                 ShardState::Absent
             };
-            present += u64::from(result.is_ok());
+            present_count += u64::from(result.is_ok());
         }
-        assert_eq!(self.target().status().shards, present);
-        self.check_list();
+        assert_eq!(self.disk_store().status().shards, present_count);
+        self.check_listing();
     }
 }
 
 impl Model {
     /// Checks that paging through the index lists exactly the present shards.
-    fn check_list(&self) {
-        let mut listed = Vec::new();
-        let mut after = None;
+    fn check_listing(&self) {
+        let mut listed_keys = Vec::new();
+        let mut cursor = None;
         loop {
-            let page = after_rebuild(self.target(), || self.target().copies(after, 3)).unwrap();
-            listed.extend(page.copies.iter().map(|copy| copy.key));
-            after = page.next;
-            if after.is_none() {
+            let page =
+                retry_until_rebuilt(self.disk_store(), || self.disk_store().copies(cursor, 3))
+                    .unwrap();
+            listed_keys.extend(page.copies.iter().map(|copy| copy.key));
+            cursor = page.next;
+            if cursor.is_none() {
                 break;
             }
         }
         let is_present = |(_, state): &(&u64, &ShardState)| matches!(state, ShardState::Present);
-        let present = self
+        let present_keys = self
             .shards
             .iter()
             .filter(is_present)
-            .map(|(number, _)| key(*number, bytes_of(*number)));
-        let mut present: Vec<_> = present.collect();
-        present.sort_unstable();
-        assert_eq!(listed, present);
+            .map(|(number, _)| key(*number, shard_size(*number)));
+        let mut present_keys: Vec<_> = present_keys.collect();
+        present_keys.sort_unstable();
+        assert_eq!(listed_keys, present_keys);
         assert_eq!(
-            after_rebuild(self.target(), || self.target().missing(present.clone())),
+            retry_until_rebuilt(self.disk_store(), || self
+                .disk_store()
+                .find_missing(present_keys.clone())),
             Ok(Vec::new())
         );
     }
 }
 
-fn numbers() -> impl Strategy<Value = Vec<u64>> {
-    prop::collection::vec(0..NUMBERS, 1..8)
+fn shard_numbers() -> impl Strategy<Value = Vec<u64>> {
+    prop::collection::vec(0..SHARD_COUNT, 1..8)
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        5 => numbers().prop_map(Step::Store),
-        2 => numbers().prop_map(Step::Delete),
-        1 => any::<bool>().prop_map(|index| Step::Reopen { index }),
-        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::Flip { file, offset, open }),
-        2 => (numbers(), any::<u64>(), any::<bool>())
+        5 => shard_numbers().prop_map(Step::Store),
+        2 => shard_numbers().prop_map(Step::Delete),
+        1 => any::<bool>().prop_map(|index| Step::Reopen { keep_index: index }),
+        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_index: file, offset, is_open: open }),
+        2 => (shard_numbers(), any::<u64>(), any::<bool>())
             .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight, seed, stale_index }),
     ]
 }
@@ -284,12 +296,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn acknowledged_shards_are_there_and_the_others_are_whole_or_absent(
+    fn acknowledged_shards_survive_and_others_are_intact_or_absent(
         steps in prop::collection::vec(step(), 1..16),
         level in 2..=Level::NEWEST.0,
-        read_first in prop_oneof![Just(0), Just(3), Just(usize::MAX)],
+        foreground_segments in prop_oneof![Just(0), Just(3), Just(usize::MAX)],
     ) {
-        let mut model = Model::new(Level(level), read_first);
+        let mut model = Model::new(Level(level), foreground_segments);
         for step in &steps {
             model.step(step);
             model.check();
@@ -297,36 +309,36 @@ proptest! {
     }
 
     #[test]
-    fn no_damage_to_a_segment_gives_wrong_bytes_or_a_panic(
-        wounds in prop::collection::vec((0..SEGMENT as usize, 1..9000_usize, any::<u8>()), 1..5),
+    fn damaged_segment_never_yields_wrong_data_or_panics(
+        corruptions in prop::collection::vec((0..SEGMENT_BYTES as usize, 1..9000_usize, any::<u8>()), 1..5),
         rebuild: bool,
     ) {
-        let mut bench = Fixture::new();
-        let wanted = settings(SEGMENT, SEGMENTS);
-        let target = create(bench.disk.clone(), wanted).unwrap();
-        for number in 0..NUMBERS {
-            prop_assert_eq!(wait(&start_store(&target, number, bytes_of(number))), Ok(()));
+        let mut fixture = Fixture::new();
+        let disk_settings = settings(SEGMENT_BYTES, SEGMENT_COUNT);
+        let target = create(fixture.disk.clone(), disk_settings).unwrap();
+        for number in 0..SHARD_COUNT {
+            prop_assert_eq!(wait(&start_store(&target, number, shard_size(number))), Ok(()));
         }
-        bench.disk.damage(&file_name(0), |contents| {
-            for (at, bytes, value) in &wounds {
-                let end = (at + bytes).min(contents.len());
-                contents[(*at).min(end)..end].fill(*value);
+        fixture.disk.corrupt(&file_name(0), |contents| {
+            for (offset, bytes, fill_byte) in &corruptions {
+                let end = (offset + bytes).min(contents.len());
+                contents[(*offset).min(end)..end].fill(*fill_byte);
             }
         });
         let target = if rebuild {
             drop(target);
-            bench.cut_power(0, None);
-            open(bench.disk.clone(), wanted).unwrap()
+            fixture.cut_power(0, None);
+            open(fixture.disk.clone(), disk_settings).unwrap()
         } else {
             target
         };
-        for number in 0..NUMBERS {
+        for number in 0..SHARD_COUNT {
             // `fetch` verifies the bytes it returns.
-            let found = fetch(&target, number, bytes_of(number));
-            prop_assert!(matches!(found, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", found);
-            if found.is_err() {
-                prop_assert_eq!(wait(&start_store(&target, number, bytes_of(number))), Ok(()));
-                prop_assert_eq!(fetch(&target, number, bytes_of(number)), Ok(()));
+            let result = fetch(&target, number, shard_size(number));
+            prop_assert!(matches!(result, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", result);
+            if result.is_err() {
+                prop_assert_eq!(wait(&start_store(&target, number, shard_size(number))), Ok(()));
+                prop_assert_eq!(fetch(&target, number, shard_size(number)), Ok(()));
             }
         }
     }

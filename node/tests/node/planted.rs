@@ -4,41 +4,43 @@
 use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
 use tenfour_types::bugs::{Bug, plant};
 
-const BYTES: usize = 100_032;
-const SHARDS: u64 = 8;
-const LOST: &str = "acknowledged, and lost: ";
+const SHARD_BYTES: usize = 100_032;
+const SHARD_COUNT: u64 = 8;
+const LOST_PREFIX: &str = "acknowledged, and lost: ";
 
 /// The planted bug is process-wide, so each case runs in its own subprocess.
 #[test]
 #[ignore = "started by the next one"]
-fn a_power_cut_with_the_bug_of_this_process() {
+fn power_cut_subprocess() {
     let (fixture, settings) = (Fixture::new(), settings(256 << 10, 16));
-    let target = create(fixture.disk.clone(), settings).unwrap();
-    let stored: Vec<u64> = (0..SHARDS)
-        .filter(|number| store(&target, *number, BYTES) == Ok(()))
+    let disk_store = create(fixture.disk.clone(), settings).unwrap();
+    let stored_shards: Vec<u64> = (0..SHARD_COUNT)
+        .filter(|number| store(&disk_store, *number, SHARD_BYTES) == Ok(()))
         .collect();
-    assert_eq!(stored.len() as u64, SHARDS);
+    assert_eq!(stored_shards.len() as u64, SHARD_COUNT);
     let disk = fixture
         .disk
         .after_power_cut(0, &fixture.dir.path().join("index-after"));
-    drop(target);
+    drop(disk_store);
     plant(None);
-    let target = open(disk, settings).unwrap();
-    let lost = stored
+    let disk_store = open(disk, settings).unwrap();
+    let lost_count = stored_shards
         .into_iter()
-        .filter(|number| fetch(&target, *number, BYTES).is_err())
+        .filter(|number| fetch(&disk_store, *number, SHARD_BYTES).is_err())
         .count();
-    println!("\n{LOST}{lost}");
+    println!("\n{LOST_PREFIX}{lost_count}");
 }
 
 fn count_lost(bug: Option<Bug>) -> usize {
     let env_var = ("TENFOUR_PLANTED_BUG", bug.map_or("", Bug::name));
-    let output = run_in_subprocess(
-        "planted::power_cut_subprocess",
-        &[env_var],
-    );
-    let lost = output.lines().find_map(|line| line.strip_prefix(LOST));
-    lost.unwrap_or_else(|| panic!("{output}")).parse().unwrap()
+    let output = run_in_subprocess("planted::power_cut_subprocess", &[env_var]);
+    let lost_count = output
+        .lines()
+        .find_map(|line| line.strip_prefix(LOST_PREFIX));
+    lost_count
+        .unwrap_or_else(|| panic!("{output}"))
+        .parse()
+        .unwrap()
 }
 
 #[test]

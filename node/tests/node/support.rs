@@ -7,16 +7,14 @@ use std::time::Duration;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, Disk, FaultyDisk};
 use tenfour_node::store::{
-    FetchRange, Fetched, OpenError, Progress, ShardKey, Target, TargetSettings, Verified,
-    fetch_buffer_bytes,
+    DiskSettings, DiskStore, FetchRange, FetchedBlocks, OpenError, Progress, ShardKey,
+    VerifiedRecord, fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{
-    ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
-};
+use tenfour_types::{ClusterId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId};
 
-pub const TARGET: TargetId = TargetId(7);
+pub const DISK_ID: DiskId = DiskId(7);
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const NODE: NodeId = NodeId(3);
 
@@ -33,7 +31,7 @@ pub fn payload(number: u64, bytes: usize) -> Vec<u8> {
     buffer
 }
 
-pub fn header_for(number: u64, payload: &[u8], target: TargetId) -> ShardHeader {
+pub fn header_for(number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
     let stripe = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(5),
@@ -46,7 +44,7 @@ pub fn header_for(number: u64, payload: &[u8], target: TargetId) -> ShardHeader 
         index,
         payload_bytes: payload.len() as u32,
         epoch: Epoch(1),
-        target,
+        disk: disk_id,
         digest,
     }
 }
@@ -56,60 +54,60 @@ pub fn write_record(
     out: &mut [u8],
     number: u64,
     bytes: usize,
-    target: TargetId,
+    disk_id: DiskId,
 ) -> (ShardHeader, usize) {
     let payload = payload(number, bytes);
-    let header = header_for(number, &payload, target);
+    let header = header_for(number, &payload, disk_id);
     let start = header_bytes(bytes);
     assert!(header.write(&block_sums(&payload), crc64, &mut out[..start]));
     out[start..start + bytes].copy_from_slice(&payload);
     (header, start + bytes)
 }
 
-pub fn record(number: u64, bytes: usize) -> (Verified<AlignedBuffer>, ShardKey) {
+pub fn record(number: u64, bytes: usize) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
     let mut memory = AlignedBuffer::zeroed(record_bytes(bytes));
     memory.fill(0xee);
-    let (header, length) = write_record(&mut memory, number, bytes, TARGET);
+    let (header, length) = write_record(&mut memory, number, bytes, DISK_ID);
     let key = ShardKey::from(&header);
-    match Verified::verify(memory, length) {
+    match VerifiedRecord::verify(memory, length) {
         Ok(record) => (record, key),
         Err((_, error)) => panic!("a valid record was rejected: {error}"),
     }
 }
 
 pub fn key(number: u64, bytes: usize) -> ShardKey {
-    ShardKey::from(&header_for(number, &payload(number, bytes), TARGET))
+    ShardKey::from(&header_for(number, &payload(number, bytes), DISK_ID))
 }
 
-pub fn settings(segment_bytes: u32, segments: u64) -> TargetSettings {
+pub fn settings(segment_bytes: u32, segments: u64) -> DiskSettings {
     let capacity_bytes = u64::from(segment_bytes) * segments;
-    TargetSettings {
+    DiskSettings {
         cluster: CLUSTER,
         node: NODE,
-        target: TARGET,
+        disk_id: DISK_ID,
         capacity_bytes,
         segment_bytes,
     }
 }
 
-pub type TestTarget = Target<AlignedBuffer>;
+pub type TestStore = DiskStore<AlignedBuffer>;
 
-pub fn create<D: Disk>(disk: D, settings: TargetSettings) -> Result<TestTarget, OpenError> {
-    Target::create(disk, settings, Arc::new(|_| {}))
+pub fn create<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenError> {
+    DiskStore::create(disk, settings, Arc::new(|_| {}))
 }
 
-pub fn open<D: Disk>(disk: D, settings: TargetSettings) -> Result<TestTarget, OpenError> {
-    Target::open(disk, settings, Arc::new(|_| {}))
+pub fn open<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenError> {
+    DiskStore::open(disk, settings, Arc::new(|_| {}))
 }
 
 /// Opens a disk, reading at most `foreground_segments` unindexed segments before serving. The rest
 /// are indexed in the background.
-pub fn open_early<D: Disk>(
+pub fn open_with_backfill<D: Disk>(
     disk: D,
-    settings: TargetSettings,
+    settings: DiskSettings,
     foreground_segments: usize,
-) -> Result<TestTarget, OpenError> {
-    Target::open_with_progress(
+) -> Result<TestStore, OpenError> {
+    DiskStore::open_with_progress(
         disk,
         settings,
         Arc::new(|_| {}),
@@ -125,13 +123,13 @@ pub fn wait<T>(receiver: &Receiver<T>) -> T {
 }
 
 pub fn start_store(
-    target: &TestTarget,
+    disk_store: &TestStore,
     number: u64,
     bytes: usize,
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
     let (record, _) = record(number, bytes);
-    target.store(
+    disk_store.store(
         record,
         Box::new(move |outcome| {
             let _ = sender.send(outcome.result.map(drop));
@@ -140,25 +138,26 @@ pub fn start_store(
     receiver
 }
 
-pub fn store(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
-    wait(&start_store(target, number, bytes))
+pub fn store(disk_store: &TestStore, number: u64, bytes: usize) -> Result<(), ShardError> {
+    wait(&start_store(disk_store, number, bytes))
 }
 
 pub fn fetch_range(
-    target: &TestTarget,
+    disk_store: &TestStore,
     key: ShardKey,
     offset: u32,
     bytes: u32,
 ) -> Result<Vec<u8>, ShardError> {
     let (sender, receiver) = channel();
     let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
-    let on_complete = move |result: Result<Fetched<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
-        let bytes = result
-            .map(|fetched| fetched.memory[fetched.range].to_vec())
-            .map_err(|(_, error)| error);
-        drop(sender.send(bytes));
-    };
-    target.fetch(
+    let on_complete =
+        move |result: Result<FetchedBlocks<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
+            let bytes = result
+                .map(|fetched| fetched.memory[fetched.range].to_vec())
+                .map_err(|(_, error)| error);
+            drop(sender.send(bytes));
+        };
+    disk_store.fetch(
         FetchRange { key, offset, bytes },
         memory,
         Box::new(on_complete),
@@ -167,8 +166,8 @@ pub fn fetch_range(
 }
 
 /// Fetches a whole shard and checks its contents.
-pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
-    let data = fetch_range(target, key(number, bytes), 0, bytes as u32)?;
+pub fn fetch(disk_store: &TestStore, number: u64, bytes: usize) -> Result<(), ShardError> {
+    let data = fetch_range(disk_store, key(number, bytes), 0, bytes as u32)?;
     assert!(
         data == payload(number, bytes),
         "shard {number} has the wrong contents"
@@ -176,17 +175,17 @@ pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), Shard
     Ok(())
 }
 
-pub fn verify(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
-    wait(&start_verify(target, number, bytes))
+pub fn verify(disk_store: &TestStore, number: u64, bytes: usize) -> Result<(), ShardError> {
+    wait(&start_verify(disk_store, number, bytes))
 }
 
 pub fn start_verify(
-    target: &TestTarget,
+    disk_store: &TestStore,
     number: u64,
     bytes: usize,
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
-    target.verify(
+    disk_store.verify(
         key(number, bytes),
         Box::new(move |result| {
             let _ = sender.send(result);
@@ -195,9 +194,9 @@ pub fn start_verify(
     receiver
 }
 
-pub fn delete(target: &TestTarget, keys: Vec<ShardKey>) -> Result<(), ShardError> {
+pub fn delete(disk_store: &TestStore, keys: Vec<ShardKey>) -> Result<(), ShardError> {
     let (sender, receiver) = channel();
-    target.delete(
+    disk_store.delete(
         keys,
         Box::new(move |result| {
             let _ = sender.send(result.map(drop));
@@ -210,7 +209,7 @@ pub fn delete(target: &TestTarget, keys: Vec<ShardKey>) -> Result<(), ShardError
 pub struct Fixture {
     pub disk: FaultyDisk,
     pub dir: tempfile::TempDir,
-    pub index_dirs: u32,
+    pub index_dir_count: u32,
 }
 
 impl Fixture {
@@ -220,19 +219,22 @@ impl Fixture {
         Self {
             disk,
             dir,
-            index_dirs: 0,
+            index_dir_count: 0,
         }
     }
 
     /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts
     /// empty, or as a copy of `index_source`.
-    pub fn cut_power(&mut self, seed: u64, index_from: Option<&Path>) {
-        self.index_dirs += 1;
-        let index = self.dir.path().join(format!("index-{}", self.index_dirs));
-        if let Some(from) = index_from {
-            copy_dir(from, &index);
+    pub fn cut_power(&mut self, seed: u64, index_source: Option<&Path>) {
+        self.index_dir_count += 1;
+        let index_dir = self
+            .dir
+            .path()
+            .join(format!("index-{}", self.index_dir_count));
+        if let Some(source) = index_source {
+            copy_dir(source, &index_dir);
         }
-        self.disk = self.disk.after_power_cut(seed, &index);
+        self.disk = self.disk.after_power_cut(seed, &index_dir);
     }
 
     /// Waits until zeroing ahead has finished, so that the next disk operation belongs to a record.
@@ -252,10 +254,12 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
 /// Waits until the disk has been idle for `idle_period`. Use a longer period where a descheduled
 /// thread must not be mistaken for a finished one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
-    let mut counts = disk.counts();
+    let mut counts = disk.write_and_flush_counts();
     loop {
         std::thread::sleep(idle_period);
-        if std::mem::replace(&mut counts, disk.counts()) == disk.counts() {
+        if std::mem::replace(&mut counts, disk.write_and_flush_counts())
+            == disk.write_and_flush_counts()
+        {
             return;
         }
     }
@@ -274,7 +278,7 @@ pub fn remove_dir(dir: &Path) {
 
 /// Runs an ignored test in its own process, isolating its process-wide changes. Returns its
 /// standard output.
-pub fn run_in_subprocess(test: &str, variables: &[(&str, &str)]) -> String {
+pub fn run_in_subprocess(test: &str, env_vars: &[(&str, &str)]) -> String {
     // Ignore SIGXFSZ, so that exceeding the file size limit returns an error.
     let mut shell = std::process::Command::new("sh");
     shell
@@ -282,7 +286,7 @@ pub fn run_in_subprocess(test: &str, variables: &[(&str, &str)]) -> String {
         .arg(std::env::current_exe().unwrap());
     shell
         .args([test, "--exact", "--ignored", "--nocapture"])
-        .envs(variables.iter().copied());
+        .envs(env_vars.iter().copied());
     String::from_utf8(shell.output().unwrap().stdout).unwrap()
 }
 

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 /// Connections per pool.
 const CONNECTIONS_MAX: usize = 8;
 /// Delay between the starts of successive attempts in [`first_success`].
-const HEAD_START: Duration = Duration::from_millis(250);
+const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
 /// The client side of a broker's protocol.
 pub(super) trait Protocol: Sync {
@@ -26,7 +26,7 @@ pub(super) trait Protocol: Sync {
     fn connect(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send;
 
     /// Waits until the broker no longer throttles this client.
-    fn ready(&self) -> impl Future<Output = ()> + Send {
+    fn wait_until_ready(&self) -> impl Future<Output = ()> + Send {
         async {}
     }
 
@@ -42,7 +42,7 @@ pub(super) trait Protocol: Sync {
 pub(super) struct Pool<P: Protocol> {
     protocol: P,
     permits: Semaphore,
-    idle: Mutex<Vec<P::Connection>>,
+    idle_connections: Mutex<Vec<P::Connection>>,
 }
 
 impl<P: Protocol> Pool<P> {
@@ -50,16 +50,16 @@ impl<P: Protocol> Pool<P> {
         Self {
             protocol,
             permits: Semaphore::new(CONNECTIONS_MAX),
-            idle: Mutex::default(),
+            idle_connections: Mutex::default(),
         }
     }
 
     /// Queueing and sending have separate timeouts. With a shared timeout, a message sent just
     /// before expiry would be stored by the broker and then sent again.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
-        let acquire = async {
+        let acquire_permit = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;
-            self.protocol.ready().await;
+            self.protocol.wait_until_ready().await;
             Ok(permit)
         };
         let busy_error = |_| {
@@ -67,23 +67,25 @@ impl<P: Protocol> Pool<P> {
                 "timed out waiting to send: the broker is slow or is throttling this client",
             )
         };
-        let _permit = with_timeout(acquire).await.map_err(busy_error)?;
+        let _permit = with_timeout(acquire_permit).await.map_err(busy_error)?;
         // If one connection is dead, the idle ones probably are too.
         with_timeout(self.publish(message))
             .await
-            .inspect_err(|_| self.idle.lock().clear())
+            .inspect_err(|_| self.idle_connections.lock().clear())
     }
 
     async fn publish(&self, message: &P::Message) -> Result<(), SendError> {
-        let mut idle = self.idle.lock().pop();
+        let mut idle_connection = self.idle_connections.lock().pop();
         loop {
-            let is_reused = idle.is_some();
-            let mut connection = match idle.take() {
+            let is_reused = idle_connection.is_some();
+            let mut connection = match idle_connection.take() {
                 Some(connection) => connection,
                 None => self.protocol.connect().await.map_err(SendError::new)?,
             };
             match self.protocol.publish(&mut connection, message).await {
-                Ok(outcome) => return outcome.map(|()| self.idle.lock().push(connection)),
+                Ok(outcome) => {
+                    return outcome.map(|()| self.idle_connections.lock().push(connection));
+                }
                 // Brokers close idle connections.
                 Err(_) if is_reused => {}
                 Err(error) => return Err(SendError::new(error)),
@@ -100,20 +102,20 @@ pub(super) async fn first_success<T>(
     if attempts.is_empty() {
         return Err(io::Error::other("no server address is configured"));
     }
-    let mut staggered = Vec::new();
+    let mut staggered_attempts = Vec::new();
     for (position, attempt) in (0..).zip(attempts) {
-        staggered.push(Box::pin(async move {
-            sleep(HEAD_START * position).await;
+        staggered_attempts.push(Box::pin(async move {
+            sleep(STAGGER_DELAY * position).await;
             attempt.await
         }));
     }
-    select_ok(staggered).await.map(|(value, _)| value)
+    select_ok(staggered_attempts).await.map(|(value, _)| value)
 }
 
 /// Connects to `HOST:PORT`.
 pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
-    let with_address = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
-    let stream = TcpStream::connect(address).await.map_err(with_address)?;
+    let connect_error = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
+    let stream = TcpStream::connect(address).await.map_err(connect_error)?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

@@ -15,7 +15,7 @@ use tenfour_types::Scaled as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
-use wire::{API_VERSIONS, METADATA, PRODUCE, TopicMetadata, Versions};
+use wire::{API_VERSIONS_API_KEY, ApiVersions, METADATA_API_KEY, PRODUCE_API_KEY, TopicMetadata};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Partitions and their leaders are looked up again after this time, and after every failure.
@@ -23,7 +23,7 @@ const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Kafka {
-    bootstrap: Vec<String>,
+    bootstrap_brokers: Vec<String>,
     topic: String,
     /// Locked during a lookup, so that concurrent messages share it.
     routes: tokio::sync::Mutex<Routes>,
@@ -47,13 +47,13 @@ struct Broker {
 
 struct Connection {
     stream: TcpStream,
-    versions: Versions,
+    versions: ApiVersions,
 }
 
 impl Kafka {
-    pub(super) fn new(bootstrap: Vec<String>, topic: String) -> Self {
+    pub(super) fn new(bootstrap_brokers: Vec<String>, topic: String) -> Self {
         Self {
-            bootstrap,
+            bootstrap_brokers,
             topic,
             routes: tokio::sync::Mutex::default(),
             last_failure: Mutex::default(),
@@ -67,7 +67,7 @@ impl Kafka {
     }
 
     async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
-        let (partition, leader) = with_timeout(self.route(key)).await?;
+        let (partition, leader_pool) = with_timeout(self.route(key)).await?;
         let now = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
@@ -83,7 +83,7 @@ impl Kafka {
             &batch,
             SEND_TIMEOUT.scaled() * 4 / 5,
         );
-        leader.send(&request).await
+        leader_pool.send(&request).await
     }
 
     /// Returns the partition for a key, and the connection pool of its leader.
@@ -95,11 +95,16 @@ impl Kafka {
                 .fetched_at
                 .is_some_and(|fetched_at| fetched_at.elapsed() >= METADATA_MAX_AGE)
         {
-            let discovered = routes
+            let discovered_brokers = routes
                 .brokers
                 .keys()
-                .filter(|address| !self.bootstrap.contains(address));
-            let addresses: Vec<String> = self.bootstrap.iter().chain(discovered).cloned().collect();
+                .filter(|address| !self.bootstrap_brokers.contains(address));
+            let addresses: Vec<String> = self
+                .bootstrap_brokers
+                .iter()
+                .chain(discovered_brokers)
+                .cloned()
+                .collect();
             let lookups: Vec<_> = addresses
                 .into_iter()
                 .map(|address| self.fetch_metadata(address))
@@ -117,7 +122,7 @@ impl Kafka {
             .as_ref()
             .and_then(|address| routes.brokers.get(address))
         {
-            Some(leader) => Ok((*partition, leader.clone())),
+            Some(leader_pool) => Ok((*partition, leader_pool.clone())),
             None => Err(SendError::new(format!(
                 "partition {partition} of {:?} has no leader",
                 self.topic
@@ -131,7 +136,7 @@ impl Kafka {
             versions,
         } = Connection::open(&address).await?;
         let request = wire::metadata_request(versions.metadata, &self.topic);
-        let response = call(&mut stream, METADATA, versions.metadata, &request).await?;
+        let response = call(&mut stream, METADATA_API_KEY, versions.metadata, &request).await?;
         wire::read_metadata(versions.metadata, &self.topic, response)
     }
 }
@@ -149,8 +154,8 @@ impl Routes {
                 .unwrap_or_else(|| Arc::new(Pool::new(broker)));
             self.brokers.insert(address.clone(), pool);
         }
-        let with_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
-        self.partitions = leaders.into_iter().map(with_address).collect();
+        let with_leader_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
+        self.partitions = leaders.into_iter().map(with_leader_address).collect();
         self.fetched_at = Some(Instant::now());
     }
 }
@@ -164,7 +169,7 @@ impl Protocol for Broker {
         Connection::open(&self.address).await
     }
 
-    async fn ready(&self) {
+    async fn wait_until_ready(&self) {
         let deadline = *self.throttled_until.lock();
         if deadline > Instant::now() {
             sleep_until(deadline).await;
@@ -177,30 +182,35 @@ impl Protocol for Broker {
         request: &Vec<u8>,
     ) -> io::Result<Result<(), SendError>> {
         let version = connection.versions.produce;
-        let response = call(&mut connection.stream, PRODUCE, version, request).await?;
+        let response = call(&mut connection.stream, PRODUCE_API_KEY, version, request).await?;
         let response = wire::read_produce(version, response)?;
         let mut throttled_until = self.throttled_until.lock();
-        *throttled_until = (Instant::now() + response.throttle).max(*throttled_until);
-        Ok(wire::check_error_code(response.error).map_err(SendError::new))
+        *throttled_until = (Instant::now() + response.throttle_time).max(*throttled_until);
+        Ok(wire::check_error_code(response.error_code).map_err(SendError::new))
     }
 }
 
 impl Connection {
     async fn open(address: &str) -> io::Result<Self> {
         let mut stream = dial(address).await?;
-        let versions = wire::read_versions(call(&mut stream, API_VERSIONS, 0, &[]).await?)?;
+        let versions = wire::read_versions(call(&mut stream, API_VERSIONS_API_KEY, 0, &[]).await?)?;
         Ok(Self { stream, versions })
     }
 }
 
 /// Sends a request, and returns the body of its response.
-async fn call(stream: &mut TcpStream, api: i16, version: i16, body: &[u8]) -> io::Result<Bytes> {
-    let correlation = i32::from(rand::random::<u16>());
+async fn call(
+    stream: &mut TcpStream,
+    api_key: i16,
+    version: i16,
+    body: &[u8],
+) -> io::Result<Bytes> {
+    let correlation_id = i32::from(rand::random::<u16>());
     stream
-        .write_all(&wire::frame(api, version, correlation, body))
+        .write_all(&wire::frame(api_key, version, correlation_id, body))
         .await?;
     let length = stream.read_u32().await? as usize;
-    if !(4..=RESPONSE_BYTES_MAX).contains(&length) || stream.read_i32().await? != correlation {
+    if !(4..=RESPONSE_BYTES_MAX).contains(&length) || stream.read_i32().await? != correlation_id {
         return Err(io::Error::other(
             "unexpected response: the server is not a plaintext Kafka listener",
         ));

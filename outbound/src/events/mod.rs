@@ -23,7 +23,7 @@ use webhook::Webhook;
 /// Timeout for sending one message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a target name.
-const NAME_MAX: usize = 64;
+const NAME_BYTES_MAX: usize = 64;
 
 /// Configuration of event notifications.
 #[derive(Clone, Debug, Default)]
@@ -145,7 +145,7 @@ impl EventTargets {
         let mut targets = BTreeMap::new();
         for (name, target) in &config.targets {
             let is_name_char = |ch: char| ch.is_ascii_alphanumeric() || "-_".contains(ch);
-            if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(is_name_char) {
+            if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_name_char) {
                 return Err(EventsConfigError::Name(name.clone()));
             }
             let sender = match target.clone() {
@@ -206,10 +206,10 @@ impl EventTargets {
 async fn with_timeout<T>(
     future: impl Future<Output = Result<T, SendError>>,
 ) -> Result<T, SendError> {
-    let limit = SEND_TIMEOUT.scaled();
-    timeout(limit, future)
+    let send_timeout = SEND_TIMEOUT.scaled();
+    timeout(send_timeout, future)
         .await
-        .map_err(|_| SendError::new(format!("no response within {} s", limit.as_secs())))?
+        .map_err(|_| SendError::new(format!("no response within {} s", send_timeout.as_secs())))?
 }
 
 #[cfg(test)]
@@ -234,31 +234,34 @@ mod tests {
 
     #[tokio::test]
     async fn target_names_and_urls_are_validated() {
-        let configured = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
+        let event_targets = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
         assert!(
-            configured.has_kind("a", "webhook")
-                && !configured.has_kind("a", "nats")
-                && !configured.contains("c")
+            event_targets.has_kind("a", "webhook")
+                && !event_targets.has_kind("a", "nats")
+                && !event_targets.contains("c")
         );
         assert!(
-            configured
+            event_targets
                 .send("c", "k", Bytes::new())
                 .await
                 .unwrap_err()
                 .to_string()
                 .contains("no target \"c\"")
         );
-        let error = |names, url| targets(names, url).err();
+        let config_error = |names, url| targets(names, url).err();
         assert_eq!(
-            error(&["a", "a"], "http://h/"),
+            config_error(&["a", "a"], "http://h/"),
             Some(EventsConfigError::DuplicateName("a".into()))
         );
         assert_eq!(
-            error(&["a:b"], "http://h/"),
+            config_error(&["a:b"], "http://h/"),
             Some(EventsConfigError::Name("a:b".into()))
         );
         for url in ["ftp://h/", "h", "/path"] {
-            assert_eq!(error(&["a"], url), Some(EventsConfigError::Url(url.into())));
+            assert_eq!(
+                config_error(&["a"], url),
+                Some(EventsConfigError::Url(url.into()))
+            );
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Nats {
     subject: String,
     jetstream: bool,
     /// Members of the cluster that the last connected server advertised.
-    discovered: Mutex<Vec<Server>>,
+    discovered_servers: Mutex<Vec<Server>>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -93,7 +93,7 @@ impl Nats {
             urls,
             subject,
             jetstream,
-            discovered: Mutex::default(),
+            discovered_servers: Mutex::default(),
         }
     }
 
@@ -140,13 +140,13 @@ impl Nats {
         }
         // Subscribe before anything is published: without permission to receive acknowledgements,
         // every event would be retried and stored repeatedly.
-        let subscribe = if self.jetstream {
+        let subscribe_command = if self.jetstream {
             format!("SUB {}.* 1\r\n", connection.inbox)
         } else {
             String::new()
         };
         connection
-            .write(format!("CONNECT {options}\r\n{subscribe}PING\r\n").as_bytes())
+            .write(format!("CONNECT {options}\r\n{subscribe_command}PING\r\n").as_bytes())
             .await?;
         connection
             .wait_for_pong()
@@ -155,11 +155,11 @@ impl Nats {
 
         // Keep the configured TLS name: servers advertise IP addresses, which certificates rarely
         // contain.
-        let member = |address| Server {
+        let to_server = |address| Server {
             address,
             ..server.clone()
         };
-        *self.discovered.lock() = info.connect_urls.into_iter().map(member).collect();
+        *self.discovered_servers.lock() = info.connect_urls.into_iter().map(to_server).collect();
         Ok(connection)
     }
 }
@@ -180,8 +180,8 @@ impl Protocol for Nats {
             .split(',')
             .map(Server::parse)
             .collect::<io::Result<Vec<_>>>()?;
-        let discovered = self.discovered.lock().clone();
-        for member in discovered {
+        let discovered_servers = self.discovered_servers.lock().clone();
+        for member in discovered_servers {
             if servers
                 .iter()
                 .all(|server| server.address != member.address)
@@ -238,7 +238,7 @@ impl Server {
     /// Parses `[nats://|tls://][CREDENTIALS@]HOST[:PORT]`. Errors do not quote the URL, which may
     /// contain a password.
     fn parse(url: &str) -> io::Result<Self> {
-        let invalid = || {
+        let invalid_url_error = || {
             io::Error::other(
                 "a NATS address must have the form nats://HOST:PORT or tls://HOST:PORT",
             )
@@ -247,10 +247,13 @@ impl Server {
         let requires_tls = match scheme.to_ascii_lowercase().as_str() {
             "nats" => false,
             "tls" => true,
-            _ => return Err(invalid()),
+            _ => return Err(invalid_url_error()),
         };
         let (credentials, host) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let authority: Authority = host.trim_end_matches('/').parse().map_err(|_| invalid())?;
+        let authority: Authority = host
+            .trim_end_matches('/')
+            .parse()
+            .map_err(|_| invalid_url_error())?;
         Ok(Self {
             address: format!(
                 "{}:{}",
@@ -284,7 +287,7 @@ impl Connection {
     async fn read(&mut self) -> io::Result<Response> {
         loop {
             let line = read_line(&mut self.stream).await?;
-            let malformed = || {
+            let malformed_response_error = || {
                 io::Error::other(format!(
                     "unexpected response from the NATS server: {line:?}"
                 ))
@@ -309,17 +312,20 @@ impl Connection {
                         Err(io::Error::other(error))
                     };
                 }
-                ["MSG", subject, .., total] => (subject, "0", total),
-                ["HMSG", subject, .., headers, total] => (subject, headers, total),
-                _ => return Err(malformed()),
+                ["MSG", subject, .., total_bytes] => (subject, "0", total_bytes),
+                ["HMSG", subject, .., header_bytes, total_bytes] => {
+                    (subject, header_bytes, total_bytes)
+                }
+                _ => return Err(malformed_response_error()),
             };
             let lengths = header_bytes
                 .parse::<usize>()
                 .ok()
                 .zip(total_bytes.parse::<usize>().ok());
-            let lengths =
-                lengths.filter(|(headers, total)| headers <= total && *total <= RESPONSE_BYTES_MAX);
-            let (header_bytes, total_bytes) = lengths.ok_or_else(malformed)?;
+            let lengths = lengths.filter(|(header_bytes, total_bytes)| {
+                header_bytes <= total_bytes && *total_bytes <= RESPONSE_BYTES_MAX
+            });
+            let (header_bytes, total_bytes) = lengths.ok_or_else(malformed_response_error)?;
             let mut headers = vec![0; total_bytes + 2];
             self.stream.read_exact(&mut headers).await?;
             headers.truncate(total_bytes);

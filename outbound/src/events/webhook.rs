@@ -15,7 +15,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 pub struct Webhook {
     url: Uri,
     authorization: Option<HeaderValue>,
-    http: OnceLock<HttpClient>,
+    http_client: OnceLock<HttpClient>,
 }
 
 impl Webhook {
@@ -23,18 +23,18 @@ impl Webhook {
     pub fn new(url: &str, token: Option<Token>) -> Result<Self, EventsConfigError> {
         let is_url =
             |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
-        let parsed = url.parse().ok().filter(is_url);
+        let parsed_url = url.parse().ok().filter(is_url);
         let authorization = token.map(|Token(token)| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
             value.set_sensitive(true);
             Ok::<_, hyper::header::InvalidHeaderValue>(value)
         });
         Ok(Self {
-            url: parsed.ok_or_else(|| EventsConfigError::Url(url.to_owned()))?,
+            url: parsed_url.ok_or_else(|| EventsConfigError::Url(url.to_owned()))?,
             authorization: authorization
                 .transpose()
                 .map_err(|_| EventsConfigError::Token(url.to_owned()))?,
-            http: OnceLock::new(),
+            http_client: OnceLock::new(),
         })
     }
 
@@ -48,14 +48,14 @@ impl Webhook {
         if let Some(authorization) = &self.authorization {
             headers.insert(AUTHORIZATION, authorization.clone());
         }
-        let http = match self.http.get() {
-            Some(http) => http,
+        let http_client = match self.http_client.get() {
+            Some(http_client) => http_client,
             None => {
-                let http = HttpClient::new(Options::default()).map_err(SendError::new)?;
-                self.http.get_or_init(|| http)
+                let http_client = HttpClient::new(Options::default()).map_err(SendError::new)?;
+                self.http_client.get_or_init(|| http_client)
             }
         };
-        let response = http
+        let response = http_client
             .send(request)
             .await
             .map_err(|error| SendError::new(error.with_stage()))?;

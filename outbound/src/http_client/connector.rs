@@ -74,7 +74,9 @@ impl Connector {
         for address in addresses.iter() {
             let per_address_timeout = self
                 .connect_timeout
-                .map_or(Duration::MAX, |limit| limit / addresses.len() as u32);
+                .map_or(Duration::MAX, |connect_timeout| {
+                    connect_timeout / addresses.len() as u32
+                });
             let target: Uri = format!("http://{address}").parse()?;
             match timeout(per_address_timeout, self.open(target, proxy)).await {
                 Ok(Ok(stream)) => return Ok(stream),
@@ -99,7 +101,7 @@ impl Connector {
             return Err(ProxyError::Scheme(proxy.uri().clone()).into());
         }
         let is_forwarded = !self.needs_tunnel(&target);
-        let connected = if is_forwarded {
+        let connect_result = if is_forwarded {
             tcp.call(proxy.uri().clone()).await.map_err(BoxError::from)
         } else {
             let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
@@ -108,7 +110,7 @@ impl Connector {
             }
             tunnel.call(target).await.map_err(BoxError::from)
         };
-        let io = connected.map_err(|error| ProxyError::Failed {
+        let io = connect_result.map_err(|error| ProxyError::Failed {
             proxy: proxy.uri().clone(),
             error,
         })?;

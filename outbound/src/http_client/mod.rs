@@ -30,7 +30,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 static PROXIES: LazyLock<Arc<Matcher>> =
-    LazyLock::new(|| Arc::new(proxies(|name| std::env::var(name).ok())));
+    LazyLock::new(|| Arc::new(proxy_matcher(|name| std::env::var(name).ok())));
 
 /// Settings of an [`HttpClient`].
 #[derive(Clone, Default)]
@@ -100,25 +100,22 @@ pub fn is_proxied(uri: &Uri) -> bool {
 
 /// Builds the proxy matcher from environment variables. Unlike `Matcher::from_env`, ignores
 /// `ALL_PROXY`, which usually names a SOCKS proxy.
-fn proxies(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
-    let value = |name: &str| {
+fn proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
+    let env_value = |name: &str| {
         let value = read_env(name).filter(|value| !value.is_empty());
         value
             .or_else(|| read_env(&name.to_lowercase()))
             .unwrap_or_default()
     };
-    let exceptions = value("NO_PROXY");
+    let no_proxy = env_value("NO_PROXY");
     // The matcher applies `*` to host names only.
-    if exceptions
-        .split(',')
-        .any(|exception| exception.trim() == "*")
-    {
+    if no_proxy.split(',').any(|exception| exception.trim() == "*") {
         return Matcher::builder().build();
     }
     Matcher::builder()
-        .https(value("HTTPS_PROXY"))
-        .http(value("HTTP_PROXY"))
-        .no(exceptions)
+        .https(env_value("HTTPS_PROXY"))
+        .http(env_value("HTTP_PROXY"))
+        .no(no_proxy)
         .build()
 }
 

@@ -12,13 +12,13 @@ use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 const CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
 fn client(options: Options<'_>, variables: &[(&str, &str)]) -> HttpClient {
-    let variable = |name: &str| {
+    let read_env = |name: &str| {
         variables
             .iter()
             .find(|pair| pair.0 == name)
             .map(|pair| pair.1.to_owned())
     };
-    HttpClient::with_proxies(options, Arc::new(proxies(variable))).unwrap()
+    HttpClient::with_proxies(options, Arc::new(proxy_matcher(read_env))).unwrap()
 }
 
 /// A listener, and its URL as a proxy with a password.
@@ -76,26 +76,27 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
     // The mock also plays the server at the far end of the tunnel.
     let serve = async || {
         let (mut stream, _) = proxy.accept().await.unwrap();
-        let connect = respond(&mut stream, "200 OK").await;
+        let connect_head = respond(&mut stream, "200 OK").await;
         let mut stream = acceptor.accept(stream).await.ok()?;
-        Some((connect, respond(&mut stream, "204 No Content").await))
+        Some((connect_head, respond(&mut stream, "204 No Content").await))
     };
 
-    let (heads, status) = tokio::join!(serve(), get(&client, "https://service.invalid/a"));
-    let (connect, request) = heads.unwrap();
+    let (request_heads, status) = tokio::join!(serve(), get(&client, "https://service.invalid/a"));
+    let (connect_head, request) = request_heads.unwrap();
     assert_eq!(status.unwrap(), 204);
     assert!(
-        connect.starts_with("connect service.invalid:443 ") && connect.contains(CREDENTIALS),
-        "{connect}"
+        connect_head.starts_with("connect service.invalid:443 ")
+            && connect_head.contains(CREDENTIALS),
+        "{connect_head}"
     );
     assert!(
         request.starts_with("get /a ") && !request.contains("proxy-authorization"),
         "{request}"
     );
 
-    let (heads, status) = tokio::join!(serve(), get(&client, "https://other.invalid/a"));
+    let (request_heads, status) = tokio::join!(serve(), get(&client, "https://other.invalid/a"));
     assert!(
-        heads.is_none() && status.is_err(),
+        request_heads.is_none() && status.is_err(),
         "the certificate is for another name"
     );
 }
@@ -143,10 +144,10 @@ async fn tunnel_connects_to_checked_address() {
         "the name resolved to loopback"
     );
     // The test has only loopback addresses, so it selects the proxy itself.
-    let route = connector.proxies.intercept(&uri);
+    let selected_proxy = connector.proxies.intercept(&uri);
     let (head, stream) = tokio::join!(
         serve_one(&proxy, "200 OK"),
-        connector.connect(uri, route.as_ref())
+        connector.connect(uri, selected_proxy.as_ref())
     );
     assert!(
         stream.is_ok() && head.starts_with(&format!("connect {address} ")),
@@ -158,16 +159,19 @@ async fn tunnel_connects_to_checked_address() {
 async fn proxy_errors_name_the_proxy_without_its_password() {
     let (proxy, url) = listen().await;
     let address = proxy.local_addr().unwrap().to_string();
-    let denied = client(Options::default(), &[("HTTPS_PROXY", &url)]);
-    let (_, denied) = tokio::join!(
+    let denied_client = client(Options::default(), &[("HTTPS_PROXY", &url)]);
+    let (_, denied_result) = tokio::join!(
         serve_one(&proxy, "403 Forbidden"),
-        get(&denied, "https://service.invalid/")
+        get(&denied_client, "https://service.invalid/")
     );
-    let socks = client(
+    let socks_client = client(
         Options::default(),
         &[("HTTPS_PROXY", &url.replace("http:", "socks5:"))],
     );
-    for result in [denied, get(&socks, "https://service.invalid/").await] {
+    for result in [
+        denied_result,
+        get(&socks_client, "https://service.invalid/").await,
+    ] {
         let message = result.unwrap_err().with_stage();
         assert!(
             message.contains(&address) && !message.contains("secret"),
@@ -180,7 +184,7 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
 #[test]
 fn exceptions_and_local_hosts_are_not_proxied() {
     let is_proxied = |exceptions: &str, host: &str| {
-        let proxies = proxies(|name| match name {
+        let proxies = proxy_matcher(|name| match name {
             "HTTPS_PROXY" => Some("proxy.invalid:3128".to_owned()),
             "NO_PROXY" => Some(exceptions.to_owned()),
             _ => None,

@@ -4,9 +4,9 @@
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_placement::{
-    ClusterMap, MapDelta, Node, NodeState, PlacementGroup, Slot, Target, TargetState,
+    ClusterMap, Disk, DiskState, MapDelta, Node, NodeState, PlacementGroup, Slot,
 };
-use tenfour_types::{Epoch, NodeId, TargetId, Wire};
+use tenfour_types::{DiskId, Epoch, NodeId, Wire};
 
 fn node() -> impl Strategy<Value = Node> {
     let states = [NodeState::Up, NodeState::Down, NodeState::Out];
@@ -22,15 +22,15 @@ fn node() -> impl Strategy<Value = Node> {
         })
 }
 
-fn target() -> impl Strategy<Value = Target> {
+fn disk() -> impl Strategy<Value = Disk> {
     let states = [
-        TargetState::Up,
-        TargetState::Poisoned,
-        TargetState::Draining,
-        TargetState::Held,
+        DiskState::Up,
+        DiskState::Poisoned,
+        DiskState::Draining,
+        DiskState::Held,
     ];
     (0..9_u32, 0..4_u32, prop::sample::select(states.to_vec())).prop_map(|(node, weight, state)| {
-        Target {
+        Disk {
             node: NodeId(node),
             weight,
             state,
@@ -39,29 +39,29 @@ fn target() -> impl Strategy<Value = Target> {
 }
 
 fn slot() -> impl Strategy<Value = Slot> {
-    (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(|(target, sources)| Slot {
-        target: TargetId(target),
-        sources: sources.into_iter().map(TargetId).collect(),
+    (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(|(disk, sources)| Slot {
+        disk: DiskId(disk),
+        sources: sources.into_iter().map(DiskId).collect(),
     })
 }
 
-fn row() -> impl Strategy<Value = PlacementGroup> {
+fn placement_group() -> impl Strategy<Value = PlacementGroup> {
     prop::array::uniform14(slot()).prop_map(|slots| PlacementGroup { slots })
 }
 
 fn map() -> impl Strategy<Value = ClusterMap> {
     let nodes = prop::collection::btree_map((0..9_u32).prop_map(NodeId), node(), 0..9);
-    let targets = prop::collection::btree_map((0..300_u32).prop_map(TargetId), target(), 0..20);
+    let disks = prop::collection::btree_map((0..300_u32).prop_map(DiskId), disk(), 0..20);
     (
         0..400_u64,
         nodes,
-        targets,
-        prop::collection::vec(row(), 0..6),
+        disks,
+        prop::collection::vec(placement_group(), 0..6),
     )
-        .prop_map(|(epoch, nodes, targets, groups)| ClusterMap {
+        .prop_map(|(epoch, nodes, disks, groups)| ClusterMap {
             epoch: Epoch(epoch),
             nodes,
-            targets,
+            disks,
             groups,
         })
 }
@@ -71,52 +71,58 @@ fn modified_map(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
     let nodes =
         prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
     let slots = prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
-    (nodes, slots, prop::collection::vec(row(), 0..2), 0..3_usize).prop_map(
-        move |(nodes, slots, added_groups, removed_groups): (
-            BTreeMap<NodeId, Option<Node>>,
-            _,
-            _,
-            _,
-        )| {
-            let mut new = ClusterMap {
-                epoch: Epoch(old.epoch.0 + 1),
-                ..old.clone()
-            };
-            for (id, node) in nodes {
-                match node {
-                    Some(node) => new.nodes.insert(id, node),
-                    None => new.nodes.remove(&id),
-                };
-            }
-            if !new.groups.is_empty() {
-                for (group, index, slot) in slots {
-                    let group = group.index(new.groups.len());
-                    new.groups[group].slots[index] = slot;
-                }
-            }
-            new.groups
-                .truncate(new.groups.len().saturating_sub(removed_groups));
-            new.groups.extend(added_groups);
-            new
-        },
+    (
+        nodes,
+        slots,
+        prop::collection::vec(placement_group(), 0..2),
+        0..3_usize,
     )
+        .prop_map(
+            move |(nodes, slots, added_groups, removed_groups): (
+                BTreeMap<NodeId, Option<Node>>,
+                _,
+                _,
+                _,
+            )| {
+                let mut new = ClusterMap {
+                    epoch: Epoch(old.epoch.0 + 1),
+                    ..old.clone()
+                };
+                for (id, node) in nodes {
+                    match node {
+                        Some(node) => new.nodes.insert(id, node),
+                        None => new.nodes.remove(&id),
+                    };
+                }
+                if !new.groups.is_empty() {
+                    for (group, index, slot) in slots {
+                        let group = group.index(new.groups.len());
+                        new.groups[group].slots[index] = slot;
+                    }
+                }
+                new.groups
+                    .truncate(new.groups.len().saturating_sub(removed_groups));
+                new.groups.extend(added_groups);
+                new
+            },
+        )
 }
 
 proptest! {
     #[test]
-    fn any_two_maps_have_a_difference(old in map(), new in map()) {
-        let step = MapDelta::between(&old, &new);
-        prop_assert_eq!(step.apply(&old).unwrap().to_bytes(), new.to_bytes());
+    fn delta_reproduces_any_later_map(old in map(), new in map()) {
+        let delta = MapDelta::between(&old, &new);
+        prop_assert_eq!(delta.apply(&old).unwrap().to_bytes(), new.to_bytes());
     }
 
     #[test]
-    fn steps_lead_from_each_map_to_the_last((first, second, third) in map().prop_flat_map(|old| {
+    fn chained_deltas_reproduce_the_final_map((first, second, third) in map().prop_flat_map(|old| {
         (Just(old.clone()), modified_map(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), modified_map(next)))
     })) {
-        let steps = [MapDelta::between(&first, &second), MapDelta::between(&second, &third)];
-        let applied = MapDelta::apply_all(&steps, &first).unwrap();
-        prop_assert_eq!(applied.to_bytes(), third.to_bytes());
-        let at_once = MapDelta::between(&first, &third).apply(&first).unwrap();
-        prop_assert_eq!(at_once.to_bytes(), third.to_bytes());
+        let deltas = [MapDelta::between(&first, &second), MapDelta::between(&second, &third)];
+        let chained_result = MapDelta::apply_all(&deltas, &first).unwrap();
+        prop_assert_eq!(chained_result.to_bytes(), third.to_bytes());
+        let direct_result = MapDelta::between(&first, &third).apply(&first).unwrap();
+        prop_assert_eq!(direct_result.to_bytes(), third.to_bytes());
     }
 }

@@ -3,23 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Node, NodeState, Target, TargetState, default_group_count, diff, extra_moves,
+    ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, diff, extra_moves,
     next_moves, node_tolerance, plan, refill,
 };
-use tenfour_types::{Epoch, NodeId, TargetId};
+use tenfour_types::{DiskId, Epoch, NodeId};
 
-const TOTAL: usize = 14;
+const SHARDS_PER_STRIPE: usize = 14;
 
-fn add(map: &mut ClusterMap, id: u32, rack: u32, state: TargetState) {
+fn add_node(map: &mut ClusterMap, id: u32, rack: u32, state: DiskState) {
     let node = Node {
         endpoints: Vec::new(),
         rack: format!("rack{rack}"),
         state: NodeState::Up,
     };
     map.nodes.insert(NodeId(id), node);
-    map.targets.insert(
-        TargetId(id),
-        Target {
+    map.disks.insert(
+        DiskId(id),
+        Disk {
             node: NodeId(id),
             weight: 1000,
             state,
@@ -32,79 +32,87 @@ fn cluster(nodes: u32, racks: u32) -> ClusterMap {
         epoch: Epoch(1),
         ..ClusterMap::default()
     };
-    (0..nodes).for_each(|node| add(&mut map, node, node % racks, TargetState::Up));
+    (0..nodes).for_each(|node| add_node(&mut map, node, node % racks, DiskState::Up));
     map.groups = plan(&map, default_group_count(nodes as usize));
     map
 }
 
 /// Returns the lowest node tolerance of any placement group, based on the slots' disks.
 fn min_tolerance(map: &ClusterMap) -> Option<usize> {
-    let survives = |row: &tenfour_placement::PlacementGroup| {
-        node_tolerance(row.slots.iter().filter_map(|slot| map.node_of(slot.target)))
+    let group_tolerance = |row: &tenfour_placement::PlacementGroup| {
+        node_tolerance(row.slots.iter().filter_map(|slot| map.node_of(slot.disk)))
     };
-    map.groups.iter().map(survives).min().flatten()
+    map.groups.iter().map(group_tolerance).min().flatten()
 }
 
-fn loads(map: &ClusterMap) -> BTreeMap<TargetId, usize> {
-    let mut loads: BTreeMap<TargetId, usize> = map.targets.keys().map(|id| (*id, 0)).collect();
+fn loads(map: &ClusterMap) -> BTreeMap<DiskId, usize> {
+    let mut loads: BTreeMap<DiskId, usize> = map.disks.keys().map(|id| (*id, 0)).collect();
     for slot in map.groups.iter().flat_map(|row| &row.slots) {
-        *loads.get_mut(&slot.target).expect("the disk should be in the map") += 1;
+        *loads
+            .get_mut(&slot.disk)
+            .expect("the disk should be in the map") += 1;
     }
     loads
 }
 
 /// Applies batches of moves until none remain, repairing each before the next. Returns the number
 /// of moved slots and of batches.
-fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usize, usize) {
-    let (mut moved, mut steps) = (0, 0);
+fn rebalance_in_batches(
+    map: &mut ClusterMap,
+    max_concurrent: usize,
+    may_reduce_tolerance: bool,
+) -> (usize, usize) {
+    let (mut move_count, mut batch_count) = (0, 0);
     loop {
         let moves = next_moves(map, max_concurrent);
         if moves.next.is_empty() {
             assert_eq!(moves.remaining, 0, "the remaining moves never start");
-            return (moved, steps);
+            return (move_count, batch_count);
         }
         assert!(
-            moves.next.len() < max_concurrent + TOTAL,
+            moves.next.len() < max_concurrent + SHARDS_PER_STRIPE,
             "{} at once",
             moves.next.len()
         );
-        let before = min_tolerance(map);
-        for step in &moves.next {
-            let slot = &map.groups[step.group.0 as usize].slots[step.index.get()];
+        let tolerance_before = min_tolerance(map);
+        for slot_move in &moves.next {
+            let slot = &map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()];
             assert!(
-                slot.target == step.from && slot.sources.is_empty() && map.accepts_shards(step.to)
+                slot.disk == slot_move.from
+                    && slot.sources.is_empty()
+                    && map.accepts_shards(slot_move.to)
             );
-            let slot = slot.moved_to(step.to, map);
-            assert_eq!(slot.sources, [step.from]);
-            map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
+            let slot = slot.moved_to(slot_move.to, map);
+            assert_eq!(slot.sources, [slot_move.from]);
+            map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
         }
         assert!(
-            may_narrow || min_tolerance(map) >= before,
+            may_reduce_tolerance || min_tolerance(map) >= tolerance_before,
             "a batch reduced the tolerance"
         );
         map.groups
             .iter_mut()
             .flat_map(|row| &mut row.slots)
             .for_each(|slot| slot.sources.clear());
-        (moved, steps) = (moved + moves.next.len(), steps + 1);
-        assert!(steps < 1000, "rebalancing does not terminate");
+        (move_count, batch_count) = (move_count + moves.next.len(), batch_count + 1);
+        assert!(batch_count < 1000, "rebalancing does not terminate");
     }
 }
 
-fn assert_near(moved: usize, minimum: usize, label: &str) {
+fn assert_near_minimum(move_count: usize, minimum: usize, label: &str) {
     assert!(
-        moved >= minimum,
-        "{label}: {moved} moves, at least {minimum} were needed"
+        move_count >= minimum,
+        "{label}: {move_count} moves, at least {minimum} were needed"
     );
     assert!(
-        moved * 10 <= minimum * 13,
-        "{label}: {moved} moves, but the minimum is {minimum}"
+        move_count * 10 <= minimum * 13,
+        "{label}: {move_count} moves, but the minimum is {minimum}"
     );
 }
 
 #[test]
 fn incremental_growth_is_minimal_and_keeps_tolerance() {
-    for (from, to, racks, max_concurrent) in [
+    for (initial_nodes, final_nodes, racks, max_concurrent) in [
         (1, 14, 1, 20),
         (3, 15, 1, 40),
         (3, 15, 1, 10_000),
@@ -115,22 +123,28 @@ fn incremental_growth_is_minimal_and_keeps_tolerance() {
         (30, 33, 3, 50),
         (60, 61, 1, 30),
     ] {
-        let label =
-            format!("{from} to {to} nodes in {racks} racks, {max_concurrent} slots at once");
-        let mut map = cluster(from, racks);
-        (from..to).for_each(|node| add(&mut map, node, node % racks, TargetState::Up));
-        let (moved, _) = settle(&mut map, max_concurrent, false);
+        let label = format!(
+            "{initial_nodes} to {final_nodes} nodes in {racks} racks, {max_concurrent} slots at once"
+        );
+        let mut map = cluster(initial_nodes, racks);
+        (initial_nodes..final_nodes)
+            .for_each(|node| add_node(&mut map, node, node % racks, DiskState::Up));
+        let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, false);
         let minimum = loads(&map)
-            .range(TargetId(from)..)
+            .range(DiskId(initial_nodes)..)
             .map(|(_, load)| load)
             .sum();
-        assert_near(moved, minimum, &label);
+        assert_near_minimum(move_count, minimum, &label);
         assert_eq!(
             min_tolerance(&map),
-            min_tolerance(&cluster(to, racks)),
+            min_tolerance(&cluster(final_nodes, racks)),
             "{label}"
         );
-        assert_eq!(settle(&mut map, max_concurrent, false), (0, 0), "{label}");
+        assert_eq!(
+            rebalance_in_batches(&mut map, max_concurrent, false),
+            (0, 0),
+            "{label}"
+        );
     }
 }
 
@@ -147,26 +161,26 @@ fn drain_moves_little_beyond_the_nodes_slots() {
         let label =
             format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(nodes, racks);
-        let slot_count = loads(&map)[&TargetId(3)];
-        map.targets
-            .get_mut(&TargetId(3))
+        let slot_count = loads(&map)[&DiskId(3)];
+        map.disks
+            .get_mut(&DiskId(3))
             .expect("the disk should be in the map")
-            .state = TargetState::Draining;
-        let (moved, _) = settle(&mut map, max_concurrent, nodes < 15);
-        assert_near(moved, slot_count, &label);
-        assert_eq!(loads(&map)[&TargetId(3)], 0, "{label}");
+            .state = DiskState::Draining;
+        let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, nodes < 15);
+        assert_near_minimum(move_count, slot_count, &label);
+        assert_eq!(loads(&map)[&DiskId(3)], 0, "{label}");
     }
 }
 
 #[test]
 fn held_and_down_nodes_get_no_slots() {
     let mut map = cluster(14, 1);
-    add(&mut map, 14, 0, TargetState::Held);
+    add_node(&mut map, 14, 0, DiskState::Held);
     assert_eq!(next_moves(&map, 100).remaining, 0);
-    map.targets
-        .get_mut(&TargetId(14))
+    map.disks
+        .get_mut(&DiskId(14))
         .expect("the disk should be in the map")
-        .state = TargetState::Up;
+        .state = DiskState::Up;
     map.nodes
         .get_mut(&NodeId(14))
         .expect("the node should be in the map")
@@ -178,21 +192,24 @@ fn held_and_down_nodes_get_no_slots() {
 #[test]
 fn moving_slots_count_and_are_not_moved_again() {
     let mut map = cluster(14, 1);
-    add(&mut map, 14, 0, TargetState::Up);
-    let first = next_moves(&map, 30).next;
-    for step in &first {
-        let slot =
-            map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
-        map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
+    add_node(&mut map, 14, 0, DiskState::Up);
+    let first_batch = next_moves(&map, 30).next;
+    for slot_move in &first_batch {
+        let slot = map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()]
+            .moved_to(slot_move.to, &map);
+        map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
     }
-    assert_eq!(next_moves(&map, first.len()).next, []);
-    let rows: BTreeSet<_> = first.iter().map(|step| (step.group, step.index)).collect();
-    let second = next_moves(&map, first.len() + 30).next;
-    assert!((30..44).contains(&second.len()));
+    assert_eq!(next_moves(&map, first_batch.len()).next, []);
+    let moving_slots: BTreeSet<_> = first_batch
+        .iter()
+        .map(|slot_move| (slot_move.group, slot_move.index))
+        .collect();
+    let second_batch = next_moves(&map, first_batch.len() + 30).next;
+    assert!((30..44).contains(&second_batch.len()));
     assert!(
-        second
+        second_batch
             .iter()
-            .all(|step| !rows.contains(&(step.group, step.index)))
+            .all(|step| !moving_slots.contains(&(step.group, step.index)))
     );
 }
 
@@ -200,64 +217,67 @@ fn moving_slots_count_and_are_not_moved_again() {
 fn stuck_slots_do_not_block_other_moves() {
     let (mut map, max_concurrent) = (cluster(14, 1), 64);
     for row in map.groups.iter_mut().take(max_concurrent) {
-        row.slots[0].sources = vec![row.slots[1].target];
+        row.slots[0].sources = vec![row.slots[1].disk];
     }
-    let stuck = map.slots_moving();
-    (14..16).for_each(|node| add(&mut map, node, 0, TargetState::Up));
+    let stuck_count = map.slots_moving();
+    (14..16).for_each(|node| add_node(&mut map, node, 0, DiskState::Up));
     assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
-        for step in extra_moves(&map, max_concurrent).next {
+        for slot_move in extra_moves(&map, max_concurrent).next {
             assert!(
-                step.to >= TargetId(14),
-                "move to a target that already has many incoming slots: {step:?}"
+                slot_move.to >= DiskId(14),
+                "move to a target that already has many incoming slots: {slot_move:?}"
             );
-            let slot =
-                map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
-            map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
+            let slot = map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()]
+                .moved_to(slot_move.to, &map);
+            map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
         }
     }
-    let extra = map.slots_moving() - stuck;
+    let extra_count = map.slots_moving() - stuck_count;
     assert!(
-        (2..max_concurrent / 2).contains(&extra),
-        "{extra} moving slots in addition to the stuck ones"
+        (2..max_concurrent / 2).contains(&extra_count),
+        "{extra_count} moving slots in addition to the stuck ones"
     );
 }
 
 #[test]
 fn weight_or_rack_change_moves_only_the_difference() {
     let mut map = cluster(20, 1);
-    let before = loads(&map)[&TargetId(7)];
-    map.targets
-        .get_mut(&TargetId(7))
+    let slots_before = loads(&map)[&DiskId(7)];
+    map.disks
+        .get_mut(&DiskId(7))
         .expect("the disk should be in the map")
         .weight = 500;
-    let (moved, _) = settle(&mut map, 16, false);
-    let after = loads(&map)[&TargetId(7)];
-    assert!(after * 10 < before * 7, "{before} slots became {after}");
-    assert_near(moved, before - after, "half the weight");
+    let (move_count, _) = rebalance_in_batches(&mut map, 16, false);
+    let slots_after = loads(&map)[&DiskId(7)];
+    assert!(
+        slots_after * 10 < slots_before * 7,
+        "{slots_before} slots became {slots_after}"
+    );
+    assert_near_minimum(move_count, slots_before - slots_after, "half the weight");
     let mut map = cluster(30, 3);
     map.nodes
         .get_mut(&NodeId(4))
         .expect("the node should be in the map")
         .rack = "rack0".to_owned();
-    let (moved, _) = settle(&mut map, 16, false);
+    let (move_count, _) = rebalance_in_batches(&mut map, 16, false);
     assert!(
-        moved <= 3 * before,
-        "{moved} moves after one node changed racks"
+        move_count <= 3 * slots_before,
+        "{move_count} moves after one node changed racks"
     );
 }
 
 #[test]
 fn loss_immediately_moves_only_lost_slots() {
-    for (nodes, draining) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
+    for (nodes, draining_node) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
         let mut map = cluster(nodes, 1);
-        if let Some(node) = draining {
-            map.targets
-                .get_mut(&TargetId(node))
+        if let Some(node) = draining_node {
+            map.disks
+                .get_mut(&DiskId(node))
                 .expect("the disk should be in the map")
-                .state = TargetState::Draining;
+                .state = DiskState::Draining;
         }
-        let slot_count = loads(&map)[&TargetId(3)];
+        let slot_count = loads(&map)[&DiskId(3)];
         map.nodes
             .get_mut(&NodeId(3))
             .expect("the node should be in the map")
@@ -268,18 +288,18 @@ fn loss_immediately_moves_only_lost_slots() {
         assert!(
             moves
                 .iter()
-                .all(|step| step.from == TargetId(3) && map.accepts_shards(step.to))
+                .all(|step| step.from == DiskId(3) && map.accepts_shards(step.to))
         );
         map.groups = rows;
         map.groups
             .iter_mut()
             .flat_map(|row| &mut row.slots)
             .for_each(|slot| slot.sources.clear());
-        if draining.is_none() {
-            let (moved, _) = settle(&mut map, 100, false);
+        if draining_node.is_none() {
+            let (move_count, _) = rebalance_in_batches(&mut map, 100, false);
             assert!(
-                moved * 10 <= slot_count * 3,
-                "{nodes} nodes: {moved} further moves after {slot_count} slots were lost"
+                move_count * 10 <= slot_count * 3,
+                "{nodes} nodes: {move_count} further moves after {slot_count} slots were lost"
             );
         }
     }

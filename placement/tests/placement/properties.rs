@@ -5,46 +5,46 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Node, NodeState, PlacementGroup, Target, TargetState, default_group_count, diff,
+    ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, default_group_count, diff,
     node_tolerance, plan, rebalance, recommended_group_count, refill, tolerance_with_even_spread,
 };
-use tenfour_types::{Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, ShardIndex};
 
-const TOTAL: usize = 14;
+const SHARDS_PER_STRIPE: usize = 14;
 
 /// Returns a cluster with the given number of disks per node. Node *i* is in rack *i* mod `racks`,
 /// and all weights are 1000.
-fn cluster(targets_of_nodes: &[u32], racks: u32) -> ClusterMap {
+fn cluster(disk_counts: &[u32], racks: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
         ..ClusterMap::default()
     };
-    for (node, &targets) in targets_of_nodes.iter().enumerate() {
+    for (node, &disks) in disk_counts.iter().enumerate() {
         add_node(
             &mut map,
             node as u32,
             &format!("rack{}", node as u32 % racks),
-            targets,
+            disks,
         );
     }
     map
 }
 
-fn add_node(map: &mut ClusterMap, id: u32, rack: &str, targets: u32) {
+fn add_node(map: &mut ClusterMap, id: u32, rack: &str, disks: u32) {
     let node = Node {
         endpoints: Vec::new(),
         rack: rack.to_owned(),
         state: NodeState::Up,
     };
     map.nodes.insert(NodeId(id), node);
-    for _ in 0..targets {
-        let target = TargetId(map.targets.len() as u32);
-        map.targets.insert(
-            target,
-            Target {
+    for _ in 0..disks {
+        let disk = DiskId(map.disks.len() as u32);
+        map.disks.insert(
+            disk,
+            Disk {
                 node: NodeId(id),
                 weight: 1000,
-                state: TargetState::Up,
+                state: DiskState::Up,
             },
         );
     }
@@ -52,20 +52,20 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: &str, targets: u32) {
 
 /// Returns a row's shard count per failure domain, in descending order.
 fn shards_per_domain<D: Ord>(
-    targets: impl IntoIterator<Item = TargetId>,
-    domain: impl Fn(TargetId) -> D,
+    disks: impl IntoIterator<Item = DiskId>,
+    domain: impl Fn(DiskId) -> D,
 ) -> Vec<usize> {
     let mut counts = BTreeMap::new();
-    for target in targets {
-        *counts.entry(domain(target)).or_insert(0) += 1;
+    for disk in disks {
+        *counts.entry(domain(disk)).or_insert(0) += 1;
     }
-    let mut shape: Vec<usize> = counts.into_values().collect();
-    shape.sort_unstable_by(|a, b| b.cmp(a));
-    shape
+    let mut shard_counts: Vec<usize> = counts.into_values().collect();
+    shard_counts.sort_unstable_by(|a, b| b.cmp(a));
+    shard_counts
 }
 
-fn targets(row: &PlacementGroup) -> Vec<TargetId> {
-    row.slots.iter().map(|slot| slot.target).collect()
+fn group_disks(row: &PlacementGroup) -> Vec<DiskId> {
+    row.slots.iter().map(|slot| slot.disk).collect()
 }
 
 /// Distributes `shards` over `domains` as evenly as possible.
@@ -77,33 +77,31 @@ fn even_distribution(shards: usize, domains: usize) -> Vec<usize> {
     shards_per_domain
 }
 
-fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<TargetId, usize> {
-    let mut loads: BTreeMap<TargetId, usize> =
-        map.targets.keys().map(|&target| (target, 0)).collect();
-    for target in rows.iter().flat_map(targets) {
-        *loads.get_mut(&target).expect("a target of the map") += 1;
+fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<DiskId, usize> {
+    let mut loads: BTreeMap<DiskId, usize> = map.disks.keys().map(|&disk| (disk, 0)).collect();
+    for disk in rows.iter().flat_map(group_disks) {
+        *loads.get_mut(&disk).expect("a target of the map") += 1;
     }
     loads
 }
 
 /// Returns the largest relative deviation of a disk's load from its weighted share.
 fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
-    let usable = |target: &Target| {
-        target.state == TargetState::Up && map.nodes[&target.node].state != NodeState::Out
-    };
-    let weight: f64 = map
-        .targets
+    let is_usable =
+        |disk: &Disk| disk.state == DiskState::Up && map.nodes[&disk.node].state != NodeState::Out;
+    let total_weight: f64 = map
+        .disks
         .values()
-        .filter(|target| usable(target))
-        .map(|target| f64::from(target.weight))
+        .filter(|disk| is_usable(disk))
+        .map(|disk| f64::from(disk.weight))
         .sum();
-    let slots = (rows.len() * TOTAL) as f64;
+    let slots = (rows.len() * SHARDS_PER_STRIPE) as f64;
     loads(map, rows)
         .iter()
-        .map(|(id, &load)| (&map.targets[id], load as f64))
-        .filter(|(target, _)| usable(target))
-        .map(|(target, load)| {
-            let share = slots * f64::from(target.weight) / weight;
+        .map(|(id, &load)| (&map.disks[id], load as f64))
+        .filter(|(disk, _)| is_usable(disk))
+        .map(|(disk, load)| {
+            let share = slots * f64::from(disk.weight) / total_weight;
             (load - share).abs() / share
         })
         .fold(0.0, f64::max)
@@ -112,14 +110,15 @@ fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
 #[test]
 fn groups_are_maximally_spread_for_any_node_count() {
     for nodes in 1..=30 {
-        for targets_per_node in [1, 2, 5] {
-            let map = cluster(&vec![targets_per_node; nodes], 3);
+        for disks_per_node in [1, 2, 5] {
+            let map = cluster(&vec![disks_per_node; nodes], 3);
             for row in plan(&map, 64) {
-                let shape = shards_per_domain(targets(&row), |target| map.node_of(target));
+                let shards_per_node =
+                    shards_per_domain(group_disks(&row), |disk| map.node_of(disk));
                 assert_eq!(
-                    shape,
-                    even_distribution(TOTAL, nodes),
-                    "{nodes} nodes of {targets_per_node} disks"
+                    shards_per_node,
+                    even_distribution(SHARDS_PER_STRIPE, nodes),
+                    "{nodes} nodes of {disks_per_node} disks"
                 );
             }
         }
@@ -127,32 +126,36 @@ fn groups_are_maximally_spread_for_any_node_count() {
 }
 
 #[test]
-fn targets_of_one_node_share_a_row_evenly() {
+fn disks_of_one_node_share_a_group_evenly() {
     for count in 1..=20 {
         let map = cluster(&[count], 1);
         for row in plan(&map, 64) {
             assert_eq!(
-                shards_per_domain(targets(&row), |target| target),
-                even_distribution(TOTAL, count as usize)
+                shards_per_domain(group_disks(&row), |target| target),
+                even_distribution(SHARDS_PER_STRIPE, count as usize)
             );
         }
     }
 }
 
 #[test]
-fn racks_share_a_row_evenly_when_their_nodes_allow_it() {
+fn racks_share_a_group_evenly_when_their_nodes_allow_it() {
     for racks in 1..=20 {
         let map = cluster(&[1; 60], racks);
         for row in plan(&map, 64) {
-            let rack = |target| map.nodes[&map.node_of(target).expect("the disk should be in the map")].rack.clone();
+            let rack = |disk| {
+                map.nodes[&map.node_of(disk).expect("the disk should be in the map")]
+                    .rack
+                    .clone()
+            };
             assert_eq!(
-                shards_per_domain(targets(&row), |target| map.node_of(target)),
-                [1; TOTAL],
+                shards_per_domain(group_disks(&row), |target| map.node_of(target)),
+                [1; SHARDS_PER_STRIPE],
                 "{racks} racks"
             );
             assert_eq!(
-                shards_per_domain(targets(&row), rack),
-                even_distribution(TOTAL, racks as usize),
+                shards_per_domain(group_disks(&row), rack),
+                even_distribution(SHARDS_PER_STRIPE, racks as usize),
                 "{racks} racks"
             );
         }
@@ -166,11 +169,11 @@ fn small_rack_is_limited_by_its_nodes() {
     add_node(&mut map, 101, "small", 4);
     for row in plan(&map, 64) {
         assert_eq!(
-            shards_per_domain(targets(&row), |target| map.node_of(target)),
-            [1; TOTAL]
+            shards_per_domain(group_disks(&row), |target| map.node_of(target)),
+            [1; SHARDS_PER_STRIPE]
         );
         assert_eq!(
-            shards_per_domain(targets(&row), |target| map.nodes
+            shards_per_domain(group_disks(&row), |target| map.nodes
                 [&map.node_of(target).expect("the disk should be in the map")]
                 .rack
                 .clone()),
@@ -180,27 +183,27 @@ fn small_rack_is_limited_by_its_nodes() {
 }
 
 #[test]
-fn a_hundred_targets_are_balanced_within_a_tenth() {
-    for (targets_of_nodes, racks) in [
+fn hundred_disks_are_balanced_within_ten_percent() {
+    for (disk_counts, racks) in [
         (vec![1; 100], 1),
         (vec![1; 100], 10),
         (vec![4; 25], 5),
         (vec![5; 20], 20),
     ] {
-        let map = cluster(&targets_of_nodes, racks);
-        let rows = plan(&map, default_group_count(map.targets.len()));
+        let map = cluster(&disk_counts, racks);
+        let rows = plan(&map, default_group_count(map.disks.len()));
         let deviation = imbalance(&map, &rows);
         assert!(
             deviation < 0.1,
-            "{targets_of_nodes:?} in {racks} racks: {deviation}"
+            "{disk_counts:?} in {racks} racks: {deviation}"
         );
     }
 }
 
 #[test]
-fn plans_and_rebalances_a_thousand_targets() {
+fn plans_and_rebalances_a_thousand_disks() {
     let mut map = cluster(&[10; 100], 20);
-    let rows = plan(&map, default_group_count(map.targets.len()));
+    let rows = plan(&map, default_group_count(map.disks.len()));
     let deviation = imbalance(&map, &rows);
     assert!(deviation < 0.1, "{deviation}");
     let minimum: usize = loads(&map, &rows).values().skip(500).take(10).sum();
@@ -208,7 +211,7 @@ fn plans_and_rebalances_a_thousand_targets() {
         .get_mut(&NodeId(50))
         .expect("the node should be in the map")
         .state = NodeState::Out;
-    assert_near(
+    assert_near_minimum(
         rebalance_and_check(&rows, &map, "a node of a hundred leaves").1,
         minimum,
         "a node of a hundred leaves",
@@ -218,31 +221,43 @@ fn plans_and_rebalances_a_thousand_targets() {
 #[test]
 fn slots_follow_the_weights() {
     let mut map = cluster(&[4; 25], 5);
-    for (id, target) in &mut map.targets {
-        target.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
+    for (id, disk) in &mut map.disks {
+        disk.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
     }
-    let rows = plan(&map, default_group_count(map.targets.len()));
+    let rows = plan(&map, default_group_count(map.disks.len()));
     let deviation = imbalance(&map, &rows);
     assert!(deviation < 0.1, "{deviation}");
 }
 
 #[test]
-fn every_target_shares_rows_with_nearly_every_other() {
+fn every_disk_shares_groups_with_nearly_every_other() {
     let mut map = cluster(&[1; 100], 1);
-    let least = |map: &ClusterMap| {
-        let mut partners: BTreeMap<TargetId, BTreeSet<TargetId>> = BTreeMap::new();
+    let min_partner_count = |map: &ClusterMap| {
+        let mut partners: BTreeMap<DiskId, BTreeSet<DiskId>> = BTreeMap::new();
         for row in plan(map, 1024) {
-            for target in targets(&row) {
-                partners.entry(target).or_default().extend(targets(&row));
+            for disk in group_disks(&row) {
+                partners.entry(disk).or_default().extend(group_disks(&row));
             }
         }
-        partners.values().map(BTreeSet::len).min().expect("the plan should not be empty")
+        partners
+            .values()
+            .map(BTreeSet::len)
+            .min()
+            .expect("the plan should not be empty")
     };
-    assert!(least(&map) > 90, "equal weights: {}", least(&map));
-    for (id, target) in &mut map.targets {
-        target.weight = 1000 + 17 * id.0;
+    assert!(
+        min_partner_count(&map) > 90,
+        "equal weights: {}",
+        min_partner_count(&map)
+    );
+    for (id, disk) in &mut map.disks {
+        disk.weight = 1000 + 17 * id.0;
     }
-    assert!(least(&map) > 90, "mixed weights: {}", least(&map));
+    assert!(
+        min_partner_count(&map) > 90,
+        "mixed weights: {}",
+        min_partner_count(&map)
+    );
 }
 
 /// Rebalances a table for `map`, and checks that the result is as good as a new plan. Returns it
@@ -253,32 +268,36 @@ fn rebalance_and_check(
     label: &str,
 ) -> (Vec<PlacementGroup>, usize) {
     let new = rebalance(old, map);
-    for (row, fresh) in new.iter().zip(plan(map, old.len())) {
+    for (row, fresh_row) in new.iter().zip(plan(map, old.len())) {
         let (nodes, fresh_nodes) = (
-            shards_per_domain(targets(row), |t| map.node_of(t)),
-            shards_per_domain(targets(&fresh), |t| map.node_of(t)),
+            shards_per_domain(group_disks(row), |t| map.node_of(t)),
+            shards_per_domain(group_disks(&fresh_row), |t| map.node_of(t)),
         );
         assert_eq!(nodes, fresh_nodes, "{label}: nodes");
-        let rack = |target| map.nodes[&map.node_of(target).expect("the disk should be in the map")].rack.clone();
+        let rack = |disk| {
+            map.nodes[&map.node_of(disk).expect("the disk should be in the map")]
+                .rack
+                .clone()
+        };
         assert_eq!(
-            shards_per_domain(targets(row), rack),
-            shards_per_domain(targets(&fresh), rack),
+            shards_per_domain(group_disks(row), rack),
+            shards_per_domain(group_disks(&fresh_row), rack),
             "{label}: racks"
         );
     }
     let deviation = imbalance(map, &new);
     assert!(deviation < 0.1, "{label}: imbalance of {deviation}");
     let moves = diff(old, &new);
-    for step in &moves {
-        let slot = new[step.group.0 as usize].slot(step.index);
-        let is_known = map.targets.contains_key(&step.from);
+    for slot_move in &moves {
+        let slot = new[slot_move.group.0 as usize].slot(slot_move.index);
+        let is_known = map.disks.contains_key(&slot_move.from);
         assert_eq!(
-            slot.sources.contains(&step.from),
+            slot.sources.contains(&slot_move.from),
             is_known,
             "{label}: the old disk must be a source"
         );
         assert!(
-            !slot.sources.contains(&slot.target),
+            !slot.sources.contains(&slot.disk),
             "{label}: no disk is its own source"
         );
     }
@@ -286,7 +305,7 @@ fn rebalance_and_check(
     (new, count)
 }
 
-fn assert_near(moves: usize, minimum: usize, label: &str) {
+fn assert_near_minimum(moves: usize, minimum: usize, label: &str) {
     assert!(
         moves >= minimum,
         "{label}: {moves} moves, at least {minimum} were needed"
@@ -298,59 +317,59 @@ fn assert_near(moves: usize, minimum: usize, label: &str) {
 }
 
 #[test]
-fn removing_a_target_moves_few_other_slots() {
-    for (targets_of_nodes, racks) in [
+fn removing_a_disk_moves_few_other_slots() {
+    for (disk_counts, racks) in [
         (vec![4; 25], 5),
         (vec![1; 100], 1),
         (vec![1; 30], 3),
         (vec![10; 4], 2),
         (vec![14], 1),
     ] {
-        let mut map = cluster(&targets_of_nodes, racks);
-        let rows = plan(&map, default_group_count(map.targets.len()));
-        let removed = TargetId(map.targets.len() as u32 / 2);
-        let minimum = loads(&map, &rows)[&removed];
-        map.targets
-            .get_mut(&removed)
+        let mut map = cluster(&disk_counts, racks);
+        let rows = plan(&map, default_group_count(map.disks.len()));
+        let removed_disk = DiskId(map.disks.len() as u32 / 2);
+        let minimum = loads(&map, &rows)[&removed_disk];
+        map.disks
+            .get_mut(&removed_disk)
             .expect("the disk should be in the map")
-            .state = TargetState::Poisoned;
-        let label = format!("{targets_of_nodes:?} in {racks} racks less one target");
+            .state = DiskState::Poisoned;
+        let label = format!("{disk_counts:?} in {racks} racks less one target");
         let (new, moves) = rebalance_and_check(&rows, &map, &label);
-        assert_near(moves, minimum, &label);
-        assert_eq!(loads(&map, &new)[&removed], 0, "{label}");
+        assert_near_minimum(moves, minimum, &label);
+        assert_eq!(loads(&map, &new)[&removed_disk], 0, "{label}");
     }
 }
 
 #[test]
 fn removing_a_node_moves_few_other_slots() {
-    for (targets_of_nodes, racks) in [
+    for (disk_counts, racks) in [
         (vec![4; 25], 5),
         (vec![1; 40], 1),
         (vec![2; 15], 1),
         (vec![1; 14], 1),
         (vec![1; 10], 1),
     ] {
-        let mut map = cluster(&targets_of_nodes, racks);
-        let rows = plan(&map, default_group_count(map.targets.len()));
-        let removed = NodeId(targets_of_nodes.len() as u32 / 2);
+        let mut map = cluster(&disk_counts, racks);
+        let rows = plan(&map, default_group_count(map.disks.len()));
+        let removed_node = NodeId(disk_counts.len() as u32 / 2);
         let minimum: usize = loads(&map, &rows)
             .iter()
-            .filter(|(target, _)| map.node_of(**target) == Some(removed))
+            .filter(|(disk, _)| map.node_of(**disk) == Some(removed_node))
             .map(|(_, load)| load)
             .sum();
         map.nodes
-            .get_mut(&removed)
+            .get_mut(&removed_node)
             .expect("the node should be in the map")
             .state = NodeState::Out;
-        let label = format!("{targets_of_nodes:?} in {racks} racks less one node");
+        let label = format!("{disk_counts:?} in {racks} racks less one node");
         let (_, moves) = rebalance_and_check(&rows, &map, &label);
-        assert_near(moves, minimum, &label);
+        assert_near_minimum(moves, minimum, &label);
     }
 }
 
 #[test]
 fn adding_a_node_moves_little_beyond_its_share() {
-    for (targets_of_nodes, racks) in [
+    for (disk_counts, racks) in [
         (vec![4; 25], 1),
         (vec![4; 24], 5),
         (vec![1; 99], 1),
@@ -359,19 +378,24 @@ fn adding_a_node_moves_little_beyond_its_share() {
         (vec![1; 5], 1),
         (vec![14], 1),
     ] {
-        let mut map = cluster(&targets_of_nodes, racks);
-        let group_count = default_group_count(map.targets.len());
+        let mut map = cluster(&disk_counts, racks);
+        let group_count = default_group_count(map.disks.len());
         let rows = plan(&map, group_count);
-        let (node, per_node) = (targets_of_nodes.len() as u32, targets_of_nodes[0]);
-        add_node(&mut map, node, &format!("rack{}", node % racks), per_node);
-        let label = format!("{targets_of_nodes:?} in {racks} racks and one node more");
+        let (node, disks_per_node) = (disk_counts.len() as u32, disk_counts[0]);
+        add_node(
+            &mut map,
+            node,
+            &format!("rack{}", node % racks),
+            disks_per_node,
+        );
+        let label = format!("{disk_counts:?} in {racks} racks and one node more");
         let (new, moves) = rebalance_and_check(&rows, &map, &label);
         let share: usize = loads(&map, &new)
             .iter()
-            .filter(|(target, _)| map.node_of(**target) == Some(NodeId(node)))
+            .filter(|(disk, _)| map.node_of(**disk) == Some(NodeId(node)))
             .map(|(_, load)| load)
             .sum();
-        assert_near(moves, share, &label);
+        assert_near_minimum(moves, share, &label);
     }
 }
 
@@ -401,8 +425,8 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     }
     for row in &rows {
         assert_eq!(
-            shards_per_domain(targets(row), |target| map.node_of(target)),
-            [1; TOTAL]
+            shards_per_domain(group_disks(row), |target| map.node_of(target)),
+            [1; SHARDS_PER_STRIPE]
         );
     }
 }
@@ -411,26 +435,26 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
 fn repeated_moves_list_each_source_once() {
     let mut map = cluster(&[1; 20], 1);
     let rows = plan(&map, 64);
-    let first = rows[0].slots[0].target;
+    let first_disk = rows[0].slots[0].disk;
     map.nodes
-        .get_mut(&NodeId(first.0))
+        .get_mut(&NodeId(first_disk.0))
         .expect("the node should be in the map")
         .state = NodeState::Out;
     let rows = rebalance(&rows, &map);
-    let second = rows[0].slots[0].target;
+    let second_disk = rows[0].slots[0].disk;
     map.nodes
-        .get_mut(&NodeId(second.0))
+        .get_mut(&NodeId(second_disk.0))
         .expect("the node should be in the map")
         .state = NodeState::Out;
     let rows = rebalance(&rows, &map);
-    assert_eq!(rows[0].slots[0].sources, [second, first]);
-    map.targets.retain(|&target, _| target.0 == first.0);
+    assert_eq!(rows[0].slots[0].sources, [second_disk, first_disk]);
+    map.disks.retain(|&disk, _| disk.0 == first_disk.0);
     map.nodes
-        .get_mut(&NodeId(first.0))
+        .get_mut(&NodeId(first_disk.0))
         .expect("the node should be in the map")
         .state = NodeState::Up;
     let rows = rebalance(&rows, &map);
-    assert_eq!(rows[0].slots[0].target, first);
+    assert_eq!(rows[0].slots[0].disk, first_disk);
     assert_eq!(
         rows[0].slots[0].sources,
         [],
@@ -443,30 +467,30 @@ fn slot_with_long_source_chain_is_not_moved() {
     let mut map = cluster(&[1; 20], 1);
     let mut rows = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
-    let with_chains = |rows: &mut Vec<PlacementGroup>, length: u32| {
-        let sources: Vec<TargetId> = (100..100 + length).map(TargetId).collect();
+    let set_source_chains = |rows: &mut Vec<PlacementGroup>, length: u32| {
+        let sources: Vec<DiskId> = (100..100 + length).map(DiskId).collect();
         rows.iter_mut()
             .flat_map(|row| &mut row.slots)
             .for_each(|slot| slot.sources.clone_from(&sources));
     };
-    with_chains(&mut rows, 4);
+    set_source_chains(&mut rows, 4);
     assert_eq!(diff(&rows, &rebalance(&rows, &map)), []);
-    with_chains(&mut rows, 3);
+    set_source_chains(&mut rows, 3);
     assert!(!diff(&rows, &rebalance(&rows, &map)).is_empty());
-    with_chains(&mut rows, 4);
+    set_source_chains(&mut rows, 4);
     map.nodes
         .get_mut(&NodeId(3))
         .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_eq!(
         diff(&rows, &rebalance(&rows, &map)).len(),
-        loads(&map, &rows)[&TargetId(3)],
+        loads(&map, &rows)[&DiskId(3)],
         "lost slots must still move"
     );
 }
 
 #[test]
-fn no_targets_yield_no_plan() {
+fn no_disks_yield_no_plan() {
     let mut map = cluster(&[1; 14], 1);
     let rows = plan(&map, 64);
     map.nodes
@@ -478,7 +502,7 @@ fn no_targets_yield_no_plan() {
 
 #[test]
 fn default_group_count_is_a_bounded_power_of_two() {
-    for (targets, groups) in [
+    for (disks, groups) in [
         (0, 64),
         (1, 64),
         (14, 128),
@@ -486,21 +510,27 @@ fn default_group_count_is_a_bounded_power_of_two() {
         (1000, 8192),
         (usize::MAX, 8192),
     ] {
-        assert_eq!(default_group_count(targets), groups, "{targets} disks");
+        assert_eq!(default_group_count(disks), groups, "{disks} disks");
     }
-    let recommended = |level| {
-        [14, 1000, 1200, 2400, usize::MAX].map(|targets| recommended_group_count(targets, level))
+    let recommended_counts = |level| {
+        [14, 1000, 1200, 2400, usize::MAX].map(|disks| recommended_group_count(disks, level))
     };
-    assert_eq!(recommended(Level(2)), [128, 8192, 16_384, 16_384, 16_384]);
-    assert_eq!(recommended(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
+    assert_eq!(
+        recommended_counts(Level(2)),
+        [128, 8192, 16_384, 16_384, 16_384]
+    );
+    assert_eq!(
+        recommended_counts(Level(3)),
+        [128, 8192, 16_384, 17_408, 131_072]
+    );
 }
 
 /// Hashes all disks and sources of a table.
 fn digest(rows: &[PlacementGroup]) -> u64 {
     let slots = rows.iter().flat_map(|row| &row.slots);
-    let ids = slots.flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
-    ids.fold(0xcbf2_9ce4_8422_2325, |mixed: u64, id| {
-        (mixed ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3)
+    let ids = slots.flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
+    ids.fold(0xcbf2_9ce4_8422_2325, |hash: u64, id| {
+        (hash ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3)
     })
 }
 
@@ -546,34 +576,38 @@ fn plan_matches_first_release() {
             ],
         ),
     ];
-    for (mut map, count, expected) in clusters {
+    for (mut map, group_count, expected) in clusters {
         if map.nodes.len() == 100 {
-            map.targets
+            map.disks
                 .iter_mut()
-                .for_each(|(id, target)| target.weight += 17 * id.0);
+                .for_each(|(id, disk)| disk.weight += 17 * id.0);
         }
-        map.groups = plan(&map, count);
-        let planned = digest(&map.groups);
-        map.targets
-            .get_mut(&TargetId(1))
+        map.groups = plan(&map, group_count);
+        let plan_digest = digest(&map.groups);
+        map.disks
+            .get_mut(&DiskId(1))
             .expect("the disk should be in the map")
-            .state = TargetState::Poisoned;
+            .state = DiskState::Poisoned;
         map.groups = refill(&map.groups, &map);
-        let filled = digest(&map.groups);
-        map.targets
-            .get_mut(&TargetId(1))
+        let refill_digest = digest(&map.groups);
+        map.disks
+            .get_mut(&DiskId(1))
             .expect("the disk should be in the map")
-            .state = TargetState::Up;
-        let digests = [planned, filled, digest(&rebalance(&map.groups, &map))];
+            .state = DiskState::Up;
+        let digests = [
+            plan_digest,
+            refill_digest,
+            digest(&rebalance(&map.groups, &map)),
+        ];
         assert_eq!(digests, expected, "{} nodes", map.nodes.len());
     }
 }
 
 #[test]
 fn rebuild_parallelism_holds_in_large_clusters() {
-    for targets in (14..18_000).step_by(7) {
-        let slots = recommended_group_count(targets, Level::NEWEST) * TOTAL / targets;
-        assert!(slots >= 100, "{slots} slots on each of {targets} disks");
+    for disks in (14..18_000).step_by(7) {
+        let slots = recommended_group_count(disks, Level::NEWEST) * SHARDS_PER_STRIPE / disks;
+        assert!(slots >= 100, "{slots} slots on each of {disks} disks");
     }
 }
 
@@ -585,28 +619,30 @@ fn healthy_groups_are_chosen_uniformly() {
         .get_mut(&NodeId(7))
         .expect("the node should be in the map")
         .state = NodeState::Down;
-    let mut chosen = BTreeMap::new();
+    let mut counts_by_group = BTreeMap::new();
     for seed in 0..6400 {
-        let group = map.choose_group(seed).expect("the map should have placement groups");
+        let group = map
+            .choose_group(seed)
+            .expect("the map should have placement groups");
         assert!(
             map.groups[group.0 as usize]
                 .slots
                 .iter()
-                .all(|slot| slot.target != TargetId(7))
+                .all(|slot| slot.disk != DiskId(7))
         );
-        *chosen.entry(group).or_insert(0) += 1;
+        *counts_by_group.entry(group).or_insert(0) += 1;
     }
     assert_eq!(
-        chosen.len(),
+        counts_by_group.len(),
         map.groups_at_full_width(),
         "every healthy group must be chosen"
     );
-    let expected = 6400 / chosen.len();
+    let expected = 6400 / counts_by_group.len();
     assert!(
-        chosen
+        counts_by_group
             .values()
-            .all(|&times| times > expected / 2 && times < expected * 2),
-        "{chosen:?}"
+            .all(|&count| count > expected / 2 && count < expected * 2),
+        "{counts_by_group:?}"
     );
 }
 
@@ -634,36 +670,48 @@ fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
 /// shard.
 fn substitutes(
     map: &ClusterMap,
-    group: GroupId,
-    absent: &[ShardIndex],
-    avoid: &[TargetId],
+    group: PlacementGroupId,
+    absent_shards: &[ShardIndex],
+    avoided_disks: &[DiskId],
     seed: u64,
-) -> Option<Vec<(ShardIndex, TargetId)>> {
-    let row = map.row(group)?;
-    let staying = ShardIndex::all()
-        .filter(|index| !absent.contains(index))
-        .map(|index| row.slot(index).target);
-    let others: Vec<TargetId> = staying.chain(avoid.iter().copied()).collect();
-    let own_targets: Vec<TargetId> = absent.iter().map(|index| row.slot(*index).target).collect();
-    let excluding = |rejected: &[&[TargetId]]| {
-        let space = |target| u64::from(!rejected.iter().any(|rejected| rejected.contains(&target)));
-        map.substitutes(&others, absent, space, seed)
+) -> Option<Vec<(ShardIndex, DiskId)>> {
+    let row = map.placement_group(group)?;
+    let staying_disks = ShardIndex::all()
+        .filter(|index| !absent_shards.contains(index))
+        .map(|index| row.slot(index).disk);
+    let other_disks: Vec<DiskId> = staying_disks.chain(avoided_disks.iter().copied()).collect();
+    let own_disks: Vec<DiskId> = absent_shards
+        .iter()
+        .map(|index| row.slot(*index).disk)
+        .collect();
+    let choose_excluding = |excluded_lists: &[&[DiskId]]| {
+        let space = |disk| {
+            u64::from(
+                !excluded_lists
+                    .iter()
+                    .any(|excluded_disks| excluded_disks.contains(&disk)),
+            )
+        };
+        map.substitutes(&other_disks, absent_shards, space, seed)
     };
-    excluding(&[avoid, &own_targets]).or_else(|| excluding(&[avoid]))
+    choose_excluding(&[avoided_disks, &own_disks]).or_else(|| choose_excluding(&[avoided_disks]))
 }
 
 #[test]
-fn single_target_is_its_own_substitute_unless_avoided() {
+fn single_disk_is_its_own_substitute_unless_avoided() {
     let mut map = cluster(&[1], 1);
     map.groups = plan(&map, 1);
-    let two = indexes(&[2]);
+    let shard_2 = indexes(&[2]);
     assert_eq!(
-        substitutes(&map, GroupId(0), &two, &[], 5),
-        Some(vec![(two[0], TargetId(0))])
+        substitutes(&map, PlacementGroupId(0), &shard_2, &[], 5),
+        Some(vec![(shard_2[0], DiskId(0))])
     );
-    assert_eq!(substitutes(&map, GroupId(0), &two, &[TargetId(0)], 5), None);
     assert_eq!(
-        substitutes(&map, GroupId(1), &two, &[], 5),
+        substitutes(&map, PlacementGroupId(0), &shard_2, &[DiskId(0)], 5),
+        None
+    );
+    assert_eq!(
+        substitutes(&map, PlacementGroupId(1), &shard_2, &[], 5),
         None,
         "no such group"
     );
@@ -671,51 +719,66 @@ fn single_target_is_its_own_substitute_unless_avoided() {
         .get_mut(&NodeId(0))
         .expect("the node should be in the map")
         .state = NodeState::Down;
-    assert_eq!(substitutes(&map, GroupId(0), &two, &[], 5), None);
+    assert_eq!(
+        substitutes(&map, PlacementGroupId(0), &shard_2, &[], 5),
+        None
+    );
 }
 
 #[test]
 fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
     let mut map = cluster(&[1; 14], 1);
     map.groups = plan(&map, 128);
-    for dead in [1, 5, 8, 13] {
+    for down_node in [1, 5, 8, 13] {
         map.nodes
-            .get_mut(&NodeId(dead))
+            .get_mut(&NodeId(down_node))
             .expect("the node should be in the map")
             .state = NodeState::Down;
     }
     for group in 0..128 {
         let row = map.groups[group as usize].clone();
-        let absent: Vec<ShardIndex> = ShardIndex::all()
-            .filter(|&index| !map.is_usable(row.slot(index).target))
+        let absent_shards: Vec<ShardIndex> = ShardIndex::all()
+            .filter(|&index| !map.is_usable(row.slot(index).disk))
             .collect();
-        let substitutes = substitutes(&map, GroupId(group), &absent, &[], u64::from(group))
-            .expect("ten nodes should still be usable");
-        let remaining = ShardIndex::all()
-            .filter(|index| !absent.contains(index))
-            .map(|index| row.slot(index).target);
-        let all: Vec<TargetId> = remaining
-            .chain(substitutes.iter().map(|&(_, target)| target))
+        let substitutes = substitutes(
+            &map,
+            PlacementGroupId(group),
+            &absent_shards,
+            &[],
+            u64::from(group),
+        )
+        .expect("ten nodes should still be usable");
+        let remaining_disks = ShardIndex::all()
+            .filter(|index| !absent_shards.contains(index))
+            .map(|index| row.slot(index).disk);
+        let stripe_disks: Vec<DiskId> = remaining_disks
+            .chain(substitutes.iter().map(|&(_, disk)| disk))
             .collect();
         assert_eq!(
-            shards_per_domain(all, |target| map.node_of(target)),
-            even_distribution(TOTAL, 10)
+            shards_per_domain(stripe_disks, |target| map.node_of(target)),
+            even_distribution(SHARDS_PER_STRIPE, 10)
         );
     }
 }
 
 #[test]
-fn substitute_avoids_node_of_failed_target() {
+fn substitute_avoids_node_of_failed_disk() {
     let mut map = cluster(&[1; 14], 1);
     map.groups = plan(&map, 1);
     add_node(&mut map, 14, "rack0", 2);
     add_node(&mut map, 15, "rack0", 1);
     for seed in 0..100 {
-        let chosen = substitutes(&map, GroupId(0), &indexes(&[4]), &[TargetId(14)], seed)
-            .expect("two spare disks should be available");
+        let choices = substitutes(
+            &map,
+            PlacementGroupId(0),
+            &indexes(&[4]),
+            &[DiskId(14)],
+            seed,
+        )
+        .expect("two spare disks should be available");
         assert_eq!(
-            chosen[0].1,
-            TargetId(16),
+            choices[0].1,
+            DiskId(16),
             "the substitute must not be on the failed disk's node"
         );
     }
@@ -727,7 +790,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
         let mut map = cluster(&vec![2; initial_nodes], 1);
         map.groups = plan(&map, 16);
         let homes = |map: &ClusterMap, group: usize| {
-            map.groups[group].slots.each_ref().map(|slot| slot.target)
+            map.groups[group].slots.each_ref().map(|slot| slot.disk)
         };
         assert!(
             (0..16).all(|group| map
@@ -737,19 +800,21 @@ fn new_stripes_use_new_nodes_before_slots_move() {
         );
         (initial_nodes..final_nodes).for_each(|node| add_node(&mut map, node as u32, "new", 1));
         for group in 0..16 {
-            let mut all = homes(&map, group);
-            let crowded = map.overcrowded_shards(&all, |_| true);
-            let staying = ShardIndex::all().filter(|index| !crowded.contains(index));
-            let staying: Vec<TargetId> = staying.map(|index| all[index.get()]).collect();
+            let mut stripe_disks = homes(&map, group);
+            let crowded_shards = map.overcrowded_shards(&stripe_disks, |_| true);
+            let staying_disks = ShardIndex::all().filter(|index| !crowded_shards.contains(index));
+            let staying_disks: Vec<DiskId> = staying_disks
+                .map(|index| stripe_disks[index.get()])
+                .collect();
             let substitutes = map
-                .substitutes(&staying, &crowded, |_| 1, 7)
+                .substitutes(&staying_disks, &crowded_shards, |_| 1, 7)
                 .expect("substitutes exist");
             substitutes
                 .into_iter()
-                .for_each(|(index, target)| all[index.get()] = target);
+                .for_each(|(index, disk)| stripe_disks[index.get()] = disk);
             assert_eq!(
-                shards_per_domain(all, |target| map.node_of(target)),
-                even_distribution(TOTAL, final_nodes)
+                shards_per_domain(stripe_disks, |target| map.node_of(target)),
+                even_distribution(SHARDS_PER_STRIPE, final_nodes)
             );
         }
     }
@@ -759,25 +824,27 @@ fn new_stripes_use_new_nodes_before_slots_move() {
 fn substitutes_follow_the_weights() {
     let mut map = cluster(&[1; 16], 1);
     map.groups = plan(&map, 1);
-    let spare: Vec<TargetId> = map
-        .targets
+    let spare_disks: Vec<DiskId> = map
+        .disks
         .keys()
         .copied()
-        .filter(|target| !targets(&map.groups[0]).contains(target))
+        .filter(|disk| !group_disks(&map.groups[0]).contains(disk))
         .collect();
-    map.targets
-        .get_mut(&spare[0])
+    map.disks
+        .get_mut(&spare_disks[0])
         .expect("the disk should be in the map")
         .weight = 3000;
-    let first = |seed| {
-        substitutes(&map, GroupId(0), &indexes(&[4]), &[], seed)
+    let first_substitute = |seed| {
+        substitutes(&map, PlacementGroupId(0), &indexes(&[4]), &[], seed)
             .expect("two spare disks should be available")[0]
             .1
     };
-    let heavy = (0..1000).filter(|&seed| first(seed) == spare[0]).count();
+    let heavy_disk_count = (0..1000)
+        .filter(|&seed| first_substitute(seed) == spare_disks[0])
+        .count();
     assert!(
-        (700..800).contains(&heavy),
-        "{heavy} of 1000; expected about 750"
+        (700..800).contains(&heavy_disk_count),
+        "{heavy_disk_count} of 1000; expected about 750"
     );
 }
 
@@ -786,14 +853,14 @@ prop_compose! {
         targets_of_nodes in prop::collection::vec(1u32..6, 1..31),
         racks in 1u32..8,
         weights in prop::collection::vec(1u32..9, 180),
-        down in prop::collection::btree_set(0u32..30, 0..6),
+        down_nodes in prop::collection::btree_set(0u32..30, 0..6),
     ) -> ClusterMap {
         let mut map = cluster(&targets_of_nodes, racks);
-        for (target, weight) in map.targets.values_mut().zip(weights) {
+        for (target, weight) in map.disks.values_mut().zip(weights) {
             target.weight = weight;
         }
         map.groups = plan(&map, 16);
-        for id in down {
+        for id in down_nodes {
             if let Some(node) = map.nodes.get_mut(&NodeId(id)) {
                 node.state = NodeState::Down;
             }
@@ -806,72 +873,72 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(14), failure_persistence: None, ..ProptestConfig::with_cases(64) })]
 
     #[test]
-    fn every_row_is_planned_even_over_nodes_whatever_the_weights(map in any_cluster()) {
+    fn groups_are_spread_evenly_over_nodes_for_any_weights(map in any_cluster()) {
         for row in &map.groups {
-            prop_assert_eq!(shards_per_domain(targets(row), |target| map.node_of(target)), even_distribution(TOTAL, map.nodes.len()));
+            prop_assert_eq!(shards_per_domain(group_disks(row), |target| map.node_of(target)), even_distribution(SHARDS_PER_STRIPE, map.nodes.len()));
         }
     }
 
     #[test]
-    fn a_node_that_leaves_any_cluster_moves_little_more_than_its_own_slots(map in any_cluster(), which: prop::sample::Index) {
+    fn removing_any_node_causes_near_minimal_movement(map in any_cluster(), which: prop::sample::Index) {
         // Use equal weights: with mixed ones, the other shares shift too and more slots have to
         // move.
         let mut map = map;
-        map.targets.values_mut().for_each(|target| target.weight = 1);
+        map.disks.values_mut().for_each(|target| target.weight = 1);
         let old = plan(&map, 128);
         let which = which.index(map.nodes.len());
         let (_, node) = map.nodes.iter_mut().nth(which).expect("the node index should be in range");
         node.state = NodeState::Out;
-        let gone = |target: TargetId| map.nodes[&map.targets[&target].node].state == NodeState::Out;
-        let minimum = old.iter().flat_map(targets).filter(|&target| gone(target)).count();
+        let is_removed = |target: DiskId| map.nodes[&map.disks[&target].node].state == NodeState::Out;
+        let minimum = old.iter().flat_map(group_disks).filter(|&target| is_removed(target)).count();
         let moves = diff(&old, &rebalance(&old, &map)).len();
         prop_assert!(map.nodes.len() == 1 || moves >= minimum);
         prop_assert!(moves * 10 <= minimum * 13 + 50, "{} moves, but the minimum is {}", moves, minimum);
     }
 
     #[test]
-    fn a_node_that_joins_any_cluster_takes_its_share_and_little_else_moves(map in any_cluster(), count in 1u32..6, rack in 0u32..8) {
+    fn adding_any_node_causes_near_minimal_movement(map in any_cluster(), disk_count in 1u32..6, rack in 0u32..8) {
         let old = plan(&map, 128);
         let mut map = map;
-        add_node(&mut map, 99, &format!("rack{rack}"), count);
-        for target in map.targets.values_mut().filter(|target| target.node == NodeId(99)) {
+        add_node(&mut map, 99, &format!("rack{rack}"), disk_count);
+        for target in map.disks.values_mut().filter(|target| target.node == NodeId(99)) {
             target.weight = 4;
         }
         let new = rebalance(&old, &map);
-        let share = new.iter().flat_map(targets).filter(|&target| map.node_of(target) == Some(NodeId(99))).count();
+        let share = new.iter().flat_map(group_disks).filter(|&target| map.node_of(target) == Some(NodeId(99))).count();
         let moves = diff(&old, &new).len();
         prop_assert!(moves * 10 <= share * 13 + 50, "{} moves for a share of {}", moves, share);
     }
 
     #[test]
-    fn a_plan_depends_on_nothing_but_the_map(map in any_cluster()) {
+    fn plan_is_deterministic(map in any_cluster()) {
         prop_assert_eq!(&plan(&map, 16), &map.groups);
     }
 
     #[test]
-    fn no_other_choice_of_substitutes_would_be_wider(map in any_cluster(), group in 0u32..16, seed: u64) {
+    fn substitutes_are_maximally_spread(map in any_cluster(), group in 0u32..16, seed: u64) {
         let row = &map.groups[group as usize];
-        let absent: Vec<ShardIndex> = ShardIndex::all().filter(|&index| !map.is_usable(row.slot(index).target)).collect();
-        let usable: Vec<TargetId> = map.targets.keys().copied().filter(|&target| map.is_usable(target)).collect();
-        match substitutes(&map, GroupId(group), &absent, &[], seed) {
-            None => prop_assert!(usable.is_empty() && !absent.is_empty()),
+        let absent: Vec<ShardIndex> = ShardIndex::all().filter(|&index| !map.is_usable(row.slot(index).disk)).collect();
+        let usable_disks: Vec<DiskId> = map.disks.keys().copied().filter(|&target| map.is_usable(target)).collect();
+        match substitutes(&map, PlacementGroupId(group), &absent, &[], seed) {
+            None => prop_assert!(usable_disks.is_empty() && !absent.is_empty()),
             Some(substitutes) => {
                 prop_assert_eq!(substitutes.iter().map(|&(index, _)| index).collect::<Vec<_>>(), absent.clone());
-                let mut all = targets(row);
+                let mut all = group_disks(row);
                 for &(index, target) in &substitutes {
                     prop_assert!(map.is_usable(target));
                     all[index.get()] = target;
                 }
                 // No substitute could move to a node with two fewer shards, or to a disk with two
                 // fewer shards on the same node.
-                let on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
-                let on_target = |id| all.iter().filter(|&&target| target == id).count();
-                for &(_, chosen) in &substitutes {
-                    for &other in &usable {
-                        let (here, there) = (on_node(map.node_of(chosen)), on_node(map.node_of(other)));
-                        prop_assert!(here <= there + 1, "{} on the node of {}, {} on that of {}", here, chosen, there, other);
-                        if map.node_of(chosen) == map.node_of(other) {
-                            prop_assert!(on_target(chosen) <= on_target(other) + 1);
+                let shards_on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
+                let on_disk = |id| all.iter().filter(|&&target| target == id).count();
+                for &(_, chosen_disk) in &substitutes {
+                    for &other_disk in &usable_disks {
+                        let (on_chosen_node, on_other_node) = (shards_on_node(map.node_of(chosen_disk)), shards_on_node(map.node_of(other_disk)));
+                        prop_assert!(on_chosen_node <= on_other_node + 1, "{} on the node of {}, {} on that of {}", on_chosen_node, chosen_disk, on_other_node, other_disk);
+                        if map.node_of(chosen_disk) == map.node_of(other_disk) {
+                            prop_assert!(on_disk(chosen_disk) <= on_disk(other_disk) + 1);
                         }
                     }
                 }
@@ -880,30 +947,30 @@ proptest! {
     }
 
     #[test]
-    fn a_stripe_survives_what_the_nodes_with_room_allow(map in any_cluster(), group in 0u32..16, full in prop::collection::vec(any::<bool>(), 180), seed: u64) {
-        let has_room = |target: TargetId| map.accepts_shards(target) && !full[target.0 as usize];
-        let mut all = map.groups[group as usize].slots.each_ref().map(|slot| slot.target);
-        let absent: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_room(all[index.get()])).collect();
-        let others: Vec<TargetId> = all.iter().copied().filter(|target| has_room(*target)).collect();
-        let nodes: BTreeSet<_> = map.targets.keys().filter(|target| has_room(**target)).map(|target| map.node_of(*target)).collect();
-        match map.substitutes(&others, &absent, |target| u64::from(has_room(target)), seed) {
+    fn stripe_has_best_tolerance_that_nodes_with_space_allow(map in any_cluster(), group in 0u32..16, full_flags in prop::collection::vec(any::<bool>(), 180), seed: u64) {
+        let has_space = |target: DiskId| map.accepts_shards(target) && !full_flags[target.0 as usize];
+        let mut all = map.groups[group as usize].slots.each_ref().map(|slot| slot.disk);
+        let absent: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_space(all[index.get()])).collect();
+        let others: Vec<DiskId> = all.iter().copied().filter(|target| has_space(*target)).collect();
+        let nodes: BTreeSet<_> = map.disks.keys().filter(|target| has_space(**target)).map(|target| map.node_of(*target)).collect();
+        match map.substitutes(&others, &absent, |target| u64::from(has_space(target)), seed) {
             None => prop_assert!(nodes.is_empty()),
             Some(substitutes) => {
                 substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
-                prop_assert!(all.iter().all(|target| has_room(*target)));
-                let survives = node_tolerance(all.into_iter().filter_map(|target| map.node_of(target)));
-                prop_assert_eq!(survives, Some(tolerance_with_even_spread(nodes.len())));
+                prop_assert!(all.iter().all(|target| has_space(*target)));
+                let tolerance = node_tolerance(all.into_iter().filter_map(|target| map.node_of(target)));
+                prop_assert_eq!(tolerance, Some(tolerance_with_even_spread(nodes.len())));
             }
         }
     }
 
     #[test]
-    fn what_is_to_be_avoided_is_never_chosen(map in any_cluster(), group in 0u32..16, seed: u64, avoid in prop::collection::vec(0u32..90, 0..9)) {
-        let avoid: Vec<TargetId> = avoid.into_iter().map(TargetId).collect();
-        if let Some(substitutes) = substitutes(&map, GroupId(group), &indexes(&[0, 3, 13]), &avoid, seed) {
+    fn avoided_disks_are_never_chosen(map in any_cluster(), group in 0u32..16, seed: u64, avoid in prop::collection::vec(0u32..90, 0..9)) {
+        let avoid: Vec<DiskId> = avoid.into_iter().map(DiskId).collect();
+        if let Some(substitutes) = substitutes(&map, PlacementGroupId(group), &indexes(&[0, 3, 13]), &avoid, seed) {
             prop_assert!(substitutes.iter().all(|(_, target)| map.is_usable(*target) && !avoid.contains(target)));
         } else {
-            prop_assert!(map.targets.keys().all(|target| !map.is_usable(*target) || avoid.contains(target)));
+            prop_assert!(map.disks.keys().all(|target| !map.is_usable(*target) || avoid.contains(target)));
         }
     }
 }

@@ -33,8 +33,8 @@ impl HostId {
     pub fn current() -> Option<Self> {
         static THIS_HOST: OnceLock<Option<HostId>> = OnceLock::new();
         *THIS_HOST.get_or_init(|| {
-            let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-            let hash = blake3::derive_key("tenfour host identity v1", boot.trim().as_bytes());
+            let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+            let hash = blake3::derive_key("tenfour host identity v1", boot_id.trim().as_bytes());
             Some(Self(u64::from_le_bytes(*hash.first_chunk()?)))
         })
     }

@@ -38,7 +38,7 @@ enum LookupError {
 /// The latest lookup of a name, and its last known addresses.
 struct CacheEntry {
     lookup: watch::Receiver<Option<LookupResult>>,
-    last_known: Vec<IpAddr>,
+    cached_addresses: Vec<IpAddr>,
 }
 
 /// Returns a host's addresses in the order to try them. The list is never empty.
@@ -50,16 +50,17 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
     name: &HostName,
     resolver: impl FnOnce(String) -> F,
 ) -> io::Result<Vec<SocketAddr>> {
-    let (mut lookup, last) = start_lookup(name.name(), resolver);
-    let found = match timeout(CACHE_FALLBACK_AFTER.scaled(), wait_for_lookup(&mut lookup)).await {
-        Ok(Ok(found)) => found,
-        Ok(Err(_)) | Err(_) if !last.is_empty() => last,
+    let (mut lookup, cached_addresses) = start_lookup(name.name(), resolver);
+    let addresses = match timeout(CACHE_FALLBACK_AFTER.scaled(), wait_for_lookup(&mut lookup)).await
+    {
+        Ok(Ok(addresses)) => addresses,
+        Ok(Err(_)) | Err(_) if !cached_addresses.is_empty() => cached_addresses,
         Ok(Err(reason)) => return Err(resolve_error(name, &reason)),
         Err(_) => wait_for_lookup(&mut lookup)
             .await
             .map_err(|reason| resolve_error(name, &reason))?,
     };
-    Ok(found
+    Ok(addresses
         .into_iter()
         .map(|address| SocketAddr::new(address, name.port()))
         .collect())
@@ -67,8 +68,8 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
 
 /// Connects to the first of a host's addresses that accepts. The timeout is split among the
 /// addresses, so that an unresponsive one cannot use all of it.
-pub async fn connect_stream(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
-    match to {
+pub async fn connect_stream(host_port: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
+    match host_port {
         HostPort::Ip(address) => TcpStream::connect(address).await,
         HostPort::Name(name) => {
             connect_first(&resolve(name).await?, timeout, TcpStream::connect).await
@@ -82,16 +83,16 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T> {
     let per_address_timeout = total_timeout / addresses.len().max(1) as u32;
-    let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
+    let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
-        connected = timeout(per_address_timeout, connect(*address))
+        result = timeout(per_address_timeout, connect(*address))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        if connected.is_ok() {
+        if result.is_ok() {
             break;
         }
     }
-    connected
+    result
 }
 
 /// Returns the addresses to listen on for a name that peers resolve themselves. Many systems map
@@ -99,18 +100,18 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
 /// cannot reach. If the machine's own name has no other address, the result is the wildcard
 /// address. Any other name with only loopback addresses is rejected, because it may be meant to
 /// stay local.
-pub fn listen_addresses_for_name(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
+pub fn listen_addresses_for_name(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     listen_addresses_on_host(
         &rustix::system::uname().nodename().to_string_lossy(),
         name,
-        found,
+        addresses,
     )
 }
 
 fn listen_addresses_on_host(
-    machine: &str,
+    local_hostname: &str,
     name: &str,
-    found: Vec<IpAddr>,
+    addresses: Vec<IpAddr>,
 ) -> io::Result<Vec<IpAddr>> {
     let without_domain = |name: &str| {
         name.split('.')
@@ -118,17 +119,17 @@ fn listen_addresses_on_host(
             .unwrap_or_default()
             .to_ascii_lowercase()
     };
-    let first = found.first().copied();
-    reachable_addresses(name, found).or_else(|error| {
-        if without_domain(machine) != without_domain(name) {
+    let first_address = addresses.first().copied();
+    reachable_addresses(name, addresses).or_else(|error| {
+        if without_domain(local_hostname) != without_domain(name) {
             return Err(error);
         }
-        let wildcard: IpAddr = match first {
+        let wildcard: IpAddr = match first_address {
             Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
         tracing::info!(
-            name, here = ?first, listens_at = %wildcard,
+            name, here = ?first_address, listens_at = %wildcard,
             "this machine's host name resolves to a loopback address; listening on all addresses \
              and advertising the name"
         );
@@ -138,12 +139,12 @@ fn listen_addresses_on_host(
 
 /// Returns the addresses of a name that other machines can reach. Loopback addresses are accepted
 /// only for `localhost`.
-pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
-    let is_local = name.to_ascii_lowercase().contains("localhost");
-    let (loopback, others): (Vec<_>, Vec<_>) = found
+pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
+    let is_localhost = name.to_ascii_lowercase().contains("localhost");
+    let (loopback, reachable): (Vec<_>, Vec<_>) = addresses
         .into_iter()
-        .partition(|address| !is_local && address.to_canonical().is_loopback());
-    match (loopback.first(), others.is_empty()) {
+        .partition(|address| !is_localhost && address.to_canonical().is_loopback());
+    match (loopback.first(), reachable.is_empty()) {
         (Some(address), true) => Err(io::Error::new(
             io::ErrorKind::AddrNotAvailable,
             format!(
@@ -152,7 +153,7 @@ pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpA
                  address"
             ),
         )),
-        _ => Ok(others),
+        _ => Ok(reachable),
     }
 }
 
@@ -168,20 +169,20 @@ fn resolve_error(name: &HostName, reason: &LookupError) -> io::Error {
 
 async fn wait_for_lookup(lookup: &mut watch::Receiver<Option<LookupResult>>) -> LookupResult {
     match lookup.wait_for(Option::is_some).await {
-        Ok(found) => found.clone().unwrap_or(Err(LookupError::Cancelled)),
+        Ok(result) => result.clone().unwrap_or(Err(LookupError::Cancelled)),
         Err(_) => Err(LookupError::Cancelled),
     }
 }
 
 async fn system_lookup(name: String) -> LookupResult {
-    let found = lookup_host((&*name, 0))
+    let socket_addresses = lookup_host((&*name, 0))
         .await
         .map_err(|error| LookupError::Resolver(error.into()))?;
-    let found: Vec<_> = found.map(|address| address.ip()).collect();
-    if found.is_empty() {
+    let addresses: Vec<_> = socket_addresses.map(|address| address.ip()).collect();
+    if addresses.is_empty() {
         Err(LookupError::NoAddress)
     } else {
-        Ok(found)
+        Ok(addresses)
     }
 }
 
@@ -192,35 +193,35 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
 ) -> (watch::Receiver<Option<LookupResult>>, Vec<IpAddr>) {
     let mut cache = CACHE.lock();
     let entry = cache.get(name);
-    let last = entry
-        .map(|entry| entry.last_known.clone())
+    let cached_addresses = entry
+        .map(|entry| entry.cached_addresses.clone())
         .unwrap_or_default();
     // A lookup whose runtime has shut down will never finish.
     let is_running =
         |entry: &&CacheEntry| entry.lookup.borrow().is_none() && entry.lookup.has_changed().is_ok();
     if let Some(entry) = entry.filter(is_running) {
-        return (entry.lookup.clone(), last);
+        return (entry.lookup.clone(), cached_addresses);
     }
-    let (sender, running) = watch::channel(None);
+    let (sender, receiver) = watch::channel(None);
     if cache.len() >= CACHE_ENTRIES_MAX {
         cache.pop_first();
     }
     cache.insert(
         name.to_owned(),
         CacheEntry {
-            lookup: running.clone(),
-            last_known: last.clone(),
+            lookup: receiver.clone(),
+            cached_addresses: cached_addresses.clone(),
         },
     );
     let (name, lookup) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
-        let found = lookup.await;
-        if let (Ok(found), Some(entry)) = (&found, CACHE.lock().get_mut(&name)) {
-            entry.last_known.clone_from(found);
+        let result = lookup.await;
+        if let (Ok(addresses), Some(entry)) = (&result, CACHE.lock().get_mut(&name)) {
+            entry.cached_addresses.clone_from(addresses);
         }
-        sender.send_replace(Some(found));
+        sender.send_replace(Some(result));
     });
-    (running, last)
+    (receiver, cached_addresses)
 }
 
 #[cfg(test)]
@@ -239,9 +240,9 @@ mod tests {
     async fn connects_to_any_address_of_a_name() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let to = format!("localhost:{}", address.port()).parse().unwrap();
+        let host_port = format!("localhost:{}", address.port()).parse().unwrap();
         assert_eq!(
-            connect_stream(&to, Duration::from_secs(60))
+            connect_stream(&host_port, Duration::from_secs(60))
                 .await
                 .unwrap()
                 .peer_addr()
@@ -252,24 +253,26 @@ mod tests {
 
     #[tokio::test]
     async fn unresponsive_address_uses_only_its_share_of_timeout() {
-        let addresses = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 9101)));
+        let addresses =
+            [1, 2, 3].map(|last_octet| SocketAddr::from(([10, 0, 0, last_octet], 9101)));
         let connect = async |address: SocketAddr| match address == addresses[1] {
             true => Ok(address),
             false => std::future::pending().await,
         };
-        let connected = connect_first(&addresses, Duration::from_millis(300), connect).await;
-        assert_eq!(connected.unwrap(), addresses[1]);
-        let failed = connect_first(&addresses[2..], Duration::from_millis(10), connect).await;
-        assert_eq!(failed.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let result = connect_first(&addresses, Duration::from_millis(300), connect).await;
+        assert_eq!(result.unwrap(), addresses[1]);
+        let timeout_result =
+            connect_first(&addresses[2..], Duration::from_millis(10), connect).await;
+        assert_eq!(timeout_result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
     fn loopback_is_allowed_only_for_localhost() {
-        let [loopback, own]: [IpAddr; 2] =
+        let [loopback, own_address]: [IpAddr; 2] =
             ["127.0.1.1", "10.0.0.5"].map(|text| text.parse().unwrap());
         assert_eq!(
-            reachable_addresses("meta-1", vec![loopback, own]).unwrap(),
-            [own]
+            reachable_addresses("meta-1", vec![loopback, own_address]).unwrap(),
+            [own_address]
         );
         assert_eq!(
             reachable_addresses("localhost", vec![loopback]).unwrap(),
@@ -286,10 +289,10 @@ mod tests {
 
     #[test]
     fn loopback_hostname_listens_on_all_addresses() {
-        let [loopback, loopback_v6, own]: [IpAddr; 3] =
+        let [loopback, loopback_v6, own_address]: [IpAddr; 3] =
             ["127.0.1.1", "::1", "10.0.0.5"].map(|text| text.parse().unwrap());
-        let listen_addresses = |name: &str, found: &[IpAddr]| {
-            listen_addresses_on_host("storage-1", name, found.to_vec())
+        let listen_addresses = |name: &str, addresses: &[IpAddr]| {
+            listen_addresses_on_host("storage-1", name, addresses.to_vec())
         };
         assert_eq!(
             listen_addresses("Storage-1.lan", &[loopback]).unwrap(),
@@ -300,8 +303,8 @@ mod tests {
             ["::".parse::<IpAddr>().unwrap()]
         );
         assert_eq!(
-            listen_addresses("storage-1", &[loopback, own]).unwrap(),
-            [own]
+            listen_addresses("storage-1", &[loopback, own_address]).unwrap(),
+            [own_address]
         );
         assert_eq!(
             listen_addresses("localhost", &[loopback]).unwrap(),
@@ -316,36 +319,42 @@ mod tests {
     #[tokio::test]
     async fn failed_lookup_falls_back_to_cached_address() {
         let name = host("host-that-moves:9101");
-        let at = |last| IpAddr::from([10, 0, 0, last]);
-        let lookup = async |found: LookupResult| resolve_with(&name, |_| async { found }).await;
-        let unknown = || {
+        let address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
+        let resolve_returning =
+            async |result: LookupResult| resolve_with(&name, |_| async { result }).await;
+        let unknown_host = || {
             Err(LookupError::Resolver(
                 io::Error::other("no such host").into(),
             ))
         };
-        let reason = lookup(unknown()).await.unwrap_err().to_string();
+        let reason = resolve_returning(unknown_host())
+            .await
+            .unwrap_err()
+            .to_string();
         assert_eq!(
             reason,
             "failed to resolve the host name \"host-that-moves\": no such host"
         );
-        for last in [1, 2] {
+        for last_octet in [1, 2] {
             assert_eq!(
-                lookup(Ok(vec![at(last)])).await.unwrap(),
-                [SocketAddr::new(at(last), 9101)]
+                resolve_returning(Ok(vec![address(last_octet)]))
+                    .await
+                    .unwrap(),
+                [SocketAddr::new(address(last_octet), 9101)]
             );
         }
         assert_eq!(
-            lookup(unknown()).await.unwrap(),
-            [SocketAddr::new(at(2), 9101)]
+            resolve_returning(unknown_host()).await.unwrap(),
+            [SocketAddr::new(address(2), 9101)]
         );
         // A hung lookup causes only a short delay, and no second lookup is started.
-        let hanging = resolve_with(&name, |_| std::future::pending())
+        let fallback_addresses = resolve_with(&name, |_| std::future::pending())
             .await
             .unwrap();
-        assert_eq!(hanging, [SocketAddr::new(at(2), 9101)]);
+        assert_eq!(fallback_addresses, [SocketAddr::new(address(2), 9101)]);
         assert_eq!(
-            lookup(Ok(vec![at(3)])).await.unwrap(),
-            [SocketAddr::new(at(2), 9101)]
+            resolve_returning(Ok(vec![address(3)])).await.unwrap(),
+            [SocketAddr::new(address(2), 9101)]
         );
     }
 }

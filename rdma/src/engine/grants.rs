@@ -50,16 +50,16 @@ pub(crate) struct GrantTable {
 #[derive(Default)]
 struct State {
     entries: HashMap<u64, Entry>,
-    closed: bool,
+    is_closed: bool,
 }
 
 struct Entry {
     address: u64,
     bytes: u32,
     /// `None` if the grant has no time limit.
-    expires: Option<Instant>,
+    expires_at: Option<Instant>,
     /// Declared before `memory`, so that it is dropped first.
-    guard: Option<RevocationHandle>,
+    revocation: Option<RevocationHandle>,
     memory: Memory,
     /// Encrypted WRITEs that still have to be decrypted.
     encrypted_writes: Vec<EncryptedWrite>,
@@ -67,21 +67,23 @@ struct Entry {
 
 impl Entry {
     fn has_expired(&self, now: Instant) -> bool {
-        self.expires.is_some_and(|expires| expires <= now)
+        self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
 
     /// Returns the memory, or a receiver for it if the device must reject the key first. Must not
     /// be called with the table locked.
-    fn reclaim(self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
-        let Self { guard, memory, .. } = self;
-        let Some(guard) = guard else {
+    fn reclaim(self, is_sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+        let Self {
+            revocation, memory, ..
+        } = self;
+        let Some(revocation) = revocation else {
             return Ok(Some(memory));
         };
         let (sender, receiver) = oneshot::channel();
-        guard.end(Box::new(move || match memory {
+        revocation.revoke(Box::new(move || match memory {
             // If the caller of `seal` stopped waiting, the buffer is dropped with the error and
             // returns to its pool.
-            Memory::Writable(buffer) if sealing => drop(sender.send(buffer)),
+            Memory::Writable(buffer) if is_sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
         Err(receiver)
@@ -102,7 +104,7 @@ pub(crate) enum GrantKey {
 
 /// The single access right of a grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Right {
+pub(crate) enum AccessRight {
     Read,
     Write,
 }
@@ -113,16 +115,16 @@ enum Memory {
     /// The peer may READ it.
     Readable(Frozen),
     /// An incoming WRITE is in progress.
-    InUse(Owner),
+    InUse(NextOwner),
     /// Device memory. The revocation handle holds its registration, and the engine cannot access
     /// it.
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
 /// The recipient of the memory once the engine has finished with it.
-enum Owner {
+enum NextOwner {
     Grant,
-    Sealer(oneshot::Sender<Buffer>),
+    SealCaller(oneshot::Sender<Buffer>),
     Released,
 }
 
@@ -133,10 +135,10 @@ impl GrantTable {
         memory: Memory,
         address: u64,
         bytes: u32,
-        expires: Duration,
+        ttl: Duration,
         key: GrantKey,
     ) -> Result<GrantHandle, (GrantError, Memory)> {
-        let expires = Instant::now().checked_add(expires);
+        let expires_at = Instant::now().checked_add(ttl);
         let (device_key, permission) = match key {
             GrantKey::Random => (None, None),
             GrantKey::Device(key, permission) => (Some(key), Some(permission)),
@@ -144,19 +146,19 @@ impl GrantTable {
             GrantKey::Fixed(key) => (Some(key), None),
         };
         let mut state = self.state.lock();
-        let error = match (state.closed, state.entries.len()) {
+        let error = match (state.is_closed, state.entries.len()) {
             (true, _) => GrantError::Disconnected,
             (false, GRANTS_MAX..) => GrantError::TooMany,
             _ => loop {
                 let key = device_key.unwrap_or_else(rand::random::<u64>);
                 match state.entries.entry(key) {
                     Slot::Vacant(slot) => {
-                        let guard = permission.map(RevocationHandle::new);
+                        let revocation = permission.map(RevocationHandle::new);
                         slot.insert(Entry {
                             address,
                             bytes,
-                            expires,
-                            guard,
+                            expires_at,
+                            revocation,
                             memory,
                             encrypted_writes: Vec::new(),
                         });
@@ -193,7 +195,7 @@ impl GrantTable {
         let mut state = self.state.lock();
         let entry = state.find(key, address, bytes)?;
         let start = (entry.address - ADDRESS_BASE) as usize;
-        match std::mem::replace(&mut entry.memory, Memory::InUse(Owner::Grant)) {
+        match std::mem::replace(&mut entry.memory, Memory::InUse(NextOwner::Grant)) {
             Memory::Writable(buffer) => {
                 let start = start - buffer.pool_offset() + (address - entry.address) as usize;
                 let (buffer, range) = (Some(buffer), start..start + bytes as usize);
@@ -247,56 +249,64 @@ impl GrantTable {
         let offset = offset.ok_or(OperationError::RemoteOperation)? as usize;
         entry
             .encrypted_writes
-            .push(write_key.locate(offset, notice));
+            .push(write_key.into_encrypted_write(offset, notice));
         Ok(())
     }
 
     /// Rejects all new accesses. The grants' owners keep their memory.
     pub(crate) fn close(&self) {
-        self.state.lock().closed = true;
+        self.state.lock().is_closed = true;
         self.revoked_in_use.notify_waiters();
     }
 
     /// Revokes expired grants on the device, and returns the time of the next expiry.
     #[cfg(feature = "verbs")]
-    pub(crate) fn expire_guards(&self) -> Option<Instant> {
+    pub(crate) fn revoke_expired_on_device(&self) -> Option<Instant> {
         let now = Instant::now();
         let state = self.state.lock();
-        let guarded = state
+        let expiring_grants = state
             .entries
             .values()
-            .filter_map(|entry| Some((entry.expires?, entry.guard.as_ref()?)));
-        let (expired, open): (Vec<_>, Vec<_>) = guarded
-            .filter(|(_, guard)| guard.is_open())
-            .partition(|(expires, _)| *expires <= now);
-        let next = open.iter().map(|(expires, _)| *expires).min();
-        let expired: Vec<_> = expired
+            .filter_map(|entry| Some((entry.expires_at?, entry.revocation.as_ref()?)));
+        let (expired_grants, live_grants): (Vec<_>, Vec<_>) = expiring_grants
+            .filter(|(_, revocation)| revocation.is_active())
+            .partition(|(expires_at, _)| *expires_at <= now);
+        let next_expiry = live_grants.iter().map(|(expires_at, _)| *expires_at).min();
+        let expired_revocations: Vec<_> = expired_grants
             .into_iter()
-            .map(|(_, guard)| guard.share())
+            .map(|(_, revocation)| revocation.clone_handle())
             .collect();
         drop(state);
-        expired.iter().for_each(|guard| guard.end(Box::new(|| {})));
-        next
+        expired_revocations
+            .iter()
+            .for_each(|revocation| revocation.revoke(Box::new(|| {})));
+        next_expiry
     }
 
     /// Revokes all grants of a closed connection on the device. The grants' owners keep their
     /// memory.
     #[cfg(feature = "verbs")]
-    pub(crate) fn drop_guards(&self) {
+    pub(crate) fn revoke_all_on_device(&self) {
         let state = self.state.lock();
-        let guards: Vec<_> = state
+        let revocations: Vec<_> = state
             .entries
             .values()
-            .filter_map(|entry| entry.guard.as_ref())
-            .map(RevocationHandle::share)
+            .filter_map(|entry| entry.revocation.as_ref())
+            .map(RevocationHandle::clone_handle)
             .collect();
         drop(state);
-        guards.iter().for_each(|guard| guard.end(Box::new(|| {})));
+        revocations
+            .iter()
+            .for_each(|revocation| revocation.revoke(Box::new(|| {})));
     }
 
     /// Ends a grant. Returns its memory as `Ok`, or as `Err` a receiver that gets it once the
     /// engine or device is done.
-    fn revoke(&self, key: u64, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+    fn revoke(
+        &self,
+        key: u64,
+        is_sealing: bool,
+    ) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         let mut state = self.state.lock();
         let Slot::Occupied(mut slot) = state.entries.entry(key) else {
             return Ok(None);
@@ -306,13 +316,13 @@ impl GrantTable {
             // gets it.
             let entry = slot.remove();
             drop(state);
-            return entry.reclaim(sealing);
+            return entry.reclaim(is_sealing);
         }
         let (sender, receiver) = oneshot::channel();
-        let owner = if sealing {
-            Owner::Sealer(sender)
+        let owner = if is_sealing {
+            NextOwner::SealCaller(sender)
         } else {
-            Owner::Released
+            NextOwner::Released
         };
         slot.get_mut().memory = Memory::InUse(owner);
         drop(state);
@@ -328,11 +338,11 @@ impl GrantTable {
         let Some(Memory::Writable(buffer)) = memory else {
             return;
         };
-        let released = buffer
+        let released_buffer = buffer
             .duplicate_unsound()
             .map(|alias| std::mem::replace(buffer, alias));
         drop(state);
-        drop(released);
+        drop(released_buffer);
     }
 
     fn finish_write(&self, key: u64, buffer: Buffer) {
@@ -340,13 +350,13 @@ impl GrantTable {
         let Slot::Occupied(mut slot) = state.entries.entry(key) else {
             return;
         };
-        if matches!(slot.get().memory, Memory::InUse(Owner::Grant)) {
+        if matches!(slot.get().memory, Memory::InUse(NextOwner::Grant)) {
             slot.get_mut().memory = Memory::Writable(buffer);
             return;
         }
-        let ended = slot.remove();
+        let entry = slot.remove();
         drop(state);
-        if let Memory::InUse(Owner::Sealer(sender)) = ended.memory {
+        if let Memory::InUse(NextOwner::SealCaller(sender)) = entry.memory {
             // If the caller of `seal` stopped waiting, the buffer is dropped with the error and
             // returns to its pool.
             drop(sender.send(buffer));
@@ -356,7 +366,7 @@ impl GrantTable {
 
 impl State {
     fn find(&mut self, key: u64, address: u64, bytes: u32) -> Result<&mut Entry, OperationError> {
-        if self.closed {
+        if self.is_closed {
             return Err(OperationError::Flushed);
         }
         let entry = self
@@ -386,7 +396,7 @@ pub(crate) struct IncomingWrite {
 
 impl IncomingWrite {
     /// Returns exactly the bytes that the WRITE targets.
-    pub(crate) fn bytes(&mut self) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         match &mut self.buffer {
             Some(buffer) => buffer.get_mut(self.range.clone()).unwrap_or_default(),
             None => &mut [],
@@ -394,11 +404,11 @@ impl IncomingWrite {
     }
 
     /// Whether the WRITE may continue: its grant has not been revoked and has not expired.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn is_permitted(&self) -> bool {
         let state = self.table.state.lock();
-        let entry = state.entries.get(&self.key).filter(|_| !state.closed);
+        let entry = state.entries.get(&self.key).filter(|_| !state.is_closed);
         entry.is_some_and(|entry| {
-            matches!(entry.memory, Memory::InUse(Owner::Grant))
+            matches!(entry.memory, Memory::InUse(NextOwner::Grant))
                 && !entry.has_expired(Instant::now())
         })
     }
@@ -421,7 +431,7 @@ struct GrantHandle {
 
 impl GrantHandle {
     /// Takes the list of encrypted WRITEs, to be decrypted once the peer can no longer modify them.
-    fn encrypted_writes(&self) -> Vec<EncryptedWrite> {
+    fn take_encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
         let entry = state
             .entries
@@ -433,10 +443,10 @@ impl GrantHandle {
     }
 
     /// Ends the grant at most once, because a device may then reuse its key for a newer grant.
-    fn revoke(&mut self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+    fn revoke(&mut self, is_sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         match std::mem::replace(&mut self.is_revoked, true) {
             true => Ok(None),
-            false => self.table.revoke(self.remote.key, sealing),
+            false => self.table.revoke(self.remote.key, is_sealing),
         }
     }
 }

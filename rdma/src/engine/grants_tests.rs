@@ -25,20 +25,20 @@ fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
 async fn seal_waits_for_current_write_and_blocks_new_ones() {
     let (_pool, table, grant) = new_grant(100..200);
     let remote = grant.remote();
-    let mut incoming = table
+    let mut incoming_write = table
         .begin_write(remote.key, remote.address, remote.bytes)
         .unwrap();
-    incoming.bytes().fill(7);
-    let mut seal = Box::pin(grant.seal());
+    incoming_write.bytes_mut().fill(7);
+    let mut seal_future = Box::pin(grant.seal());
     assert!(
-        tokio::time::timeout(Duration::from_millis(10), &mut seal)
+        tokio::time::timeout(Duration::from_millis(10), &mut seal_future)
             .await
             .is_err()
     );
-    assert!(!incoming.is_open());
+    assert!(!incoming_write.is_permitted());
     assert!(table.begin_write(remote.key, remote.address, 1).is_err());
-    drop(incoming);
-    let sealed = seal.await;
+    drop(incoming_write);
+    let sealed = seal_future.await;
     assert_eq!(&sealed[..], &[7; 100]);
     assert_eq!(sealed.into_buffer().len(), 4096);
 }
@@ -47,7 +47,7 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
 async fn grant_dropped_in_use_is_quarantined() {
     let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
-    let incoming = table
+    let incoming_write = table
         .begin_write(remote.key, remote.address, remote.bytes)
         .unwrap();
     drop(grant);
@@ -56,8 +56,8 @@ async fn grant_dropped_in_use_is_quarantined() {
         pool.capacity_bytes() - 4096,
         "the buffer must stay quarantined during the write"
     );
-    assert!(!incoming.is_open());
-    drop(incoming);
+    assert!(!incoming_write.is_permitted());
+    drop(incoming_write);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     assert!(table.begin_write(remote.key, remote.address, 1).is_err());
 }
@@ -66,16 +66,16 @@ async fn grant_dropped_in_use_is_quarantined() {
 async fn cancelled_seal_leaks_nothing() {
     let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
-    let incoming = table.begin_write(remote.key, remote.address, 1).unwrap();
+    let incoming_write = table.begin_write(remote.key, remote.address, 1).unwrap();
     {
-        let seal = grant.seal();
+        let seal_future = grant.seal();
         assert!(
-            tokio::time::timeout(Duration::from_millis(5), seal)
+            tokio::time::timeout(Duration::from_millis(5), seal_future)
                 .await
                 .is_err()
         );
     }
-    drop(incoming);
+    drop(incoming_write);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
 }
 
@@ -84,12 +84,12 @@ fn connection_lifetime_grant_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let much_later = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
-    for (expires, has_expired) in [(WHILE_CONNECTED, false), (LONG_EXPIRY, true)] {
+    for (ttl, has_expired) in [(WHILE_CONNECTED, false), (LONG_EXPIRY, true)] {
         let grant = grant_write(
             &table,
             pool.try_lease(4096).unwrap(),
             0..4096,
-            expires,
+            ttl,
             random_key,
         )
         .unwrap();
@@ -97,18 +97,18 @@ fn connection_lifetime_grant_never_expires() {
         assert_eq!(
             state.entries[&grant.remote().key].has_expired(much_later),
             has_expired,
-            "{expires:?}"
+            "{ttl:?}"
         );
         drop(state);
     }
 }
 
 #[tokio::test]
-async fn seal_spares_newer_grant_with_same_key() {
+async fn seal_does_not_revoke_newer_grant_with_same_key() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let same_key = |_, _, _| Ok(GrantKey::Fixed(7));
-    let grant = || {
+    let create_grant = || {
         grant_write(
             &table,
             pool.try_lease(4096).unwrap(),
@@ -118,20 +118,26 @@ async fn seal_spares_newer_grant_with_same_key() {
         )
         .unwrap()
     };
-    let older = grant();
-    let incoming = table.begin_write(7, older.remote().address, 1).unwrap();
-    let mut seal = Box::pin(older.seal());
+    let older_grant = create_grant();
+    let incoming_write = table
+        .begin_write(7, older_grant.remote().address, 1)
+        .unwrap();
+    let mut seal_future = Box::pin(older_grant.seal());
     assert!(
-        tokio::time::timeout(Duration::ZERO, &mut seal)
+        tokio::time::timeout(Duration::ZERO, &mut seal_future)
             .await
             .is_err()
     );
     // The key is now free, and the `seal` future has not been polled again yet.
-    drop(incoming);
-    let newer = grant();
-    drop(seal.await);
-    assert!(table.begin_write(7, newer.remote().address, 1).is_ok());
-    assert_eq!(newer.seal().await.into_buffer().len(), 4096);
+    drop(incoming_write);
+    let newer_grant = create_grant();
+    drop(seal_future.await);
+    assert!(
+        table
+            .begin_write(7, newer_grant.remote().address, 1)
+            .is_ok()
+    );
+    assert_eq!(newer_grant.seal().await.into_buffer().len(), 4096);
 }
 
 #[tokio::test]
@@ -143,7 +149,7 @@ async fn closed_table_rejects_and_returns_memory() {
         table.begin_write(remote.key, remote.address, 1).err(),
         Some(OperationError::Flushed)
     );
-    let rejected = grant_write(
+    let not_granted = grant_write(
         &table,
         pool.try_lease(1).unwrap(),
         0..1,
@@ -153,11 +159,11 @@ async fn closed_table_rejects_and_returns_memory() {
     .err()
     .unwrap();
     assert_eq!(
-        (rejected.error, rejected.buffer.len()),
+        (not_granted.error, not_granted.buffer.len()),
         (GrantError::Disconnected, 1),
         "a failed grant must return the buffer"
     );
-    drop(rejected);
+    drop(not_granted);
     assert_eq!(grant.seal().await.into_buffer().len(), 4096);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
 }
@@ -167,8 +173,8 @@ fn grants_are_capped_and_ranges_checked() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let source = pool.try_lease(4096).unwrap().freeze();
-    let outside = Range { start: 5, end: 4 };
-    for range in [0..4097, 4097..4097, outside, usize::MAX..usize::MAX] {
+    let inverted_range = Range { start: 5, end: 4 };
+    for range in [0..4097, 4097..4097, inverted_range, usize::MAX..usize::MAX] {
         assert_eq!(
             grant_read(&table, &source, range, LONG_EXPIRY, random_key).err(),
             Some(GrantError::OutOfRange)
@@ -183,18 +189,18 @@ fn grants_are_capped_and_ranges_checked() {
     );
     let mut buffer = pool.try_lease(100).unwrap();
     buffer.fill(7);
-    let rejected = grant_write(&table, buffer, 0..100, LONG_EXPIRY, random_key)
+    let not_granted = grant_write(&table, buffer, 0..100, LONG_EXPIRY, random_key)
         .err()
         .unwrap();
     assert_eq!(
-        (rejected.error, &rejected.buffer[..]),
+        (not_granted.error, &not_granted.buffer[..]),
         (GrantError::TooMany, &[7; 100][..])
     );
-    let rejected = grant_write(&table, rejected.buffer, 0..101, LONG_EXPIRY, random_key)
+    let not_granted = grant_write(&table, not_granted.buffer, 0..101, LONG_EXPIRY, random_key)
         .err()
         .unwrap();
     assert_eq!(
-        (rejected.error, &rejected.buffer[..]),
+        (not_granted.error, &not_granted.buffer[..]),
         (GrantError::OutOfRange, &[7; 100][..])
     );
     drop(grants);
@@ -210,12 +216,12 @@ proptest! {
         let (_pool, table, grant) = new_grant(start..end);
         let remote = grant.remote();
         let address = remote.address.wrapping_add_signed(offset);
-        let inside = offset >= 0 && offset + i64::from(bytes) <= (end - start) as i64;
+        let is_in_bounds = offset >= 0 && offset + i64::from(bytes) <= (end - start) as i64;
         let incoming = table.begin_write(remote.key, address, bytes);
-        prop_assert_eq!(incoming.is_ok(), inside);
+        prop_assert_eq!(incoming.is_ok(), is_in_bounds);
         if let Ok(mut incoming) = incoming {
             prop_assert_eq!(incoming.range.clone(), start + offset as usize..start + offset as usize + bytes as usize);
-            prop_assert_eq!(incoming.bytes().len(), bytes as usize);
+            prop_assert_eq!(incoming.bytes_mut().len(), bytes as usize);
         }
         prop_assert!(table.begin_read(remote.key, address, bytes).is_err());
         prop_assert!(table.begin_write(remote.key ^ 1, remote.address, 1).is_err());

@@ -17,7 +17,7 @@ pub(crate) type OnRevoked = Box<dyn FnOnce() + Send>;
 pub(crate) trait Permission: Send {
     /// Revokes the right, and calls `on_revoked` once the rkey has been invalidated, which may be
     /// before this returns.
-    fn end(self: Box<Self>, on_revoked: OnRevoked);
+    fn revoke(self: Box<Self>, on_revoked: OnRevoked);
 }
 
 /// A shared handle through which a `Permission` can be revoked.
@@ -36,23 +36,23 @@ impl RevocationHandle {
     }
 
     /// Revokes the key on the device, and calls `on_revoked` when that has taken effect.
-    pub(super) fn end(&self, on_revoked: OnRevoked) {
+    pub(super) fn revoke(&self, on_revoked: OnRevoked) {
         let mut state = self.0.lock();
         match std::mem::replace(&mut *state, State::Revoked) {
             State::Open(permission) => {
                 *state = State::Revoking(vec![on_revoked]);
                 drop(state);
                 let shared = self.0.clone();
-                permission.end(Box::new(move || {
-                    let ended = std::mem::replace(&mut *shared.lock(), State::Revoked);
-                    if let State::Revoking(waiting) = ended {
-                        waiting.into_iter().for_each(|on_revoked| on_revoked());
+                permission.revoke(Box::new(move || {
+                    let previous_state = std::mem::replace(&mut *shared.lock(), State::Revoked);
+                    if let State::Revoking(callbacks) = previous_state {
+                        callbacks.into_iter().for_each(|on_revoked| on_revoked());
                     }
                 }));
             }
-            State::Revoking(mut waiting) => {
-                waiting.push(on_revoked);
-                *state = State::Revoking(waiting);
+            State::Revoking(mut callbacks) => {
+                callbacks.push(on_revoked);
+                *state = State::Revoking(callbacks);
             }
             State::Revoked => {
                 drop(state);
@@ -62,13 +62,13 @@ impl RevocationHandle {
     }
 
     #[cfg(feature = "verbs")]
-    pub(super) fn share(&self) -> Self {
+    pub(super) fn clone_handle(&self) -> Self {
         Self(self.0.clone())
     }
 
     /// Whether revocation has not started.
     #[cfg(feature = "verbs")]
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.0
             .try_lock()
             .is_some_and(|state| matches!(*state, State::Open(_)))
@@ -84,19 +84,19 @@ mod tests {
     struct SlowDevice(Arc<Mutex<Option<OnRevoked>>>);
 
     impl Permission for SlowDevice {
-        fn end(self: Box<Self>, on_revoked: OnRevoked) {
+        fn revoke(self: Box<Self>, on_revoked: OnRevoked) {
             *self.0.lock() = Some(on_revoked);
         }
     }
 
     #[test]
     fn each_revoker_is_notified_once() {
-        let (device, calls) = (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
-        let guard = RevocationHandle::new(Box::new(SlowDevice(device.clone())));
+        let (pending_callback, calls) = (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
+        let handle = RevocationHandle::new(Box::new(SlowDevice(pending_callback.clone())));
         let revoke = || {
             let calls = calls.clone();
-            guard.end(Box::new(move || _ = calls.fetch_add(1, Ordering::Relaxed)));
-            device.lock().is_some()
+            handle.revoke(Box::new(move || _ = calls.fetch_add(1, Ordering::Relaxed)));
+            pending_callback.lock().is_some()
         };
         assert!(revoke() && revoke());
         assert_eq!(
@@ -104,7 +104,7 @@ mod tests {
             0,
             "the device has not confirmed yet"
         );
-        let confirm: OnRevoked = device.lock().take().unwrap();
+        let confirm: OnRevoked = pending_callback.lock().take().unwrap();
         confirm();
         assert_eq!(calls.load(Ordering::Relaxed), 2);
         assert!(!revoke(), "the key must not be revoked twice");

@@ -31,10 +31,10 @@ pub(crate) struct QueuePair {
     /// Set once encryption has been negotiated.
     pub(crate) protection: OnceLock<Protection>,
     pub(crate) grants: Arc<GrantTable>,
-    pub(crate) receives: ReceiveQueue,
-    pub(crate) sends: SendQueue,
+    pub(crate) receive_queue: ReceiveQueue,
+    pub(crate) send_queue: SendQueue,
     error: Mutex<Option<ConnectionError>>,
-    failed: Notify,
+    failure_notify: Notify,
 }
 
 impl QueuePair {
@@ -46,10 +46,10 @@ impl QueuePair {
             peer_private_data: OnceLock::new(),
             protection: OnceLock::new(),
             grants: Arc::default(),
-            receives: ReceiveQueue::default(),
-            sends: SendQueue::default(),
+            receive_queue: ReceiveQueue::default(),
+            send_queue: SendQueue::default(),
             error: Mutex::new(None),
-            failed: Notify::new(),
+            failure_notify: Notify::new(),
         }
     }
 
@@ -70,9 +70,9 @@ impl QueuePair {
             *error = Some(reason);
         }
         self.grants.close();
-        let pending_operations = self.sends.fail(oldest_operation_error);
-        self.receives.close(reason);
-        self.failed.notify_waiters();
+        let pending_operations = self.send_queue.fail(oldest_operation_error);
+        self.receive_queue.close(reason);
+        self.failure_notify.notify_waiters();
         if reason == ConnectionError::Closed || reason == ConnectionError::PeerClosed {
             tracing::debug!(connection = self.id, %reason, "fabric connection closed");
         } else {
@@ -95,15 +95,15 @@ impl QueuePair {
         *self.error.lock()
     }
 
-    pub(crate) async fn failed(&self) -> ConnectionError {
+    pub(crate) async fn wait_for_failure(&self) -> ConnectionError {
         loop {
-            let failed = self.failed.notified();
-            tokio::pin!(failed);
-            failed.as_mut().enable();
+            let notified = self.failure_notify.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
             if let Some(error) = self.error() {
                 return error;
             }
-            failed.await;
+            notified.await;
         }
     }
 }
@@ -111,13 +111,14 @@ impl QueuePair {
 /// Set once, when a provider's tasks have released all their resources.
 #[derive(Default)]
 pub(crate) struct ShutdownSignal {
-    ended: std::sync::atomic::AtomicBool,
+    is_set: std::sync::atomic::AtomicBool,
     notify: Notify,
 }
 
 impl ShutdownSignal {
     pub(crate) fn set(&self) {
-        self.ended.store(true, std::sync::atomic::Ordering::Release);
+        self.is_set
+            .store(true, std::sync::atomic::Ordering::Release);
         self.notify.notify_waiters();
     }
 
@@ -126,7 +127,7 @@ impl ShutdownSignal {
             let notified = self.notify.notified();
             tokio::pin!(notified);
             notified.as_mut().enable();
-            if self.ended.load(std::sync::atomic::Ordering::Acquire) {
+            if self.is_set.load(std::sync::atomic::Ordering::Acquire) {
                 return;
             }
             notified.await;

@@ -28,35 +28,35 @@ pub enum Received {
 #[derive(Default)]
 pub(crate) struct ReceiveQueue {
     state: Mutex<State>,
-    arrived: Notify,
-    space: Notify,
+    entry_available: Notify,
+    space_available: Notify,
 }
 
 #[derive(Default)]
 struct State {
     queue: VecDeque<Received>,
-    closed: Option<ConnectionError>,
-    space_wanted: bool,
+    close_reason: Option<ConnectionError>,
+    has_space_waiter: bool,
 }
 
 impl ReceiveQueue {
     /// Waits for the oldest entry and removes it.
     pub(crate) async fn receive(&self) -> Result<Received, ConnectionError> {
         loop {
-            let arrived = self.arrived.notified();
+            let notified = self.entry_available.notified();
             {
                 let mut state = self.state.lock();
                 if let Some(received) = state.queue.pop_front() {
-                    if std::mem::take(&mut state.space_wanted) {
-                        self.space.notify_one();
+                    if std::mem::take(&mut state.has_space_waiter) {
+                        self.space_available.notify_one();
                     }
                     return Ok(received);
                 }
-                if let Some(error) = state.closed {
+                if let Some(error) = state.close_reason {
                     return Err(error);
                 }
             }
-            arrived.await;
+            notified.await;
         }
     }
 
@@ -66,33 +66,37 @@ impl ReceiveQueue {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {
                 let mut state = self.state.lock();
-                if state.closed.is_some() {
+                if state.close_reason.is_some() {
                     return Err(OperationError::Flushed);
                 }
                 if state.queue.len() < RECEIVE_QUEUE_ENTRIES {
                     return Ok(());
                 }
-                state.space_wanted = true;
+                state.has_space_waiter = true;
             }
             // A timeout just uses up one retry.
-            let _ = timeout(tunables.receiver_not_ready_timer, self.space.notified()).await;
+            let _ = timeout(
+                tunables.receiver_not_ready_timer,
+                self.space_available.notified(),
+            )
+            .await;
         }
         Err(OperationError::ReceiverNotReady)
     }
 
     /// Waits until the queue has space or is closed.
     #[cfg(feature = "verbs")]
-    pub(crate) async fn space(&self) {
+    pub(crate) async fn wait_for_space_or_close(&self) {
         loop {
-            let space = self.space.notified();
+            let notified = self.space_available.notified();
             {
                 let mut state = self.state.lock();
-                if state.closed.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES {
+                if state.close_reason.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES {
                     return;
                 }
-                state.space_wanted = true;
+                state.has_space_waiter = true;
             }
-            space.await;
+            notified.await;
         }
     }
 
@@ -103,14 +107,14 @@ impl ReceiveQueue {
     /// Adds an entry, after `wait_for_space` has succeeded.
     pub(crate) fn push(&self, received: Received) {
         self.state.lock().queue.push_back(received);
-        self.arrived.notify_one();
+        self.entry_available.notify_one();
     }
 
     pub(crate) fn close(&self, error: ConnectionError) {
-        self.state.lock().closed.get_or_insert(error);
-        self.arrived.notify_waiters();
-        self.arrived.notify_one();
-        self.space.notify_one();
+        self.state.lock().close_reason.get_or_insert(error);
+        self.entry_available.notify_waiters();
+        self.entry_available.notify_one();
+        self.space_available.notify_one();
     }
 }
 

@@ -18,12 +18,12 @@ use tokio::sync::{Semaphore, oneshot};
 pub(crate) enum Operation {
     Write {
         source: Frozen,
-        to: Remote,
+        destination: Remote,
         immediate: Option<u32>,
     },
     Read {
-        into: Buffer,
-        from: Remote,
+        buffer: Buffer,
+        source: Remote,
     },
     Send {
         message: Bytes,
@@ -34,7 +34,7 @@ pub(crate) enum Operation {
 #[derive(Debug)]
 pub(crate) enum Completer {
     /// Has no completion of its own: the next operation in the chain reports the result.
-    ByNext,
+    Unsignaled,
     Unit(oneshot::Sender<Result<(), OperationError>>),
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
 }
@@ -43,7 +43,7 @@ pub(crate) enum Completer {
 pub(crate) struct PendingOperation {
     pub(crate) sequence: u64,
     pub(crate) operation: Operation,
-    pub(crate) done: Completer,
+    pub(crate) completer: Completer,
     /// Position just past this operation's descriptor in the provider's ring, once the descriptor
     /// has been written.
     pub(crate) ring_end: Option<u64>,
@@ -54,21 +54,23 @@ impl PendingOperation {
     /// waiter is notified.
     pub(crate) fn succeed(self) {
         // If the waiter is gone, the buffer returns to its pool here.
-        match (self.done, self.operation) {
-            (Completer::Unit(done), operation) => {
+        match (self.completer, self.operation) {
+            (Completer::Unit(sender), operation) => {
                 drop(operation);
-                let _ = done.send(Ok(()));
+                let _ = sender.send(Ok(()));
             }
-            (Completer::Buffer(done), Operation::Read { into, .. }) => drop(done.send(Ok(into))),
-            (Completer::ByNext | Completer::Buffer(_), _) => {}
+            (Completer::Buffer(sender), Operation::Read { buffer: into, .. }) => {
+                drop(sender.send(Ok(into)));
+            }
+            (Completer::Unsignaled | Completer::Buffer(_), _) => {}
         }
     }
 
     fn fail(self, error: OperationError) -> Operation {
-        match self.done {
-            Completer::Unit(done) => drop(done.send(Err(error))),
-            Completer::Buffer(done) => drop(done.send(Err(error))),
-            Completer::ByNext => {}
+        match self.completer {
+            Completer::Unit(sender) => drop(sender.send(Err(error))),
+            Completer::Buffer(sender) => drop(sender.send(Err(error))),
+            Completer::Unsignaled => {}
         }
         self.operation
     }
@@ -83,20 +85,20 @@ pub(crate) struct SendState {
     /// Oldest first.
     pub(crate) pending: VecDeque<PendingOperation>,
     /// Sequence number of the newest posted operation; the first is 1.
-    pub(crate) posted: u64,
-    pub(crate) failed: bool,
+    pub(crate) last_sequence: u64,
+    pub(crate) is_failed: bool,
     /// Sequence number of the operation that was at the head of the queue at the last check, and
     /// when it was first seen there.
-    oldest: Option<(u64, Instant)>,
+    head_since: Option<(u64, Instant)>,
 }
 
 impl Default for SendQueue {
     fn default() -> Self {
         let state = SendState {
             pending: VecDeque::new(),
-            posted: 0,
-            failed: false,
-            oldest: None,
+            last_sequence: 0,
+            is_failed: false,
+            head_since: None,
         };
         Self {
             permits: Semaphore::new(SEND_QUEUE_OPERATIONS),
@@ -107,13 +109,13 @@ impl Default for SendQueue {
 
 impl SendQueue {
     /// Whether the queue has space for this many operations.
-    pub(crate) fn has_capacity(&self, operations: u32) -> bool {
-        self.permits.available_permits() >= operations as usize
+    pub(crate) fn has_capacity(&self, operation_count: u32) -> bool {
+        self.permits.available_permits() >= operation_count as usize
     }
 
     /// Reserves queue entries if they are free now and no other task is waiting.
-    pub(crate) fn try_reserve(&self, operations: u32) -> Result<bool, OperationError> {
-        match self.permits.try_acquire_many(operations) {
+    pub(crate) fn try_reserve(&self, operation_count: u32) -> Result<bool, OperationError> {
+        match self.permits.try_acquire_many(operation_count) {
             Ok(permits) => {
                 permits.forget();
                 Ok(true)
@@ -124,15 +126,18 @@ impl SendQueue {
     }
 
     /// Waits for queue entries, in FIFO order.
-    pub(crate) async fn reserve(&self, operations: u32) -> Result<Reservation<'_>, OperationError> {
+    pub(crate) async fn reserve(
+        &self,
+        operation_count: u32,
+    ) -> Result<Reservation<'_>, OperationError> {
         self.permits
-            .acquire_many(operations)
+            .acquire_many(operation_count)
             .await
             .map_err(|_| OperationError::Flushed)?
             .forget();
         Ok(Reservation {
             queue: self,
-            operations: operations as usize,
+            operation_count: operation_count as usize,
         })
     }
 
@@ -141,17 +146,17 @@ impl SendQueue {
     }
 
     /// Frees queue entries, one for each operation removed from `pending`.
-    pub(crate) fn release(&self, operations: usize) {
-        if operations > 0 {
-            self.permits.add_permits(operations);
+    pub(crate) fn release(&self, operation_count: usize) {
+        if operation_count > 0 {
+            self.permits.add_permits(operation_count);
         }
     }
 
     /// Completes everything up to `sequence`, for providers whose completions carry no data.
     pub(crate) fn complete_through(&self, sequence: u64) -> Result<(), OperationError> {
-        let mut completed = 0;
+        let mut completed_count = 0;
         let mut state = self.state.lock();
-        if sequence > state.posted {
+        if sequence > state.last_sequence {
             return Err(OperationError::RemoteOperation);
         }
         while let Some(front) = state.pending.front()
@@ -162,11 +167,11 @@ impl SendQueue {
             }
             if let Some(front) = state.pending.pop_front() {
                 front.succeed();
-                completed += 1;
+                completed_count += 1;
             }
         }
         drop(state);
-        self.release(completed);
+        self.release(completed_count);
         Ok(())
     }
 
@@ -174,7 +179,7 @@ impl SendQueue {
     /// placed.
     #[cfg(feature = "verbs")]
     pub(crate) fn complete_placed_through(&self, sequence: u64) {
-        let completed = {
+        let completed_operations = {
             let mut state = self.state.lock();
             let count = state
                 .pending
@@ -183,8 +188,10 @@ impl SendQueue {
                 .count();
             state.pending.drain(..count).collect::<Vec<_>>()
         };
-        let count = completed.len();
-        completed.into_iter().for_each(PendingOperation::succeed);
+        let count = completed_operations.len();
+        completed_operations
+            .into_iter()
+            .for_each(PendingOperation::succeed);
         self.release(count);
     }
 
@@ -193,20 +200,20 @@ impl SendQueue {
     pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
         let pending = {
             let mut state = self.state.lock();
-            state.failed = true;
+            state.is_failed = true;
             std::mem::take(&mut state.pending)
         };
         self.permits.close();
         let mut error = oldest_operation_error;
-        let mut operations = Vec::with_capacity(pending.len());
+        let mut operation_count = Vec::with_capacity(pending.len());
         for entry in pending {
-            let reported = !matches!(entry.done, Completer::ByNext);
-            operations.push(entry.fail(error));
-            if reported {
+            let is_reported = !matches!(entry.completer, Completer::Unsignaled);
+            operation_count.push(entry.fail(error));
+            if is_reported {
                 error = OperationError::Flushed;
             }
         }
-        operations
+        operation_count
     }
 
     /// Returns how long the oldest operation has been seen at the head of the queue. Time spent
@@ -214,12 +221,12 @@ impl SendQueue {
     /// time out.
     pub(crate) fn oldest_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let (oldest, now) = (state.pending.front()?.sequence, Instant::now());
+        let (head_sequence, now) = (state.pending.front()?.sequence, Instant::now());
         let at_head_since = state
-            .oldest
-            .filter(|(known, _)| *known == oldest)
+            .head_since
+            .filter(|(sequence, _)| *sequence == head_sequence)
             .map_or(now, |(_, at_head_since)| at_head_since);
-        state.oldest = Some((oldest, at_head_since));
+        state.head_since = Some((head_sequence, at_head_since));
         Some(now - at_head_since)
     }
 }
@@ -227,19 +234,19 @@ impl SendQueue {
 /// Reserved queue entries, released if the caller is dropped before it posts.
 pub(crate) struct Reservation<'a> {
     queue: &'a SendQueue,
-    operations: usize,
+    operation_count: usize,
 }
 
 impl Reservation<'_> {
     /// Transfers the reservation to the posted operations.
     pub(crate) fn commit(mut self) {
-        self.operations = 0;
+        self.operation_count = 0;
     }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.queue.release(self.operations);
+        self.queue.release(self.operation_count);
     }
 }
 
@@ -251,15 +258,15 @@ impl SendState {
         operation: Operation,
         completer: Completer,
     ) -> Result<u64, OperationError> {
-        if self.failed {
+        if self.is_failed {
             return Err(OperationError::Flushed);
         }
-        self.posted += 1;
-        let sequence = self.posted;
+        self.last_sequence += 1;
+        let sequence = self.last_sequence;
         self.pending.push_back(PendingOperation {
             sequence,
             operation,
-            done: completer,
+            completer,
             ring_end: None,
         });
         Ok(sequence)
@@ -284,8 +291,8 @@ mod tests {
                 .push(send, Completer::Unit(oneshot::channel().0))
                 .unwrap();
         }
-        for executed in 0..3 {
-            queue.complete_through(executed).unwrap();
+        for sequence in 0..3 {
+            queue.complete_through(sequence).unwrap();
             assert_eq!(queue.oldest_age(), Some(Duration::ZERO));
             sleep(DELAY);
             assert!(queue.oldest_age() >= Some(DELAY));

@@ -1,7 +1,8 @@
 //! Stubs for builds without the `verbs` feature: the same types, but uninhabited.
 
 use super::{
-    Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress,
+    DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
+    RemoteAddress,
 };
 use crate::{Buffer, Frozen, OpenError, OperationError, Pool, Provider};
 use std::convert::Infallible;
@@ -17,7 +18,7 @@ pub struct ForeignPair(Infallible);
 
 /// Uninhabited stub: this build has no `verbs` support.
 #[derive(Debug)]
-pub struct Exposed<M>(Infallible, PhantomData<M>);
+pub struct ExposedMemory<M>(Infallible, PhantomData<M>);
 
 /// Uninhabited stub: this build has no `verbs` support.
 #[derive(Debug)]
@@ -26,7 +27,7 @@ pub struct ForeignCompletion<T>(Infallible, PhantomData<T>);
 impl ForeignDomain {
     /// Always fails, because `verbs` is unavailable.
     pub fn open(_: ForeignConfig) -> Result<Self, OpenError> {
-        Provider::Verbs.available()?;
+        Provider::Verbs.check_available()?;
         Err(OpenError::NoProvider)
     }
 
@@ -34,25 +35,29 @@ impl ForeignDomain {
         match self.0 {}
     }
 
-    pub fn is_gone(&self) -> bool {
+    pub fn is_device_removed(&self) -> bool {
         match self.0 {}
     }
 
-    pub fn queue_pair(&self, _: Admits, _: Option<&[u8; 16]>) -> Result<ForeignPair, ForeignError> {
+    pub fn create_queue_pair(
+        &self,
+        _: PeerAccess,
+        _: Option<&[u8; 16]>,
+    ) -> Result<ForeignPair, ForeignError> {
         match self.0 {}
     }
 
-    pub async fn reach(&self, _: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
+    pub async fn connect_dc_target(&self, _: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
         match self.0 {}
     }
 }
 
 impl ForeignPair {
-    pub fn local(&self) -> PairAddress {
+    pub fn local_address(&self) -> QueuePairAddress {
         match self.0 {}
     }
 
-    pub async fn connect(&self, _: PairAddress) -> Result<(), ForeignError> {
+    pub async fn connect(&self, _: QueuePairAddress) -> Result<(), ForeignError> {
         match self.0 {}
     }
 
@@ -78,15 +83,15 @@ impl ForeignPair {
         match self.0 {}
     }
 
-    pub async fn arrival(&self) -> Result<Arrival, OperationError> {
+    pub async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
         match self.0 {}
     }
 
-    pub fn expose_to_write(&self, _: Buffer) -> Result<Exposed<Buffer>, ForeignError> {
+    pub fn expose_for_write(&self, _: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         match self.0 {}
     }
 
-    pub fn expose_to_read(&self, _: Frozen) -> Result<Exposed<Frozen>, ForeignError> {
+    pub fn expose_for_read(&self, _: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
         match self.0 {}
     }
 
@@ -99,18 +104,18 @@ impl ForeignPair {
     }
 }
 
-impl<M> Exposed<M> {
-    pub fn place(&self) -> RemoteAddress {
+impl<M> ExposedMemory<M> {
+    pub fn remote_address(&self) -> RemoteAddress {
         match self.0 {}
     }
 
-    pub fn end(self) -> Option<M> {
+    pub fn revoke(self) -> Option<M> {
         match self.0 {}
     }
 }
 
 impl<T> ForeignCompletion<T> {
-    pub async fn done(&mut self) -> Result<T, OperationError> {
+    pub async fn wait(&mut self) -> Result<T, OperationError> {
         match self.0 {}
     }
 }

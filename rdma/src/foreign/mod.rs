@@ -48,7 +48,7 @@ pub struct ForeignConfig {
 
 /// The parameters of a queue pair that its peer needs in order to connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PairAddress {
+pub struct QueuePairAddress {
     /// The queue pair's number: 24 bits.
     pub number: u32,
     /// The GID of its port. All zeros means the same GID as the local port.
@@ -84,7 +84,7 @@ pub struct RemoteAddress {
 
 impl RemoteAddress {
     /// Returns the address advanced by `bytes`, or `None` on overflow.
-    pub fn after(self, bytes: u64) -> Option<Self> {
+    pub fn offset_by(self, bytes: u64) -> Option<Self> {
         Some(Self {
             address: self.address.checked_add(bytes)?,
             ..self
@@ -94,7 +94,7 @@ impl RemoteAddress {
 
 /// The access that the peer has to exposed local memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Admits {
+pub enum PeerAccess {
     /// No access: only this end posts operations.
     None,
     /// The peer may WRITE. The queue pair has its own protection domain, in which only receives can
@@ -106,7 +106,7 @@ pub enum Admits {
 
 /// An incoming WRITE with immediate data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Arrival {
+pub struct ReceivedImmediate {
     /// The immediate data.
     pub value: u32,
     /// Number of bytes written.
@@ -128,7 +128,7 @@ pub enum ForeignError {
     NotSupported(String),
     /// The queue pair is already connected, or has failed.
     #[error("the queue pair is already connected or has failed")]
-    State,
+    InvalidState,
     /// The memory belongs to another domain.
     #[error("the memory belongs to another domain")]
     OtherDomain,

@@ -70,14 +70,14 @@ mod tests {
         let key = ClusterKey::from_hex(&format!(" {}\n", "0a".repeat(32))).unwrap();
         assert_eq!(key.expose(), &[10; 32]);
         assert_eq!(format!("{key:?}"), "ClusterKey(hidden)");
-        for bad in [
+        for invalid_hex in [
             "",
             "0a",
             &"0g".repeat(32),
             &"+1".repeat(32),
             &"é".repeat(32),
         ] {
-            assert!(ClusterKey::from_hex(bad).is_err(), "{bad}");
+            assert!(ClusterKey::from_hex(invalid_hex).is_err(), "{invalid_hex}");
         }
     }
 }

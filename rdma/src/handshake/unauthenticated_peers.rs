@@ -16,7 +16,7 @@ pub struct UnauthenticatedPeers {
 
 #[derive(Default)]
 struct State {
-    next_number: u64,
+    next_sequence: u64,
     /// Ordered by last activity, oldest first.
     peers: BTreeMap<u64, Arc<Notify>>,
 }
@@ -24,8 +24,8 @@ struct State {
 /// Counts as an unauthenticated peer until dropped.
 pub struct UnauthenticatedPeer {
     registry: Arc<UnauthenticatedPeers>,
-    number: AtomicU64,
-    evicted: Arc<Notify>,
+    sequence: AtomicU64,
+    eviction_notify: Arc<Notify>,
 }
 
 impl UnauthenticatedPeers {
@@ -45,23 +45,23 @@ impl UnauthenticatedPeers {
         {
             oldest.notify_one();
         }
-        let evicted = Arc::<Notify>::default();
-        let number = state.add(evicted.clone()).into();
+        let eviction_notify = Arc::<Notify>::default();
+        let sequence = state.add(eviction_notify.clone()).into();
         UnauthenticatedPeer {
             registry: self.clone(),
-            number,
-            evicted,
+            sequence,
+            eviction_notify,
         }
     }
 }
 
 impl State {
     /// Registers a peer as the most recently active, and returns its sequence number.
-    fn add(&mut self, peer: Arc<Notify>) -> u64 {
-        let number = self.next_number;
-        self.next_number += 1;
-        self.peers.insert(number, peer);
-        number
+    fn add(&mut self, eviction_notify: Arc<Notify>) -> u64 {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.peers.insert(sequence, eviction_notify);
+        sequence
     }
 }
 
@@ -69,8 +69,9 @@ impl UnauthenticatedPeer {
     /// Records that the peer sent something, so that others are evicted first.
     pub fn mark_active(&self) {
         let mut state = self.registry.state.lock();
-        if let Some(peer) = state.peers.remove(&self.number.load(Ordering::Relaxed)) {
-            self.number.store(state.add(peer), Ordering::Relaxed);
+        if let Some(eviction_notify) = state.peers.remove(&self.sequence.load(Ordering::Relaxed)) {
+            self.sequence
+                .store(state.add(eviction_notify), Ordering::Relaxed);
         }
     }
 
@@ -79,7 +80,7 @@ impl UnauthenticatedPeer {
         tokio::select! {
             biased;
             output = future => Some(output),
-            () = self.evicted.notified() => None,
+            () = self.eviction_notify.notified() => None,
         }
     }
 }
@@ -90,7 +91,7 @@ impl Drop for UnauthenticatedPeer {
             .state
             .lock()
             .peers
-            .remove(self.number.get_mut());
+            .remove(self.sequence.get_mut());
     }
 }
 

@@ -15,85 +15,95 @@ const SCAN_RUNS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
-    by_page: BTreeMap<u32, u32>,
-    by_size: BTreeSet<(u32, u32)>,
+    runs_by_page: BTreeMap<u32, u32>,
+    runs_by_size: BTreeSet<(u32, u32)>,
     free_pages: u32,
 }
 
 impl Allocator {
     /// Creates an allocator with all `pages` free.
     pub(crate) fn new(pages: u32) -> Self {
-        let mut this = Self {
-            by_page: BTreeMap::new(),
-            by_size: BTreeSet::new(),
+        let mut allocator = Self {
+            runs_by_page: BTreeMap::new(),
+            runs_by_size: BTreeSet::new(),
             free_pages: 0,
         };
-        this.release(0, pages);
-        this
+        allocator.release(0, pages);
+        allocator
     }
 
     /// Allocates a run of `pages`, and returns its first page.
     pub(crate) fn allocate(&mut self, pages: u32) -> Option<u32> {
-        let (run, first) = self.by_size.range((pages, 0)..).next().copied()?;
-        Some(self.take((run, first), first, pages))
+        let (run_len, first_page) = self.runs_by_size.range((pages, 0)..).next().copied()?;
+        Some(self.allocate_from_run((run_len, first_page), first_page, pages))
     }
 
     /// Like `allocate`, within `range`. Gives up after `SCAN_RUNS_MAX` candidates.
     pub(crate) fn allocate_within(&mut self, pages: u32, range: &Range<u32>) -> Option<u32> {
-        let mut runs = self.by_size.range((pages, 0)..).take(SCAN_RUNS_MAX);
-        let (run, start) = runs.find_map(|&(run, first)| {
-            let (start, end) = (first.max(range.start), (first + run).min(range.end));
-            (end.saturating_sub(start) >= pages).then_some(((run, first), start))
+        let mut runs = self.runs_by_size.range((pages, 0)..).take(SCAN_RUNS_MAX);
+        let (run, start) = runs.find_map(|&(run, first_page)| {
+            let (start, end) = (
+                first_page.max(range.start),
+                (first_page + run).min(range.end),
+            );
+            (end.saturating_sub(start) >= pages).then_some(((run, first_page), start))
         })?;
-        Some(self.take(run, start, pages))
+        Some(self.allocate_from_run(run, start, pages))
     }
 
     /// Removes `pages` from a free run, beginning at `start`.
-    fn take(&mut self, (run, first): (u32, u32), start: u32, pages: u32) -> u32 {
-        self.remove(first, run);
-        let (before, after) = (start - first, first + run - start - pages);
-        if before > 0 {
-            self.insert(first, before);
+    fn allocate_from_run(
+        &mut self,
+        (run_len, first_page): (u32, u32),
+        start: u32,
+        pages: u32,
+    ) -> u32 {
+        self.remove(first_page, run_len);
+        let (pages_before, pages_after) =
+            (start - first_page, first_page + run_len - start - pages);
+        if pages_before > 0 {
+            self.insert(first_page, pages_before);
         }
-        if after > 0 {
-            self.insert(start + pages, after);
+        if pages_after > 0 {
+            self.insert(start + pages, pages_after);
         }
         self.free_pages -= pages;
         start
     }
 
     /// Frees a run that `allocate` returned, or a part of one.
-    pub(crate) fn release(&mut self, first: u32, pages: u32) {
+    pub(crate) fn release(&mut self, first_page: u32, pages: u32) {
         if pages == 0 {
             return;
         }
         self.free_pages += pages;
-        let (mut first, mut pages) = (first, pages);
-        if let Some((&before, &run)) = self.by_page.range(..first).next_back()
-            && before + run == first
+        let (mut first_page, mut pages) = (first_page, pages);
+        if let Some((&previous_start, &previous_len)) =
+            self.runs_by_page.range(..first_page).next_back()
+            && previous_start + previous_len == first_page
         {
-            self.remove(before, run);
-            (first, pages) = (before, run + pages);
+            self.remove(previous_start, previous_len);
+            (first_page, pages) = (previous_start, previous_len + pages);
         }
-        if let Some(&run) = self.by_page.get(&(first + pages)) {
-            self.remove(first + pages, run);
-            pages += run;
+        if let Some(&next_len) = self.runs_by_page.get(&(first_page + pages)) {
+            self.remove(first_page + pages, next_len);
+            pages += next_len;
         }
-        self.insert(first, pages);
+        self.insert(first_page, pages);
     }
 
     pub(crate) fn free_pages(&self) -> u32 {
         self.free_pages
     }
 
-    fn insert(&mut self, first: u32, pages: u32) {
-        self.by_page.insert(first, pages);
-        self.by_size.insert((pages, first));
+    fn insert(&mut self, first_page: u32, pages: u32) {
+        self.runs_by_page.insert(first_page, pages);
+        self.runs_by_size.insert((pages, first_page));
     }
 
-    fn remove(&mut self, first: u32, pages: u32) {
-        self.by_page.remove(&first);
-        self.by_size.remove(&(pages, first));
+    fn remove(&mut self, first_page: u32, pages: u32) {
+        self.runs_by_page.remove(&first_page);
+        self.runs_by_size.remove(&(pages, first_page));
     }
 }
 
@@ -105,36 +115,36 @@ mod tests {
     proptest! {
         /// Compares the allocator with a model that has one bit per page.
         #[test]
-        fn runs_are_disjoint_and_come_back(steps in prop::collection::vec((any::<bool>(), 1u32..40, any::<prop::sample::Index>()), 1..200)) {
+        fn allocator_matches_bitmap_model(steps in prop::collection::vec((any::<bool>(), 1u32..40, any::<prop::sample::Index>()), 1..200)) {
             let mut allocator = Allocator::new(256);
-            let mut used = [false; 256];
-            let mut held: Vec<(u32, u32)> = Vec::new();
-            for (take, pages, which) in steps {
-                if take || held.is_empty() {
+            let mut used_pages = [false; 256];
+            let mut allocations: Vec<(u32, u32)> = Vec::new();
+            for (should_allocate, pages, index) in steps {
+                if should_allocate || allocations.is_empty() {
                     // Try the upper half first.
-                    let near = if pages % 2 == 0 { allocator.allocate_within(pages, &(128..256)) } else { None };
-                    prop_assert!(near.is_none_or(|first| first >= 128));
-                    match near.or_else(|| allocator.allocate(pages)) {
+                    let upper_half_page = if pages % 2 == 0 { allocator.allocate_within(pages, &(128..256)) } else { None };
+                    prop_assert!(upper_half_page.is_none_or(|first| first >= 128));
+                    match upper_half_page.or_else(|| allocator.allocate(pages)) {
                         Some(first) => {
                             for page in first..first + pages {
-                                prop_assert!(!used[page as usize]);
-                                used[page as usize] = true;
+                                prop_assert!(!used_pages[page as usize]);
+                                used_pages[page as usize] = true;
                             }
-                            held.push((first, pages));
+                            allocations.push((first, pages));
                         }
                         None => {
-                            let longest = used.split(|used| *used).map(<[bool]>::len).max().unwrap_or(0);
-                            prop_assert!(longest < pages as usize);
+                            let longest_free_run = used_pages.split(|used| *used).map(<[bool]>::len).max().unwrap_or(0);
+                            prop_assert!(longest_free_run < pages as usize);
                         }
                     }
                 } else {
-                    let (first, pages) = held.swap_remove(which.index(held.len()));
-                    used[first as usize..(first + pages) as usize].fill(false);
+                    let (first, pages) = allocations.swap_remove(index.index(allocations.len()));
+                    used_pages[first as usize..(first + pages) as usize].fill(false);
                     allocator.release(first, pages);
                 }
-                prop_assert_eq!(allocator.free_pages() as usize, used.iter().filter(|used| !**used).count());
+                prop_assert_eq!(allocator.free_pages() as usize, used_pages.iter().filter(|used| !**used).count());
             }
-            for (first, pages) in held {
+            for (first, pages) in allocations {
                 allocator.release(first, pages);
             }
             prop_assert_eq!(allocator.allocate(256), Some(0));

@@ -23,8 +23,8 @@ pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 enum Backing {
     Pool(Pages),
     /// Unless `is_writable`, the buffer may leave this module only inside a `Frozen`.
-    Host {
-        host: Arc<AdoptedMemory>,
+    Adopted {
+        memory: Arc<AdoptedMemory>,
         start: usize,
         is_writable: bool,
         _keepalive: Option<Keepalive>,
@@ -43,15 +43,15 @@ impl Buffer {
     /// The caller must ensure that the range is in bounds and not accessed elsewhere, and must
     /// freeze the buffer immediately if it is not writable.
     pub(super) fn from_host(
-        host: Arc<AdoptedMemory>,
+        memory: Arc<AdoptedMemory>,
         start: usize,
         bytes: usize,
         is_writable: bool,
         keepalive: Option<Keepalive>,
     ) -> Self {
         Self {
-            backing: Backing::Host {
-                host,
+            backing: Backing::Adopted {
+                memory,
                 start,
                 is_writable,
                 _keepalive: keepalive,
@@ -78,28 +78,28 @@ impl Buffer {
     pub(crate) fn pool_offset(&self) -> usize {
         match &self.backing {
             Backing::Pool(pages) => pages.offset(),
-            Backing::Host { host, start, .. } => host.offset() + start,
+            Backing::Adopted { memory, start, .. } => memory.offset() + start,
         }
     }
 
     /// Returns the adopted memory, unless this is a pool buffer.
-    pub(crate) fn host(&self) -> Option<&Arc<AdoptedMemory>> {
+    pub(crate) fn adopted_memory(&self) -> Option<&Arc<AdoptedMemory>> {
         match &self.backing {
             Backing::Pool(_) => None,
-            Backing::Host { host, .. } => Some(host),
+            Backing::Adopted { memory, .. } => Some(memory),
         }
     }
 
     /// Returns whether the memory is externally owned.
     pub fn is_host(&self) -> bool {
-        self.host().is_some()
+        self.adopted_memory().is_some()
     }
 
     /// Returns the domain's pool, even for externally owned memory.
     pub(super) fn pool(&self) -> &Arc<PagePool> {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
-            Backing::Host { host, .. } => &host.pool,
+            Backing::Adopted { memory, .. } => &memory.pool,
         }
     }
 
@@ -120,7 +120,9 @@ impl Buffer {
                 pages.pool().mapping.base().as_ptr().add(pages.offset())
             },
             // SAFETY: the range lies inside the owner's memory.
-            Backing::Host { host, start, .. } => unsafe { host.start().as_ptr().add(*start) },
+            Backing::Adopted { memory, start, .. } => unsafe {
+                memory.start().as_ptr().add(*start)
+            },
         }
     }
 }
@@ -180,7 +182,7 @@ impl Frozen {
     pub fn try_unfreeze(self) -> Result<Buffer, Frozen> {
         if matches!(
             self.buffer.backing,
-            Backing::Host {
+            Backing::Adopted {
                 is_writable: false,
                 ..
             }
@@ -195,7 +197,7 @@ impl Frozen {
     pub(crate) fn is_unique(&self) -> bool {
         !matches!(
             self.buffer.backing,
-            Backing::Host {
+            Backing::Adopted {
                 is_writable: false,
                 ..
             }
@@ -209,8 +211,8 @@ impl Frozen {
     }
 
     /// Returns the adopted memory, unless this is pool memory.
-    pub(crate) fn host(&self) -> Option<&Arc<AdoptedMemory>> {
-        self.buffer.host()
+    pub(crate) fn adopted_memory(&self) -> Option<&Arc<AdoptedMemory>> {
+        self.buffer.adopted_memory()
     }
 
     /// Returns whether the memory is externally owned.

@@ -18,7 +18,7 @@ pub struct HostCounters {
 /// The live counters behind `HostCounters`.
 #[derive(Default)]
 pub(crate) struct AtomicHostCounters {
-    held_bytes: AtomicU64,
+    adopted_bytes: AtomicU64,
     registrations: AtomicU64,
     device_transfers: AtomicU64,
     device_bytes: AtomicU64,
@@ -26,20 +26,22 @@ pub(crate) struct AtomicHostCounters {
 
 impl AtomicHostCounters {
     pub(super) fn record_adopted(&self, bytes: usize) {
-        self.held_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.adopted_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     pub(super) fn record_released(&self, bytes: usize) {
-        self.held_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+        self.adopted_bytes
+            .fetch_sub(bytes as u64, Ordering::Relaxed);
     }
 
     pub(super) fn snapshot(&self) -> HostCounters {
-        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         HostCounters {
-            held_bytes: get(&self.held_bytes),
-            registrations: get(&self.registrations),
-            device_transfers: get(&self.device_transfers),
-            device_bytes: get(&self.device_bytes),
+            held_bytes: load(&self.adopted_bytes),
+            registrations: load(&self.registrations),
+            device_transfers: load(&self.device_transfers),
+            device_bytes: load(&self.device_bytes),
         }
     }
 }

@@ -21,7 +21,7 @@ pub struct DeviceMemory {
     pub bytes: usize,
     /// Whether peers may write to it.
     pub is_writable: bool,
-    pub file: OwnedFd,
+    pub dma_buf_fd: OwnedFd,
     /// Offset of the first byte in the DMA-BUF.
     pub offset: u64,
     /// Dropped once no device can access the memory.
@@ -31,7 +31,7 @@ pub struct DeviceMemory {
 /// Device memory adopted by a domain. Clones share it.
 #[derive(Clone)]
 pub struct DeviceRegion {
-    host: Arc<AdoptedMemory>,
+    memory: Arc<AdoptedMemory>,
     keepalive: Option<Keepalive>,
 }
 
@@ -42,43 +42,46 @@ impl Pool {
             address,
             bytes,
             is_writable,
-            file,
+            dma_buf_fd,
             offset,
             owner,
         } = memory;
-        let dma_buf = DmaBuf { file, offset };
-        let host = AdoptedMemory::on_device(
+        let dma_buf = DmaBuf {
+            file: dma_buf_fd,
+            offset,
+        };
+        let adopted_memory = AdoptedMemory::on_device(
             self.shared().clone(),
             (address, bytes, is_writable),
             dma_buf,
             owner,
         );
         DeviceRegion {
-            host,
+            memory: adopted_memory,
             keepalive: None,
         }
     }
 
     pub(crate) fn owns_region(&self, region: &DeviceRegion) -> bool {
-        Arc::ptr_eq(self.shared(), &region.host.pool)
+        Arc::ptr_eq(self.shared(), &region.memory.pool)
     }
 }
 
 impl DeviceRegion {
     pub fn bytes(&self) -> usize {
-        self.host.bytes()
+        self.memory.bytes()
     }
 
     /// Whether peers may write to it.
     pub fn is_writable(&self) -> bool {
-        self.host.is_writable()
+        self.memory.is_writable()
     }
 
     /// Returns a handle to the same memory that holds `keepalive` until the handle and its grants
     /// are dropped, regardless of other handles' grants.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
-            host: self.host.clone(),
+            memory: self.memory.clone(),
             keepalive: Some(Arc::new(keepalive)),
         }
     }
@@ -87,8 +90,8 @@ impl DeviceRegion {
         self.keepalive.clone()
     }
 
-    pub(crate) fn host(&self) -> &Arc<AdoptedMemory> {
-        &self.host
+    pub(crate) fn adopted_memory(&self) -> &Arc<AdoptedMemory> {
+        &self.memory
     }
 }
 

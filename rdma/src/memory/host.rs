@@ -87,7 +87,7 @@ pub(crate) struct AdoptedMemory {
     /// Set for device memory.
     dma_buf: Option<DmaBuf>,
     /// Must be dropped last.
-    _memory: Box<dyn Any + Send + Sync>,
+    _owner: Box<dyn Any + Send + Sync>,
 }
 
 // SAFETY: the pointer belongs to the owner, which is `Send` and `Sync`. Access to each byte is
@@ -98,8 +98,8 @@ unsafe impl Sync for AdoptedMemory {}
 
 impl AdoptedMemory {
     pub(super) fn new(pool: Arc<PagePool>, memory: impl HostMemory) -> Arc<Self> {
-        let range = (memory.start(), memory.bytes(), memory.is_writable());
-        Self::from_parts(pool, range, None, Box::new(memory))
+        let parts = (memory.start(), memory.bytes(), memory.is_writable());
+        Self::from_parts(pool, parts, None, Box::new(memory))
     }
 
     /// Adopts device memory, which can only be used for grants.
@@ -110,17 +110,17 @@ impl AdoptedMemory {
         owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
         let start = NonNull::new(std::ptr::without_provenance_mut(address as usize));
-        let range = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
-        Self::from_parts(pool, range, Some(dma_buf), owner)
+        let parts = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
+        Self::from_parts(pool, parts, Some(dma_buf), owner)
     }
 
     fn from_parts(
         pool: Arc<PagePool>,
         (start, bytes, is_writable): (NonNull<u8>, usize, bool),
         dma_buf: Option<DmaBuf>,
-        memory: Box<dyn Any + Send + Sync>,
+        owner: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
-        pool.host.record_adopted(bytes);
+        pool.host_counters.record_adopted(bytes);
         Arc::new(Self {
             #[cfg(feature = "verbs")]
             registrations: Mutex::default(),
@@ -129,7 +129,7 @@ impl AdoptedMemory {
             bytes,
             is_writable,
             dma_buf,
-            _memory: memory,
+            _owner: owner,
         })
     }
 
@@ -158,12 +158,12 @@ impl AdoptedMemory {
 
     #[cfg(feature = "verbs")]
     pub(crate) fn counters(&self) -> &AtomicHostCounters {
-        &self.pool.host
+        &self.pool.host_counters
     }
 }
 
 impl Drop for AdoptedMemory {
     fn drop(&mut self) {
-        self.pool.host.record_released(self.bytes);
+        self.pool.host_counters.record_released(self.bytes);
     }
 }

@@ -47,7 +47,7 @@ impl Mapping {
     /// Like `create`, but requests transparent huge pages. By default the kernel does not use them
     /// for shared memory (see `shmem_enabled` in Linux's
     /// Documentation/admin-guide/mm/transhuge.rst).
-    pub(crate) fn create_large(name: &str, bytes: usize) -> io::Result<Self> {
+    pub(crate) fn create_with_transparent_huge_pages(name: &str, bytes: usize) -> io::Result<Self> {
         let mapping = Self::create(name, bytes)?;
         mapping.advise_huge_pages();
         if bytes >= HUGE_PAGE_BYTES {
@@ -59,12 +59,12 @@ impl Mapping {
 
     /// Like `create_with_transparent_huge_pages`, with each partition preferring its NUMA node.
     #[cfg(feature = "verbs")]
-    pub(super) fn create_near(
+    pub(super) fn create_on_numa_nodes(
         name: &str,
         bytes: usize,
         partitions: &[NumaPartition],
     ) -> io::Result<Self> {
-        let mapping = Self::create_large(name, bytes)?;
+        let mapping = Self::create_with_transparent_huge_pages(name, bytes)?;
         partitions
             .iter()
             .for_each(|partition| mapping.prefer_node(partition));
@@ -82,7 +82,7 @@ impl Mapping {
     ) -> io::Result<Self> {
         Self::with_huge_pages(name, bytes, partitions).or_else(|error| {
             tracing::debug!(%error, "no reserved huge pages are available");
-            Self::create_near(name, bytes, partitions)
+            Self::create_on_numa_nodes(name, bytes, partitions)
         })
     }
 
@@ -124,7 +124,7 @@ impl Mapping {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a fresh mapping at an address that the kernel chooses, if it grants one; it is
         // never touched.
-        let Ok(writable) = (unsafe {
+        let Ok(writable_mapping) = (unsafe {
             mmap(
                 null_mut(),
                 self.bytes,
@@ -137,14 +137,17 @@ impl Mapping {
             return true;
         };
         // SAFETY: this is the mapping created above, to which there are no references.
-        if let Err(error) = unsafe { munmap(writable, self.bytes) } {
+        if let Err(error) = unsafe { munmap(writable_mapping, self.bytes) } {
             tracing::debug!(%error, "failed to unmap memory");
         }
         false
     }
 
-    fn with_flags(name: &str, bytes: usize, kind: MemfdFlags) -> io::Result<Self> {
-        let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | kind)?;
+    fn with_flags(name: &str, bytes: usize, extra_flags: MemfdFlags) -> io::Result<Self> {
+        let file = memfd_create(
+            name,
+            MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | extra_flags,
+        )?;
         ftruncate(&file, bytes as u64)?;
         // SAFETY: a fresh mapping at an address that the kernel chooses; nothing is overlaid.
         let base = unsafe {
@@ -177,14 +180,14 @@ impl Mapping {
     /// only costs performance.
     #[cfg(feature = "verbs")]
     fn prefer_node(&self, partition: &NumaPartition) {
-        const PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
-        let mut nodes = [0u64; 16];
+        const MPOL_PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
+        let mut node_mask = [0u64; 16];
         let (node, range) = (partition.node, partition.bytes());
-        let Some(word) = nodes.get_mut(node / 64) else {
+        let Some(word) = node_mask.get_mut(node / 64) else {
             return;
         };
         *word = 1 << (node % 64);
-        let bits = nodes.len() * 64 + 1;
+        let mask_bits = node_mask.len() * 64 + 1;
         debug_assert!(range.end <= self.bytes);
         let start = self.base.as_ptr().wrapping_add(range.start);
         // SAFETY: the range is inside this mapping, the mask has the stated length, and a policy
@@ -194,9 +197,9 @@ impl Mapping {
                 libc::SYS_mbind,
                 start,
                 range.len(),
-                PREFERRED,
-                nodes.as_ptr(),
-                bits,
+                MPOL_PREFERRED,
+                node_mask.as_ptr(),
+                mask_bits,
                 0,
             )
         };
@@ -252,7 +255,8 @@ mod tests {
     #[test]
     fn large_memory_is_sealed_and_zeroed_for_any_page_size() {
         for bytes in [4096, HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
-            let mapping = Mapping::create_large("tenfour-test", bytes).unwrap();
+            let mapping =
+                Mapping::create_with_transparent_huge_pages("tenfour-test", bytes).unwrap();
             assert!(mapping.is_sealed() && mapping.bytes() == bytes);
             // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
@@ -305,7 +309,7 @@ mod tests {
         assert!(ftruncate(mapping.file(), 16384).is_err());
         assert!(rustix::io::pwrite(mapping.file(), b"x", 0).is_err());
         // SAFETY: a fresh mapping, if the kernel wrongly granted it; it is never touched.
-        let writable = unsafe {
+        let mmap_result = unsafe {
             mmap(
                 null_mut(),
                 8192,
@@ -315,6 +319,6 @@ mod tests {
                 0,
             )
         };
-        assert!(writable.is_err());
+        assert!(mmap_result.is_err());
     }
 }

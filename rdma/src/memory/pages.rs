@@ -10,7 +10,7 @@ use super::allocator::Allocator;
 use super::counters::AtomicHostCounters;
 use super::mapping::Mapping;
 use super::partitions::{NumaPartition, partition};
-use crate::numa::Numa;
+use crate::numa::NumaTopology;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
@@ -47,9 +47,9 @@ pub(super) struct PagePool {
     state: Mutex<State>,
     /// Whether `state.waiters` is non-empty; readable without the lock.
     has_waiters: AtomicBool,
-    reclaim: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    reclaim_callback: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Counters for externally owned memory.
-    pub(super) host: AtomicHostCounters,
+    pub(super) host_counters: AtomicHostCounters,
 }
 
 struct State {
@@ -58,15 +58,15 @@ struct State {
 }
 
 struct Waiter {
-    count: u32,
+    page_count: u32,
     sender: oneshot::Sender<Pages>,
 }
 
 /// A run of pages with a single owner, returned to the pool on drop.
 pub(super) struct Pages {
     pool: Arc<PagePool>,
-    first: u32,
-    count: u32,
+    first_page: u32,
+    page_count: u32,
 }
 
 impl Pages {
@@ -76,7 +76,7 @@ impl Pages {
 
     /// Returns the run's byte offset in the pool.
     pub(super) fn offset(&self) -> usize {
-        self.first as usize * PAGE_BYTES
+        self.first_page as usize * PAGE_BYTES
     }
 
     /// Aliases the pages, for planted bugs only. They return to the pool with the original.
@@ -84,15 +84,15 @@ impl Pages {
     pub(super) fn duplicate_unsound(&self) -> Self {
         Self {
             pool: Arc::clone(&self.pool),
-            first: self.first,
-            count: 0,
+            first_page: self.first_page,
+            page_count: 0,
         }
     }
 }
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        self.pool.release(self.first, self.count);
+        self.pool.release(self.first_page, self.page_count);
     }
 }
 
@@ -102,17 +102,17 @@ impl PagePool {
     pub(super) fn create(
         bytes: usize,
         nodes: &[usize],
-        map: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
+        create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Arc<Self>> {
         let pages = bytes.div_ceil(PAGE_BYTES).max(1);
-        let count = u32::try_from(pages).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let page_count = u32::try_from(pages).map_err(|_| io::ErrorKind::InvalidInput)?;
         let bytes = pages
             .checked_mul(PAGE_BYTES)
             .ok_or(io::ErrorKind::InvalidInput)?;
-        let partitions = partition(count, nodes);
-        let mapping = map(bytes, &partitions)?;
+        let partitions = partition(page_count, nodes);
+        let mapping = create_mapping(bytes, &partitions)?;
         let state = Mutex::new(State {
-            allocator: Allocator::new(count),
+            allocator: Allocator::new(page_count),
             waiters: VecDeque::new(),
         });
         let (has_waiters, reclaim) = (AtomicBool::new(false), OnceLock::new());
@@ -121,8 +121,8 @@ impl PagePool {
             partitions,
             state,
             has_waiters,
-            reclaim,
-            host: AtomicHostCounters::default(),
+            reclaim_callback: reclaim,
+            host_counters: AtomicHostCounters::default(),
         }))
     }
 
@@ -144,27 +144,29 @@ impl PagePool {
         if !state.waiters.is_empty() {
             return None;
         }
-        let first = self.allocate(&mut state, count, numa_node)?;
+        let first_page = self.allocate(&mut state, count, numa_node)?;
         Some(Pages {
             pool: self.clone(),
-            first,
-            count,
+            first_page,
+            page_count: count,
         })
     }
 
     fn allocate(&self, state: &mut State, count: u32, numa_node: Option<usize>) -> Option<u32> {
-        let preferred = self
+        let preferred_page = self
             .preferred_partition(numa_node)
-            .and_then(|part| state.allocator.allocate_within(count, &part.pages));
-        preferred.or_else(|| state.allocator.allocate(count))
+            .and_then(|partition| state.allocator.allocate_within(count, &partition.pages));
+        preferred_page.or_else(|| state.allocator.allocate(count))
     }
 
     fn preferred_partition(&self, numa_node: Option<usize>) -> Option<&NumaPartition> {
         if self.partitions.len() < 2 {
             return None;
         }
-        let node = numa_node.or_else(|| Numa::for_process().current())?;
-        self.partitions.iter().find(|part| part.node == node)
+        let node = numa_node.or_else(|| NumaTopology::for_process().current_node())?;
+        self.partitions
+            .iter()
+            .find(|partition| partition.node == node)
     }
 
     /// Leases `count` pages, waiting in FIFO order; dropping the future leaves the queue. A lease
@@ -177,21 +179,21 @@ impl PagePool {
         let receiver = {
             let mut state = self.state.lock();
             if state.waiters.is_empty()
-                && let Some(first) = self.allocate(&mut state, count, numa_node)
+                && let Some(first_page) = self.allocate(&mut state, count, numa_node)
             {
                 return Ok(Pages {
                     pool: self.clone(),
-                    first,
-                    count,
+                    first_page,
+                    page_count: count,
                 });
             }
             if state.waiters.len() >= WAITERS_MAX {
                 return Err(LeaseError::Overloaded);
             }
-            let (grant, receiver) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             state.waiters.push_back(Waiter {
-                count,
-                sender: grant,
+                page_count: count,
+                sender,
             });
             self.has_waiters.store(true, Ordering::Release);
             receiver
@@ -223,40 +225,40 @@ impl PagePool {
     /// operations. Can be set only once.
     pub(super) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
         // Cannot fail, since a pool belongs to a single domain.
-        let _ = self.reclaim.set(Box::new(reclaim));
+        let _ = self.reclaim_callback.set(Box::new(reclaim));
     }
 
     /// Runs the shortage callback. Must be called without locks, since freed pages are returned
     /// through `release`, which takes the state lock.
     fn reclaim(&self) {
-        if let Some(reclaim) = self.reclaim.get() {
+        if let Some(reclaim) = self.reclaim_callback.get() {
             reclaim();
         }
     }
 
-    fn release(self: &Arc<Self>, first: u32, count: u32) {
-        let served = {
+    fn release(self: &Arc<Self>, first_page: u32, count: u32) {
+        let served_waiters = {
             let mut state = self.state.lock();
-            state.allocator.release(first, count);
-            self.take_served(&mut state)
+            state.allocator.release(first_page, count);
+            self.serve_waiters(&mut state)
         };
-        wake_waiters(served);
+        wake_waiters(served_waiters);
     }
 
-    fn take_served(self: &Arc<Self>, state: &mut State) -> Vec<(oneshot::Sender<Pages>, Pages)> {
-        let mut served = Vec::new();
+    fn serve_waiters(self: &Arc<Self>, state: &mut State) -> Vec<(oneshot::Sender<Pages>, Pages)> {
+        let mut served_waiters = Vec::new();
         while let Some(waiter) = state.waiters.pop_front() {
             if waiter.sender.is_closed() {
                 continue;
             }
-            match state.allocator.allocate(waiter.count) {
-                Some(first) => {
-                    served.push((
+            match state.allocator.allocate(waiter.page_count) {
+                Some(first_page) => {
+                    served_waiters.push((
                         waiter.sender,
                         Pages {
                             pool: self.clone(),
-                            first,
-                            count: waiter.count,
+                            first_page,
+                            page_count: waiter.page_count,
                         },
                     ));
                 }
@@ -268,15 +270,15 @@ impl PagePool {
         }
         self.has_waiters
             .store(!state.waiters.is_empty(), Ordering::Release);
-        served
+        served_waiters
     }
 }
 
 /// Must be called outside the lock: the pages of a cancelled waiter are dropped here, which takes
 /// the lock again.
-fn wake_waiters(served: Vec<(oneshot::Sender<Pages>, Pages)>) {
-    for (grant, pages) in served {
-        drop(grant.send(pages));
+fn wake_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
+    for (sender, pages) in served_waiters {
+        drop(sender.send(pages));
     }
 }
 
@@ -289,7 +291,7 @@ struct WaitGuard<'a> {
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         drop(self.receiver.take());
-        let served = self.pool.take_served(&mut self.pool.state.lock());
-        wake_waiters(served);
+        let served_waiters = self.pool.serve_waiters(&mut self.pool.state.lock());
+        wake_waiters(served_waiters);
     }
 }

@@ -8,7 +8,7 @@ use super::PAGE_BYTES;
 use std::ops::Range;
 
 /// Partitions are aligned to huge pages, since a huge page belongs to one node.
-const HUGE_PAGE_PAGES: u32 = 512;
+const PAGES_PER_HUGE_PAGE: u32 = 512;
 
 /// The pages on one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,13 +29,13 @@ impl NumaPartition {
 pub(super) fn partition(pages: u32, nodes: &[usize]) -> Vec<NumaPartition> {
     let pages_per_node = pages
         .div_ceil(nodes.len().max(1) as u32)
-        .next_multiple_of(HUGE_PAGE_PAGES);
-    let boundary = |number: u32| number.saturating_mul(pages_per_node).min(pages);
+        .next_multiple_of(PAGES_PER_HUGE_PAGE);
+    let boundary = |index: u32| index.saturating_mul(pages_per_node).min(pages);
     (0..)
         .zip(nodes)
-        .map(|(number, node)| NumaPartition {
+        .map(|(index, node)| NumaPartition {
             node: *node,
-            pages: boundary(number)..boundary(number + 1),
+            pages: boundary(index)..boundary(index + 1),
         })
         .collect()
 }
@@ -46,22 +46,22 @@ mod tests {
 
     #[test]
     fn partitions_are_huge_page_aligned() {
-        let part = |node, pages| NumaPartition { node, pages };
+        let new_partition = |node, pages| NumaPartition { node, pages };
         assert_eq!(
             partition(4096, &[0, 2]),
-            [part(0, 0..2048), part(2, 2048..4096)]
+            [new_partition(0, 0..2048), new_partition(2, 2048..4096)]
         );
         assert_eq!(
             partition(1000, &[0, 1]),
-            [part(0, 0..512), part(1, 512..1000)]
+            [new_partition(0, 0..512), new_partition(1, 512..1000)]
         );
         assert_eq!(
             partition(100, &[0, 1]),
-            [part(0, 0..100), part(1, 100..100)]
+            [new_partition(0, 0..100), new_partition(1, 100..100)]
         );
         assert_eq!(
             (partition(7, &[3]), partition(7, &[])),
-            (vec![part(3, 0..7)], Vec::new())
+            (vec![new_partition(3, 0..7)], Vec::new())
         );
     }
 }

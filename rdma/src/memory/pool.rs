@@ -15,22 +15,24 @@ use std::sync::Arc;
 pub struct Pool {
     shared: Arc<PagePool>,
     /// The preferred NUMA node; `None` means the calling thread's.
-    near: Option<usize>,
+    preferred_node: Option<usize>,
 }
 
 impl Pool {
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
-        Self::with_partitions(bytes, [], |bytes, _| Mapping::create_large(name, bytes))
+        Self::with_partitions(bytes, [], |bytes, _| {
+            Mapping::create_with_transparent_huge_pages(name, bytes)
+        })
     }
 
     #[cfg(feature = "verbs")]
-    pub(crate) fn create_near(
+    pub(crate) fn create_on_numa_nodes(
         name: &str,
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
         Self::with_partitions(bytes, nodes, |bytes, partitions| {
-            Mapping::create_near(name, bytes, partitions)
+            Mapping::create_on_numa_nodes(name, bytes, partitions)
         })
     }
 
@@ -50,21 +52,21 @@ impl Pool {
     fn with_partitions(
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
-        map: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
+        create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Self> {
         let nodes: Vec<usize> = nodes.into_iter().collect();
         Ok(Self {
-            shared: PagePool::create(bytes, &nodes, map)?,
-            near: None,
+            shared: PagePool::create(bytes, &nodes, create_mapping)?,
+            preferred_node: None,
         })
     }
 
     /// Returns a handle to the same pool that prefers the given NUMA node.
     #[cfg(feature = "verbs")]
-    pub(crate) fn near(&self, node: Option<usize>) -> Self {
+    pub(crate) fn preferring_node(&self, node: Option<usize>) -> Self {
         Self {
             shared: self.shared.clone(),
-            near: node,
+            preferred_node: node,
         }
     }
 
@@ -72,20 +74,20 @@ impl Pool {
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let pages = self.pages_for(bytes)?;
         Some(Buffer::from_pool(
-            self.shared.try_lease(pages, self.near)?,
+            self.shared.try_lease(pages, self.preferred_node)?,
             bytes,
         ))
     }
 
     /// Leases a buffer of `bytes`, waiting in FIFO order. Dropping the future leaves the queue.
     pub async fn lease(&self, bytes: usize) -> Result<Buffer, LeaseError> {
-        let too_large = LeaseError::LargerThanPool {
+        let too_large_error = LeaseError::LargerThanPool {
             bytes,
             capacity_bytes: self.capacity_bytes(),
         };
-        let pages = self.pages_for(bytes).ok_or(too_large)?;
+        let pages = self.pages_for(bytes).ok_or(too_large_error)?;
         Ok(Buffer::from_pool(
-            self.shared.lease(pages, self.near).await?,
+            self.shared.lease(pages, self.preferred_node).await?,
             bytes,
         ))
     }
@@ -97,7 +99,7 @@ impl Pool {
     }
 
     /// Returns the pool's virtual address range, which is valid while any clone exists.
-    pub fn addresses(&self) -> Range<usize> {
+    pub fn address_range(&self) -> Range<usize> {
         let start = self.shared.mapping.base().addr().get();
         start..start + self.capacity_bytes()
     }
@@ -162,55 +164,61 @@ mod tests {
     #[tokio::test]
     async fn leases_are_served_in_order_of_arrival() {
         let pool = Pool::create("test", 4 * PAGE_BYTES).unwrap();
-        let first = pool.lease(3 * PAGE_BYTES).await.unwrap();
-        let mut large = Box::pin(pool.lease(4 * PAGE_BYTES));
-        assert!(timeout(SHORT_WAIT, &mut large).await.is_err());
+        let first_buffer = pool.lease(3 * PAGE_BYTES).await.unwrap();
+        let mut large_lease = Box::pin(pool.lease(4 * PAGE_BYTES));
+        assert!(timeout(SHORT_WAIT, &mut large_lease).await.is_err());
         assert!(
             pool.try_lease(1).is_none(),
             "a free page must not bypass a waiting lease"
         );
-        let mut small = Box::pin(pool.lease(1));
-        assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
-        drop(first);
-        let large = timeout(SHORT_WAIT, large).await.unwrap().unwrap();
-        assert_eq!(large.len(), 4 * PAGE_BYTES);
-        assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
-        drop(large);
-        drop(timeout(SHORT_WAIT, small).await.unwrap().unwrap());
+        let mut small_lease = Box::pin(pool.lease(1));
+        assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
+        drop(first_buffer);
+        let large_buffer = timeout(SHORT_WAIT, large_lease).await.unwrap().unwrap();
+        assert_eq!(large_buffer.len(), 4 * PAGE_BYTES);
+        assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
+        drop(large_buffer);
+        drop(timeout(SHORT_WAIT, small_lease).await.unwrap().unwrap());
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
     #[tokio::test]
     async fn cancelled_lease_unblocks_later_waiters() {
         let pool = Pool::create("test", 2 * PAGE_BYTES).unwrap();
-        let buffers = pool.lease(1).await.unwrap();
-        let mut large = Box::pin(pool.lease(2 * PAGE_BYTES));
-        assert!(timeout(SHORT_WAIT, &mut large).await.is_err());
-        let mut small = Box::pin(pool.lease(1));
-        assert!(timeout(SHORT_WAIT, &mut small).await.is_err());
-        drop(large);
-        drop(timeout(SHORT_WAIT, small).await.unwrap().unwrap());
-        drop(buffers);
+        let buffer = pool.lease(1).await.unwrap();
+        let mut large_lease = Box::pin(pool.lease(2 * PAGE_BYTES));
+        assert!(timeout(SHORT_WAIT, &mut large_lease).await.is_err());
+        let mut small_lease = Box::pin(pool.lease(1));
+        assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
+        drop(large_lease);
+        drop(timeout(SHORT_WAIT, small_lease).await.unwrap().unwrap());
+        drop(buffer);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
     #[cfg(feature = "verbs")]
     #[tokio::test]
     async fn prefers_local_numa_partition() {
-        const PART_BYTES: usize = 2 << 20;
-        let pool = Pool::create_near("test", 2 * PART_BYTES, [0, 1]).unwrap();
-        let (first, second) = (pool.near(Some(0)), pool.near(Some(1)));
+        const PARTITION_BYTES: usize = 2 << 20;
+        let pool = Pool::create_on_numa_nodes("test", 2 * PARTITION_BYTES, [0, 1]).unwrap();
+        let (node_0_pool, node_1_pool) =
+            (pool.preferring_node(Some(0)), pool.preferring_node(Some(1)));
         let mut buffers = Vec::new();
-        for (near, expected) in [(&second, 1), (&first, 0), (&second, 1), (&second, 0)] {
-            let buffer = near.lease(PART_BYTES / 2).await.unwrap();
-            assert_eq!(buffer.pool_offset() / PART_BYTES, expected);
+        for (node_pool, expected_partition) in [
+            (&node_1_pool, 1),
+            (&node_0_pool, 0),
+            (&node_1_pool, 1),
+            (&node_1_pool, 0),
+        ] {
+            let buffer = node_pool.lease(PARTITION_BYTES / 2).await.unwrap();
+            assert_eq!(buffer.pool_offset() / PARTITION_BYTES, expected_partition);
             buffers.push(buffer);
         }
         assert_eq!(pool.free_bytes(), 0);
         drop(buffers);
         assert_eq!(
-            second.try_lease(2 * PART_BYTES).unwrap().len(),
-            2 * PART_BYTES,
+            node_1_pool.try_lease(2 * PARTITION_BYTES).unwrap().len(),
+            2 * PARTITION_BYTES,
             "a lease can span both partitions"
         );
     }
@@ -228,12 +236,12 @@ mod tests {
         let pool = Pool::create("test", PAGE_BYTES).unwrap();
         let mut buffer = pool.lease(100).await.unwrap();
         buffer.fill(7);
-        let whole = buffer.freeze();
-        let part = whole.slice(10..20).unwrap();
+        let frozen = buffer.freeze();
+        let part = frozen.slice(10..20).unwrap();
         assert_eq!(&part[..], &[7; 10]);
         assert!(part.slice(0..11).is_none() && part.slice(usize::MAX..usize::MAX).is_none());
-        let whole = whole.try_unfreeze().unwrap_err();
-        drop(whole);
+        let frozen = frozen.try_unfreeze().unwrap_err();
+        drop(frozen);
         assert_eq!(part.try_unfreeze().unwrap().len(), 100);
         assert_eq!(pool.free_bytes(), PAGE_BYTES);
     }
@@ -241,10 +249,16 @@ mod tests {
     /// Returns the resident size of the pool's mapping, from `/proc/self/smaps`.
     fn resident_bytes(pool: &Pool) -> usize {
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        let base = format!("{:x}-", pool.mapping().base().as_ptr() as usize);
-        let entry = maps.lines().skip_while(|line| !line.starts_with(&base));
-        let rss = entry.skip(1).find(|line| line.starts_with("Rss:")).unwrap();
-        rss.split_whitespace()
+        let address_prefix = format!("{:x}-", pool.mapping().base().as_ptr() as usize);
+        let entry_lines = maps
+            .lines()
+            .skip_while(|line| !line.starts_with(&address_prefix));
+        let rss_line = entry_lines
+            .skip(1)
+            .find(|line| line.starts_with("Rss:"))
+            .unwrap();
+        rss_line
+            .split_whitespace()
             .nth(1)
             .unwrap()
             .parse::<usize>()
@@ -258,13 +272,13 @@ mod tests {
         for _ in 0..64 {
             let mut buffer = pool.lease(8 << 20).await.unwrap();
             buffer.fill(1);
-            let mut small = pool.lease(4096).await.unwrap();
-            small.fill(1);
+            let mut small_buffer = pool.lease(4096).await.unwrap();
+            small_buffer.fill(1);
         }
-        let resident = resident_bytes(&pool);
+        let rss_bytes = resident_bytes(&pool);
         assert!(
-            (8 << 20..24 << 20).contains(&resident),
-            "{resident} bytes resident"
+            (8 << 20..24 << 20).contains(&rss_bytes),
+            "{rss_bytes} bytes resident"
         );
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// A [`HostMemory`] adopted by a domain. Clones share it.
 #[derive(Clone)]
 pub struct HostRegion {
-    host: Arc<AdoptedMemory>,
+    memory: Arc<AdoptedMemory>,
     keepalive: Option<Keepalive>,
 }
 
@@ -21,7 +21,7 @@ impl Pool {
     /// Makes externally owned memory usable by this domain's connections. It is registered lazily.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         HostRegion {
-            host: AdoptedMemory::new(self.shared().clone(), memory),
+            memory: AdoptedMemory::new(self.shared().clone(), memory),
             keepalive: None,
         }
     }
@@ -29,45 +29,45 @@ impl Pool {
     /// Wraps a heap allocation in a buffer. When its last owner is dropped, it is freed instead of
     /// joining the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
-        let count = bytes.len();
+        let len = bytes.len();
         let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
         // This is the region's only buffer, and the box owned the memory exclusively.
-        Buffer::from_host(region.host, 0, count, true, None)
+        Buffer::from_host(region.memory, 0, len, true, None)
     }
 
     /// Returns the counters for externally owned memory.
     pub fn host_counters(&self) -> HostCounters {
-        self.shared().host.snapshot()
+        self.shared().host_counters.snapshot()
     }
 }
 
 impl HostRegion {
     pub fn bytes(&self) -> usize {
-        self.host.bytes()
+        self.memory.bytes()
     }
 
     /// Returns whether writable buffers can be created from the region.
     pub fn is_writable(&self) -> bool {
-        self.host.is_writable()
+        self.memory.is_writable()
     }
 
     /// Returns the region's start address.
     pub fn start(&self) -> NonNull<u8> {
-        self.host.start()
+        self.memory.start()
     }
 
     /// Returns a handle to the same memory that holds `keepalive` until this handle and the buffers
     /// created from it are dropped.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
-            host: self.host.clone(),
+            memory: self.memory.clone(),
             keepalive: Some(Arc::new(keepalive)),
         }
     }
 
     /// Returns whether any clone, buffer, operation or grant still uses the memory.
     pub fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.host) > 1
+        Arc::strong_count(&self.memory) > 1
     }
 
     /// Returns a writable buffer for `range`, or `None` if it is out of bounds or the memory is
@@ -81,9 +81,9 @@ impl HostRegion {
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .checked_len(&range)
-            .filter(|_| self.host.is_writable())?;
+            .filter(|_| self.memory.is_writable())?;
         Some(Buffer::from_host(
-            self.host.clone(),
+            self.memory.clone(),
             range.start,
             bytes,
             true,
@@ -101,7 +101,7 @@ impl HostRegion {
         let bytes = self.checked_len(&range)?;
         Some(
             Buffer::from_host(
-                self.host.clone(),
+                self.memory.clone(),
                 range.start,
                 bytes,
                 false,
@@ -115,13 +115,13 @@ impl HostRegion {
         range
             .end
             .checked_sub(range.start)
-            .filter(|_| range.end <= self.host.bytes())
+            .filter(|_| range.end <= self.memory.bytes())
     }
 }
 
 impl fmt::Debug for HostRegion {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "HostRegion({} bytes)", self.host.bytes())
+        write!(out, "HostRegion({} bytes)", self.memory.bytes())
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
         }
     }
 
-    fn tracked(is_writable: bool) -> (DropTracker, Arc<AtomicBool>) {
+    fn tracked_memory(is_writable: bool) -> (DropTracker, Arc<AtomicBool>) {
         let dropped = Arc::new(AtomicBool::new(false));
         let bytes = LeakedBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
         (
@@ -202,9 +202,9 @@ mod tests {
     }
 
     #[test]
-    fn owner_is_dropped_with_last_part() {
+    fn owner_is_dropped_with_last_buffer() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, dropped) = tracked(true);
+        let (memory, dropped) = tracked_memory(true);
         let region = pool.adopt(memory);
         // SAFETY: nothing else accesses the memory.
         let mut buffer = unsafe { region.buffer(10..30) }.unwrap();
@@ -216,28 +216,28 @@ mod tests {
         drop(frozen);
         assert_eq!(&part[..], &[7; 15]);
         assert!(!dropped.load(Ordering::Acquire));
-        let unfrozen = part.try_unfreeze().unwrap();
-        assert_eq!(unfrozen.len(), 20);
-        drop(unfrozen);
+        let buffer = part.try_unfreeze().unwrap();
+        assert_eq!(buffer.len(), 20);
+        drop(buffer);
         assert!(dropped.load(Ordering::Acquire) && pool.host_counters().held_bytes == 0);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
     #[test]
-    fn keepalive_is_dropped_with_its_last_part() {
+    fn keepalive_is_dropped_with_its_last_buffer() {
         let pool = Pool::create("test", 4096).unwrap();
-        let region = pool.adopt(tracked(true).0);
+        let region = pool.adopt(tracked_memory(true).0);
         let keepalive = Arc::new(());
-        let borrowed = region.holding(keepalive.clone());
+        let region_with_keepalive = region.holding(keepalive.clone());
         // SAFETY: nothing else accesses the memory.
-        let (part, other) = unsafe {
+        let (buffer, other_buffer) = unsafe {
             (
-                borrowed.buffer(0..10).unwrap(),
+                region_with_keepalive.buffer(0..10).unwrap(),
                 region.buffer(10..20).unwrap(),
             )
         };
-        drop(borrowed);
-        let slice = part.freeze().slice(2..4).unwrap();
+        drop(region_with_keepalive);
+        let slice = buffer.freeze().slice(2..4).unwrap();
         assert_eq!(Arc::strong_count(&keepalive), 2);
         drop(slice);
         assert_eq!(
@@ -245,13 +245,13 @@ mod tests {
             1,
             "the other buffer does not hold the keepalive"
         );
-        drop(other);
+        drop(other_buffer);
     }
 
     #[test]
     fn read_only_memory_cannot_be_written() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, _) = tracked(false);
+        let (memory, _) = tracked_memory(false);
         let region = pool.adopt(memory);
         // SAFETY: nothing else accesses the memory.
         unsafe {
@@ -270,13 +270,13 @@ mod tests {
 
     #[test]
     fn boxed_bytes_become_a_domain_buffer() {
-        let (pool, other) = (
+        let (pool, other_pool) = (
             Pool::create("test", 4096).unwrap(),
             Pool::create("other", 4096).unwrap(),
         );
         let buffer = pool.adopt_bytes(Box::from(*b"hello"));
         assert_eq!(&buffer[..], b"hello");
-        assert!(pool.owns(&buffer) && !other.owns(&buffer));
+        assert!(pool.owns(&buffer) && !other_pool.owns(&buffer));
         assert!(pool.adopt_bytes(Box::default()).is_empty());
     }
 }

@@ -80,8 +80,8 @@ impl OwnControl {
             // in our mapping. No Rust reference to ring bytes exists anywhere (the peer copies them
             // out with raw pointers).
             unsafe {
-                let target = self.mapping.base().as_ptr().add(RING_OFFSET + start);
-                std::ptr::copy_nonoverlapping(part.as_ptr(), target, part.len());
+                let destination = self.mapping.base().as_ptr().add(RING_OFFSET + start);
+                std::ptr::copy_nonoverlapping(part.as_ptr(), destination, part.len());
             }
         }
     }
@@ -132,15 +132,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_wraps_around_the_ring_arrives_whole(position in any::<u64>(), bytes in prop::collection::vec(any::<u8>(), 0..20_000)) {
-            let own = OwnControl::create().unwrap();
-            let peer = PeerControl::map(own.file()).unwrap();
-            own.write_ring(position, &bytes);
-            own.store(ControlWord::Produced, 7);
-            let mut seen = vec![0; bytes.len()];
-            peer.read_ring(position, &mut seen);
-            prop_assert_eq!(seen, bytes);
-            prop_assert_eq!((peer.load(ControlWord::Produced), peer.load(ControlWord::Completed)), (7, 0));
+        fn bytes_wrapping_around_the_ring_round_trip(position in any::<u64>(), bytes in prop::collection::vec(any::<u8>(), 0..20_000)) {
+            let own_control = OwnControl::create().unwrap();
+            let peer_control = PeerControl::map(own_control.file()).unwrap();
+            own_control.write_ring(position, &bytes);
+            own_control.store(ControlWord::Produced, 7);
+            let mut read_back = vec![0; bytes.len()];
+            peer_control.read_ring(position, &mut read_back);
+            prop_assert_eq!(read_back, bytes);
+            prop_assert_eq!((peer_control.load(ControlWord::Produced), peer_control.load(ControlWord::Completed)), (7, 0));
         }
     }
 }

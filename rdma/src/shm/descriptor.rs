@@ -31,15 +31,15 @@ pub(crate) enum Descriptor {
 impl Descriptor {
     /// Returns the ring space for the descriptor and its message.
     pub(crate) fn ring_bytes(self) -> u64 {
-        let message = match self {
+        let message_bytes = match self {
             Self::Send { bytes } => u64::from(bytes),
             Self::Write { .. } | Self::Read { .. } => 0,
         };
-        DESCRIPTOR_BYTES as u64 + message.next_multiple_of(8)
+        DESCRIPTOR_BYTES as u64 + message_bytes.next_multiple_of(8)
     }
 
     pub(crate) fn encode(self) -> [u8; DESCRIPTOR_BYTES] {
-        let (kind, flags, bytes, key, address, offset, word) = match self {
+        let (kind, flags, bytes, key, address, offset, immediate_data) = match self {
             Self::Write {
                 key,
                 address,
@@ -69,7 +69,7 @@ impl Descriptor {
         encoded[8..16].copy_from_slice(&u64::to_le_bytes(key));
         encoded[16..24].copy_from_slice(&u64::to_le_bytes(address));
         encoded[24..32].copy_from_slice(&u64::to_le_bytes(offset));
-        encoded[32..36].copy_from_slice(&u32::to_le_bytes(word));
+        encoded[32..36].copy_from_slice(&u32::to_le_bytes(immediate_data));
         encoded
     }
 
@@ -80,14 +80,14 @@ impl Descriptor {
         let key = u64::from_le_bytes(*encoded.get(8..)?.first_chunk()?);
         let address = u64::from_le_bytes(*encoded.get(16..)?.first_chunk()?);
         let offset = u64::from_le_bytes(*encoded.get(24..)?.first_chunk()?);
-        let word = u32::from_le_bytes(*encoded.get(32..)?.first_chunk()?);
+        let immediate_data = u32::from_le_bytes(*encoded.get(32..)?.first_chunk()?);
         let descriptor = match kind {
             1 => Self::Write {
                 key,
                 address,
                 bytes,
                 offset,
-                immediate: (flags == 1).then_some(word),
+                immediate: (flags == 1).then_some(immediate_data),
             },
             2 => Self::Read {
                 key,
@@ -108,7 +108,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_descriptor_or_refused(kind in 0u8..5, flags in 0u8..3, rest in prop::array::uniform32(any::<u8>())) {
+        fn arbitrary_bytes_decode_canonically_or_are_rejected(kind in 0u8..5, flags in 0u8..3, rest in prop::array::uniform32(any::<u8>())) {
             let mut encoded = [0; DESCRIPTOR_BYTES];
             encoded[0] = kind;
             encoded[1] = flags;
@@ -120,7 +120,7 @@ mod tests {
         }
 
         #[test]
-        fn a_descriptor_survives_its_bytes(key in any::<u64>(), address in any::<u64>(), offset in any::<u64>(), bytes in any::<u32>(), immediate in any::<Option<u32>>()) {
+        fn descriptors_round_trip(key in any::<u64>(), address in any::<u64>(), offset in any::<u64>(), bytes in any::<u32>(), immediate in any::<Option<u32>>()) {
             for descriptor in [
                 Descriptor::Write { key, address, bytes, offset, immediate },
                 Descriptor::Read { key, address, bytes },

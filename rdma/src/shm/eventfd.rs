@@ -41,23 +41,25 @@ impl WakeEvent {
 pub(super) struct Doorbell {
     event: OwnedFd,
     /// The peer's `Sleeping` value when the doorbell was last rung.
-    last_sleep_rung: AtomicU64,
+    last_sleep_count: AtomicU64,
 }
 
 impl Doorbell {
     pub(super) fn new(event: OwnedFd) -> Self {
         Self {
             event,
-            last_sleep_rung: AtomicU64::new(0),
+            last_sleep_count: AtomicU64::new(0),
         }
     }
 
     /// Wakes the peer if it is asleep, at most once per sleep. No wake-up is lost: the peer checks
     /// for work again after announcing its sleep, and both sides store, fence, then load.
-    pub(super) fn ring(&self, peer: &PeerControl) {
+    pub(super) fn ring(&self, peer_control: &PeerControl) {
         fence(Ordering::SeqCst);
-        let sleep = peer.load(ControlWord::Sleeping);
-        if sleep & 1 == 1 && self.last_sleep_rung.swap(sleep, Ordering::Relaxed) != sleep {
+        let sleep_count = peer_control.load(ControlWord::Sleeping);
+        if sleep_count & 1 == 1
+            && self.last_sleep_count.swap(sleep_count, Ordering::Relaxed) != sleep_count
+        {
             self.ring_always();
         }
     }

@@ -11,12 +11,12 @@ use std::sync::atomic::{Ordering, fence};
 
 /// Producer state of our ring. Locked only while the send queue is locked.
 #[derive(Default)]
-pub(super) struct Ring {
+pub(super) struct RingProducer {
     /// Total bytes written to the ring; `freed_bytes` is the total released.
-    produced: u64,
-    freed: u64,
+    produced_bytes: u64,
+    freed_bytes: u64,
     /// Sequence number of the newest operation in the ring.
-    newest: u64,
+    last_sequence: u64,
     /// Number of operations at the tail of the send queue that did not fit in the ring.
     backlog: usize,
     reads_done: u64,
@@ -29,29 +29,29 @@ impl ShmLink {
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
-        let mut posted = 0;
+        let mut last_sequence = 0;
         let needs_wakeup = {
-            let mut state = self.queue_pair.sends.lock();
+            let mut state = self.queue_pair.send_queue.lock();
             let mut ring = self.ring.lock();
             for (operation, completer) in chain {
-                posted = state.push(operation, completer)?;
+                last_sequence = state.push(operation, completer)?;
                 ring.backlog += 1;
             }
-            self.place(&mut state, &mut ring);
+            self.flush_backlog(&mut state, &mut ring);
             ring.backlog > 0 || self.queue_pair.pool.has_waiters()
         };
-        self.doorbell.ring(&self.peer);
+        self.doorbell.ring(&self.peer_control);
         if needs_wakeup {
-            self.request_completion(posted);
+            self.request_completion(last_sequence);
         }
-        Ok(posted)
+        Ok(last_sequence)
     }
 
     /// Asks the peer to wake us when operation `sequence` completes. `u64::MAX` means all posted
     /// operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         let sequence = if sequence == u64::MAX {
-            self.queue_pair.sends.lock().posted
+            self.queue_pair.send_queue.lock().last_sequence
         } else {
             sequence
         };
@@ -59,34 +59,39 @@ impl ShmLink {
         // Either the peer sees the request when it completes the operation, or we see the
         // completion.
         fence(Ordering::SeqCst);
-        if self.peer.load(ControlWord::Completed) > self.reaped.load(Ordering::Acquire) {
-            self.drain();
+        if self.peer_control.load(ControlWord::Completed)
+            > self.reaped_count.load(Ordering::Acquire)
+        {
+            self.reap_completions();
         }
     }
 
     /// Processes the peer's completions and rejections.
-    pub(super) fn drain(&self) {
+    pub(super) fn reap_completions(&self) {
         // Load the status first: once it is set, the completed count is final.
-        let status = self.peer.load(ControlWord::Status);
-        let completed = self.peer.load(ControlWord::Completed);
-        let (drained, should_wake_peer) = {
-            let mut state = self.queue_pair.sends.lock();
+        let status = self.peer_control.load(ControlWord::Status);
+        let completed_count = self.peer_control.load(ControlWord::Completed);
+        let (reap_result, should_wake_peer) = {
+            let mut state = self.queue_pair.send_queue.lock();
             let mut ring = self.ring.lock();
-            if state.failed {
+            if state.is_failed {
                 return;
             }
-            let before = (ring.produced, ring.reads_done);
-            let drained = self.complete(&mut state, &mut ring, completed);
-            self.place(&mut state, &mut ring);
-            (drained, before != (ring.produced, ring.reads_done))
+            let previous_counters = (ring.produced_bytes, ring.reads_done);
+            let reap_result = self.complete_through(&mut state, &mut ring, completed_count);
+            self.flush_backlog(&mut state, &mut ring);
+            (
+                reap_result,
+                previous_counters != (ring.produced_bytes, ring.reads_done),
+            )
         };
-        match drained {
-            Ok(count) => self.queue_pair.sends.release(count),
+        match reap_result {
+            Ok(count) => self.queue_pair.send_queue.release(count),
             Err(error) => self.fail(ConnectionError::Operation(error), error),
         }
         // Reaping completions alone is no reason to wake the peer.
         if should_wake_peer {
-            self.doorbell.ring(&self.peer);
+            self.doorbell.ring(&self.peer_control);
         }
         if status != 0 {
             let error = OperationError::from_code(u32::try_from(status).unwrap_or_default());
@@ -96,57 +101,63 @@ impl ShmLink {
 
     /// Completes operations up to `completed_count`, copying the data of READs from the peer's
     /// pool.
-    fn complete(
+    fn complete_through(
         &self,
         state: &mut SendState,
-        ring: &mut Ring,
-        completed: u64,
+        ring: &mut RingProducer,
+        completed_count: u64,
     ) -> Result<usize, OperationError> {
-        if completed > ring.newest {
+        if completed_count > ring.last_sequence {
             return Err(OperationError::RemoteOperation);
         }
         let mut count = 0;
         while let Some(mut front) = state
             .pending
-            .pop_front_if(|front| front.sequence <= completed)
+            .pop_front_if(|front| front.sequence <= completed_count)
         {
-            if let Operation::Read { into, from } = &mut front.operation {
-                let into = into.get_mut(..from.bytes as usize).unwrap_or_default();
+            if let Operation::Read {
+                buffer: into,
+                source: from,
+            } = &mut front.operation
+            {
+                let destination = into.get_mut(..from.bytes as usize).unwrap_or_default();
                 let offset = from.address.wrapping_sub(ADDRESS_BASE);
-                if !self.peer_pool.copy_out(offset, into) {
+                if !self.peer_pool.copy_out(offset, destination) {
                     return Err(OperationError::RemoteOperation);
                 }
                 ring.reads_done += 1;
                 self.own_control
                     .store(ControlWord::ReadsDone, ring.reads_done);
             }
-            ring.freed = front.ring_end.unwrap_or(ring.freed);
+            ring.freed_bytes = front.ring_end.unwrap_or(ring.freed_bytes);
             front.succeed();
             count += 1;
         }
-        self.reaped.fetch_max(completed, Ordering::AcqRel);
+        self.reaped_count
+            .fetch_max(completed_count, Ordering::AcqRel);
         Ok(count)
     }
 
     /// Moves backlogged operations into the ring, in order, while they fit.
-    fn place(&self, state: &mut SendState, ring: &mut Ring) {
-        let first = state.pending.len().saturating_sub(ring.backlog);
-        for entry in state.pending.range_mut(first..) {
+    fn flush_backlog(&self, state: &mut SendState, ring: &mut RingProducer) {
+        let backlog_start = state.pending.len().saturating_sub(ring.backlog);
+        for entry in state.pending.range_mut(backlog_start..) {
             let (descriptor, message) = to_descriptor(entry);
-            let end = ring.produced + descriptor.ring_bytes();
-            if end - ring.freed > RING_BYTES {
+            let end = ring.produced_bytes + descriptor.ring_bytes();
+            if end - ring.freed_bytes > RING_BYTES {
                 break;
             }
             self.own_control
-                .write_ring(ring.produced, &descriptor.encode());
+                .write_ring(ring.produced_bytes, &descriptor.encode());
             self.own_control
-                .write_ring(ring.produced + DESCRIPTOR_BYTES as u64, message);
-            ring.produced = end;
-            ring.newest = entry.sequence;
+                .write_ring(ring.produced_bytes + DESCRIPTOR_BYTES as u64, message);
+            ring.produced_bytes = end;
+            ring.last_sequence = entry.sequence;
             ring.backlog -= 1;
             entry.ring_end = Some(end);
         }
-        self.own_control.store(ControlWord::Produced, ring.produced);
+        self.own_control
+            .store(ControlWord::Produced, ring.produced_bytes);
     }
 }
 
@@ -154,7 +165,7 @@ fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
     match &entry.operation {
         Operation::Write {
             source,
-            to,
+            destination: to,
             immediate,
         } => {
             let (bytes, offset) = (source.len() as u32, source.pool_offset() as u64);
@@ -170,7 +181,7 @@ fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
                 &[],
             )
         }
-        Operation::Read { from, .. } => (
+        Operation::Read { source: from, .. } => (
             Descriptor::Read {
                 key: from.key,
                 address: from.address,

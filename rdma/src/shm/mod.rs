@@ -44,10 +44,10 @@ use crate::engine::{QueuePair, ShutdownSignal};
 use crate::{ConnectionError, OperationError};
 use control::{ControlWord, OwnControl, PeerControl};
 use eventfd::{Doorbell, WakeEvent};
-use initiator::Ring;
+use initiator::RingProducer;
 use parking_lot::Mutex;
 use peer::PeerMapping;
-pub(crate) use setup::{Exports, accept, bind, connect, read_request, write_reject};
+pub(crate) use setup::{ExportedFds, accept, bind, connect, read_request, write_reject};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -59,7 +59,7 @@ pub(crate) struct ShmLink {
     pub(crate) queue_pair: QueuePair,
     pub(crate) shutdown: ShutdownSignal,
     own_control: OwnControl,
-    peer: PeerControl,
+    peer_control: PeerControl,
     peer_pool: PeerMapping,
     /// Wakes us.
     wake_event: WakeEvent,
@@ -67,23 +67,23 @@ pub(crate) struct ShmLink {
     doorbell: Doorbell,
     /// Used only to detect the peer's hangup.
     socket: UnixStream,
-    ring: Mutex<Ring>,
+    ring: Mutex<RingProducer>,
     /// Number of our operations whose completions we have processed.
-    reaped: AtomicU64,
+    reaped_count: AtomicU64,
     /// Memory of failed operations that the peer may still be copying from.
     quarantine: Mutex<Vec<Operation>>,
-    failed: Notify,
+    failure_notify: Notify,
 }
 
 impl ShmLink {
     fn start(
         queue_pair: QueuePair,
-        own: OwnControl,
+        own_control: OwnControl,
         wake_event: WakeEvent,
-        peer: setup::Peer,
+        peer: setup::PeerResources,
         socket: UnixStream,
     ) -> Arc<Self> {
-        let setup::Peer {
+        let setup::PeerResources {
             control,
             pool,
             doorbell,
@@ -91,16 +91,16 @@ impl ShmLink {
         let link = Arc::new(Self {
             queue_pair,
             shutdown: ShutdownSignal::default(),
-            own_control: own,
-            peer: control,
+            own_control,
+            peer_control: control,
             peer_pool: pool,
             wake_event,
             doorbell,
             socket,
             ring: Mutex::default(),
-            reaped: AtomicU64::new(0),
+            reaped_count: AtomicU64::new(0),
             quarantine: Mutex::default(),
-            failed: Notify::new(),
+            failure_notify: Notify::new(),
         });
         tokio::spawn(reactor::run(link.clone()));
         link
@@ -113,15 +113,16 @@ impl ShmLink {
     /// Enters the error state. The buffers of outstanding WRITEs are quarantined until the reactor
     /// knows that the peer has stopped.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
-        let Some(mut quarantined) = self.queue_pair.fail(reason, oldest_operation_error) else {
+        let Some(mut quarantined_operations) = self.queue_pair.fail(reason, oldest_operation_error)
+        else {
             return;
         };
-        quarantined.retain(|operation| matches!(operation, Operation::Write { .. }));
-        self.quarantine.lock().extend(quarantined);
+        quarantined_operations.retain(|operation| matches!(operation, Operation::Write { .. }));
+        self.quarantine.lock().extend(quarantined_operations);
         self.own_control
             .store(ControlWord::Closed, control::CLOSING);
         self.doorbell.ring_always();
-        self.failed.notify_one();
+        self.failure_notify.notify_one();
     }
 }
 
@@ -129,13 +130,15 @@ impl Drop for ShmLink {
     /// The reactor normally empties the quarantine. If the runtime shut down first, a live peer may
     /// still be copying, so the buffers are leaked.
     fn drop(&mut self) {
-        let quarantined = std::mem::take(self.quarantine.get_mut());
-        if !quarantined.is_empty() && self.peer.load(ControlWord::Closed) != control::STOPPED {
+        let quarantined_operations = std::mem::take(self.quarantine.get_mut());
+        if !quarantined_operations.is_empty()
+            && self.peer_control.load(ControlWord::Closed) != control::STOPPED
+        {
             tracing::warn!(
-                operations = quarantined.len(),
+                operations = quarantined_operations.len(),
                 "leaking quarantined memory: the peer may still be accessing it"
             );
-            std::mem::forget(quarantined);
+            std::mem::forget(quarantined_operations);
         }
     }
 }

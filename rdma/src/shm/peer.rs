@@ -19,7 +19,7 @@ const RESIDENT_BYTES_MAX: usize = 8 << 20;
 pub(super) struct PeerMapping {
     base: NonNull<u8>,
     bytes: usize,
-    copied: AtomicUsize,
+    copied_bytes: AtomicUsize,
 }
 
 // SAFETY: the mapping is valid on every thread until `drop`; it is only read, by raw copies and
@@ -31,16 +31,16 @@ unsafe impl Sync for PeerMapping {}
 impl PeerMapping {
     /// Maps a memfd of exactly `bytes`, after checking that it can never shrink or fault.
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
-        let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
+        let invalid_data = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
-            return Err(invalid(
+            return Err(invalid_data(
                 "shared memory size differs from the announced size",
             ));
         }
         if !fcntl_get_seals(file)?.contains(SEALS)
             || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC
         {
-            return Err(invalid("shared memory is not sealed"));
+            return Err(invalid_data("shared memory is not sealed"));
         }
         // SAFETY: a fresh read-only mapping at an address that the kernel chooses.
         let base = unsafe {
@@ -57,7 +57,7 @@ impl PeerMapping {
         Ok(Self {
             base,
             bytes,
-            copied: AtomicUsize::new(0),
+            copied_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -89,9 +89,9 @@ impl PeerMapping {
                 buffer.len(),
             );
         };
-        let copied = self.copied.fetch_add(buffer.len(), Ordering::Relaxed);
-        if copied >= RESIDENT_BYTES_MAX {
-            self.copied.store(0, Ordering::Relaxed);
+        let copied_bytes = self.copied_bytes.fetch_add(buffer.len(), Ordering::Relaxed);
+        if copied_bytes >= RESIDENT_BYTES_MAX {
+            self.copied_bytes.store(0, Ordering::Relaxed);
             self.release_pages();
         }
         true
@@ -126,18 +126,18 @@ mod tests {
 
     #[test]
     fn only_sealed_memory_of_the_announced_size_is_mapped() {
-        let sealed = Mapping::create("test", 8192).unwrap();
-        assert!(PeerMapping::map(sealed.file(), 8192).is_ok());
-        assert!(PeerMapping::map(sealed.file(), 4096).is_err());
-        assert!(PeerMapping::map(sealed.file(), 1 << 40).is_err());
+        let sealed_mapping = Mapping::create("test", 8192).unwrap();
+        assert!(PeerMapping::map(sealed_mapping.file(), 8192).is_ok());
+        assert!(PeerMapping::map(sealed_mapping.file(), 4096).is_err());
+        assert!(PeerMapping::map(sealed_mapping.file(), 1 << 40).is_err());
         let unsealed =
             memfd_create("test", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap();
         ftruncate(&unsealed, 8192).unwrap();
         assert!(PeerMapping::map(unsealed.as_fd(), 8192).is_err());
         let pool = Pool::create("test", 2 << 20).unwrap();
-        let mapped = PeerMapping::map(pool.mapping().file(), 2 << 20);
+        let map_result = PeerMapping::map(pool.mapping().file(), 2 << 20);
         assert!(
-            mapped.is_ok(),
+            map_result.is_ok(),
             "a pool must be mappable whether or not huge pages are reserved"
         );
         let file = std::fs::File::open("/dev/zero").unwrap();
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn copies_are_bounds_checked() {
-        let sealed = Mapping::create("test", 8192).unwrap();
-        let peer = PeerMapping::map(sealed.file(), 8192).unwrap();
+        let sealed_mapping = Mapping::create("test", 8192).unwrap();
+        let peer = PeerMapping::map(sealed_mapping.file(), 8192).unwrap();
         assert!(peer.copy_out(8191, &mut [0; 1]) && peer.copy_out(8192, &mut []));
         assert!(!peer.copy_out(8191, &mut [0; 2]) && !peer.copy_out(u64::MAX, &mut [0; 2]));
     }
@@ -156,20 +156,22 @@ mod tests {
     #[test]
     fn copied_pages_do_not_stay_resident() {
         const BYTES: usize = 64 << 20;
-        let sealed = Mapping::create("test", BYTES).unwrap();
-        let peer = PeerMapping::map(sealed.file(), BYTES).unwrap();
+        let sealed_mapping = Mapping::create("test", BYTES).unwrap();
+        let peer = PeerMapping::map(sealed_mapping.file(), BYTES).unwrap();
         let mut buffer = vec![0; 1 << 20];
         for offset in (0..BYTES).step_by(buffer.len()) {
             assert!(peer.copy_out(offset as u64, &mut buffer));
         }
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        let base = format!("{:x}-", peer.base().as_ptr() as usize);
-        let mut entry = maps.lines().skip_while(|line| !line.starts_with(&base));
-        let resident = entry.find(|line| line.starts_with("Rss:")).unwrap();
-        let resident: usize = resident.split_whitespace().nth(1).unwrap().parse().unwrap();
+        let address_prefix = format!("{:x}-", peer.base().as_ptr() as usize);
+        let mut entry_lines = maps
+            .lines()
+            .skip_while(|line| !line.starts_with(&address_prefix));
+        let rss_line = entry_lines.find(|line| line.starts_with("Rss:")).unwrap();
+        let rss_kib: usize = rss_line.split_whitespace().nth(1).unwrap().parse().unwrap();
         assert!(
-            resident << 10 <= RESIDENT_BYTES_MAX + (4 << 20),
-            "{resident} KiB"
+            rss_kib << 10 <= RESIDENT_BYTES_MAX + (4 << 20),
+            "{rss_kib} KiB"
         );
     }
 }

@@ -20,7 +20,7 @@ use std::time::Instant;
 const YIELD_BYTES: usize = 512 << 10;
 /// Nominal cost of each operation, counted toward `YIELD_BYTES`, so that a stream of empty
 /// operations also yields.
-const OPERATION_BYTES: usize = 4 << 10;
+const OPERATION_COST_BYTES: usize = 4 << 10;
 /// Number of spin polls between yields.
 const POLLS_PER_YIELD: u32 = 8;
 
@@ -36,32 +36,39 @@ pub(super) async fn run(link: Arc<ShmLink>) {
 struct Reactor<'a> {
     link: &'a ShmLink,
     /// Bytes consumed from the peer's ring; `completed_count` counts their operations.
-    consumed: u64,
-    completed: u64,
+    consumed_bytes: u64,
+    completed_count: u64,
     /// The value of `completed_count` at the last check for whether to wake the peer.
-    notified: u64,
+    notified_count: u64,
     /// READ sources that the peer may still be copying, oldest first. `unpinned_count` counts those
     /// already released.
-    pinned: VecDeque<Frozen>,
-    unpinned: u64,
-    sleeps: u64,
-    copied: usize,
+    pinned_sources: VecDeque<Frozen>,
+    unpinned_count: u64,
+    sleep_count: u64,
+    bytes_since_yield: usize,
     peer_gone: bool,
 }
 
 impl<'a> Reactor<'a> {
     fn new(link: &'a ShmLink) -> Self {
-        let pinned = VecDeque::new();
-        let (consumed, completed, notified, unpinned, sleeps, copied) = (0, 0, 0, 0, 0, 0);
+        let pinned_sources = VecDeque::new();
+        let (
+            consumed_bytes,
+            completed_count,
+            notified_count,
+            unpinned_count,
+            sleep_count,
+            bytes_since_yield,
+        ) = (0, 0, 0, 0, 0, 0);
         Self {
             link,
-            consumed,
-            completed,
-            notified,
-            pinned,
-            unpinned,
-            sleeps,
-            copied,
+            consumed_bytes,
+            completed_count,
+            notified_count,
+            pinned_sources,
+            unpinned_count,
+            sleep_count,
+            bytes_since_yield,
             peer_gone: false,
         }
     }
@@ -71,20 +78,20 @@ impl<'a> Reactor<'a> {
         let link = self.link;
         // Load this before the ring, so that everything the peer posted before it closed or died is
         // executed.
-        let closed = link.peer.load(ControlWord::Closed);
+        let peer_close_state = link.peer_control.load(ControlWord::Closed);
         let is_peer_gone = self.peer_gone;
-        let incoming = self.process_ring().await;
+        let ring_result = self.process_ring().await;
         self.notify_peer();
-        if let Err(error) = incoming
+        if let Err(error) = ring_result
             && error != OperationError::Flushed
         {
             link.own_control
                 .store(ControlWord::Status, u64::from(error.code()));
             link.fail(ConnectionError::Rejected(error), OperationError::Flushed);
         }
-        link.drain();
-        self.unpin();
-        if closed != 0 {
+        link.reap_completions();
+        self.unpin_finished_reads();
+        if peer_close_state != 0 {
             link.fail(ConnectionError::PeerClosed, OperationError::Flushed);
         } else if is_peer_gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
@@ -97,25 +104,26 @@ impl<'a> Reactor<'a> {
     /// Executes all operations in the peer's ring.
     async fn process_ring(&mut self) -> Result<(), OperationError> {
         loop {
-            let produced = self.link.peer.load(ControlWord::Produced);
-            if produced == self.consumed {
+            let produced_bytes = self.link.peer_control.load(ControlWord::Produced);
+            if produced_bytes == self.consumed_bytes {
                 return Ok(());
             }
-            if produced.wrapping_sub(self.consumed) > RING_BYTES {
+            if produced_bytes.wrapping_sub(self.consumed_bytes) > RING_BYTES {
                 return Err(OperationError::RemoteOperation);
             }
-            while self.consumed != produced {
+            while self.consumed_bytes != produced_bytes {
                 if self.link.queue_pair.error().is_some() {
                     return Ok(());
                 }
-                self.execute_next(produced - self.consumed).await?;
-                self.completed += 1;
+                self.execute_next(produced_bytes - self.consumed_bytes)
+                    .await?;
+                self.completed_count += 1;
                 self.link
                     .own_control
-                    .store(ControlWord::Completed, self.completed);
-                self.copied += OPERATION_BYTES;
-                if self.copied >= YIELD_BYTES {
-                    self.copied = 0;
+                    .store(ControlWord::Completed, self.completed_count);
+                self.bytes_since_yield += OPERATION_COST_BYTES;
+                if self.bytes_since_yield >= YIELD_BYTES {
+                    self.bytes_since_yield = 0;
                     self.notify_peer();
                     tokio::task::yield_now().await;
                 }
@@ -125,16 +133,18 @@ impl<'a> Reactor<'a> {
 
     /// Executes the next operation. `available_bytes` is the number of unconsumed bytes in the
     /// ring.
-    async fn execute_next(&mut self, available: u64) -> Result<(), OperationError> {
-        let malformed = OperationError::RemoteOperation;
+    async fn execute_next(&mut self, available_bytes: u64) -> Result<(), OperationError> {
+        let protocol_error = OperationError::RemoteOperation;
         let mut encoded = [0; DESCRIPTOR_BYTES];
-        if available < DESCRIPTOR_BYTES as u64 {
-            return Err(malformed);
+        if available_bytes < DESCRIPTOR_BYTES as u64 {
+            return Err(protocol_error);
         }
-        self.link.peer.read_ring(self.consumed, &mut encoded);
-        let descriptor = Descriptor::decode(&encoded).ok_or(malformed)?;
-        if descriptor.ring_bytes() > available {
-            return Err(malformed);
+        self.link
+            .peer_control
+            .read_ring(self.consumed_bytes, &mut encoded);
+        let descriptor = Descriptor::decode(&encoded).ok_or(protocol_error)?;
+        if descriptor.ring_bytes() > available_bytes {
+            return Err(protocol_error);
         }
         match descriptor {
             Descriptor::Write {
@@ -147,11 +157,11 @@ impl<'a> Reactor<'a> {
                 if immediate.is_some() {
                     self.wait_for_space().await?;
                 }
-                self.write((key, address, bytes), offset)?;
+                self.execute_write((key, address, bytes), offset)?;
                 if let Some(value) = immediate {
                     self.link
                         .queue_pair
-                        .receives
+                        .receive_queue
                         .push(Received::Immediate { value, bytes });
                 }
             }
@@ -160,13 +170,13 @@ impl<'a> Reactor<'a> {
                 address,
                 bytes,
             } => {
-                if self.pinned.len() >= SEND_QUEUE_OPERATIONS {
-                    self.unpin();
+                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS {
+                    self.unpin_finished_reads();
                 }
-                if self.pinned.len() >= SEND_QUEUE_OPERATIONS {
-                    return Err(malformed);
+                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS {
+                    return Err(protocol_error);
                 }
-                self.pinned.push_back(
+                self.pinned_sources.push_back(
                     self.link
                         .queue_pair
                         .grants
@@ -175,12 +185,12 @@ impl<'a> Reactor<'a> {
             }
             Descriptor::Send { bytes } => self.receive_message(bytes as usize).await?,
         }
-        self.consumed += descriptor.ring_bytes();
+        self.consumed_bytes += descriptor.ring_bytes();
         Ok(())
     }
 
     /// Copies from the peer's pool into the granted range.
-    fn write(
+    fn execute_write(
         &mut self,
         (key, address, bytes): (u64, u64, u32),
         offset: u64,
@@ -188,15 +198,19 @@ impl<'a> Reactor<'a> {
         if bytes == 0 {
             return Ok(());
         }
-        let mut incoming = self
+        let mut incoming_write = self
             .link
             .queue_pair
             .grants
             .begin_write(key, address, bytes)?;
-        if !self.link.peer_pool.copy_out(offset, incoming.bytes()) {
+        if !self
+            .link
+            .peer_pool
+            .copy_out(offset, incoming_write.bytes_mut())
+        {
             return Err(OperationError::RemoteOperation);
         }
-        self.copied += bytes as usize;
+        self.bytes_since_yield += bytes as usize;
         Ok(())
     }
 
@@ -207,11 +221,11 @@ impl<'a> Reactor<'a> {
         self.wait_for_space().await?;
         let mut message = vec![0; bytes];
         self.link
-            .peer
-            .read_ring(self.consumed + DESCRIPTOR_BYTES as u64, &mut message);
+            .peer_control
+            .read_ring(self.consumed_bytes + DESCRIPTOR_BYTES as u64, &mut message);
         self.link
             .queue_pair
-            .receives
+            .receive_queue
             .push(Received::Message(message.into()));
         Ok(())
     }
@@ -220,26 +234,26 @@ impl<'a> Reactor<'a> {
     /// queue's consumer may be waiting for one.
     async fn wait_for_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
-        if link.queue_pair.receives.has_space() {
+        if link.queue_pair.receive_queue.has_space() {
             return Ok(());
         }
         self.notify_peer();
-        let space = link
+        let space_available = link
             .queue_pair
-            .receives
+            .receive_queue
             .wait_for_space(&link.queue_pair.tunables);
-        tokio::pin!(space);
+        tokio::pin!(space_available);
         loop {
-            self.sleeps += 2;
+            self.sleep_count += 2;
             link.own_control
-                .store(ControlWord::Sleeping, self.sleeps - 1);
+                .store(ControlWord::Sleeping, self.sleep_count - 1);
             fence(Ordering::SeqCst);
-            link.drain();
-            self.unpin();
+            link.reap_completions();
+            self.unpin_finished_reads();
             tokio::select! {
-                space = &mut space => {
-                    link.own_control.store(ControlWord::Sleeping, self.sleeps);
-                    return space;
+                result = &mut space_available => {
+                    link.own_control.store(ControlWord::Sleeping, self.sleep_count);
+                    return result;
                 }
                 () = link.wake_event.wait() => {}
             }
@@ -248,31 +262,32 @@ impl<'a> Reactor<'a> {
 
     /// Wakes the peer if it is asleep and awaits an operation completed since the last call.
     fn notify_peer(&mut self) {
-        if self.completed == self.notified {
+        if self.completed_count == self.notified_count {
             return;
         }
         fence(Ordering::SeqCst);
-        if self.link.peer.load(ControlWord::Awaited) > self.notified {
-            self.link.doorbell.ring(&self.link.peer);
+        if self.link.peer_control.load(ControlWord::Awaited) > self.notified_count {
+            self.link.doorbell.ring(&self.link.peer_control);
         }
-        self.notified = self.completed;
+        self.notified_count = self.completed_count;
     }
 
     /// Releases the READ sources that the peer has copied.
-    fn unpin(&mut self) {
-        let reads_done = self.link.peer.load(ControlWord::ReadsDone);
-        while self.unpinned < reads_done && self.pinned.pop_front().is_some() {
-            self.unpinned += 1;
+    fn unpin_finished_reads(&mut self) {
+        let reads_done = self.link.peer_control.load(ControlWord::ReadsDone);
+        while self.unpinned_count < reads_done && self.pinned_sources.pop_front().is_some() {
+            self.unpinned_count += 1;
         }
     }
 
     /// Whether `run_once` has work to do. Counters that have decreased are ignored; otherwise a
     /// faulty peer could cause a busy loop.
     fn has_work(&self) -> bool {
-        let peer = &self.link.peer;
-        peer.load(ControlWord::Produced) != self.consumed
-            || peer.load(ControlWord::Completed) > self.link.reaped.load(Ordering::Acquire)
-            || (!self.pinned.is_empty() && peer.load(ControlWord::ReadsDone) > self.unpinned)
+        let peer = &self.link.peer_control;
+        peer.load(ControlWord::Produced) != self.consumed_bytes
+            || peer.load(ControlWord::Completed) > self.link.reaped_count.load(Ordering::Acquire)
+            || (!self.pinned_sources.is_empty()
+                && peer.load(ControlWord::ReadsDone) > self.unpinned_count)
             || peer.load(ControlWord::Closed) != 0
             || peer.load(ControlWord::Status) != 0
     }
@@ -282,28 +297,29 @@ impl<'a> Reactor<'a> {
         if self.spin_for_work().await {
             return;
         }
-        self.sleeps += 2;
+        self.sleep_count += 2;
         link.own_control
-            .store(ControlWord::Sleeping, self.sleeps - 1);
+            .store(ControlWord::Sleeping, self.sleep_count - 1);
         fence(Ordering::SeqCst);
         if !self.has_work() {
             tokio::select! {
                 () = link.wake_event.wait() => {}
-                () = link.failed.notified() => {}
+                () = link.failure_notify.notified() => {}
                 () = wait_for_hangup(link) => self.peer_gone = true,
             }
         }
-        link.own_control.store(ControlWord::Sleeping, self.sleeps);
+        link.own_control
+            .store(ControlWord::Sleeping, self.sleep_count);
     }
 
     /// Spins for the configured time, and returns whether work arrived.
     async fn spin_for_work(&self) -> bool {
-        let spin = self.link.queue_pair.tunables.spin;
-        if spin.is_zero() {
+        let spin_duration = self.link.queue_pair.tunables.busy_poll;
+        if spin_duration.is_zero() {
             return false;
         }
         let started = Instant::now();
-        while started.elapsed() < spin {
+        while started.elapsed() < spin_duration {
             for _ in 0..POLLS_PER_YIELD {
                 if self.has_work() {
                     return true;
@@ -323,14 +339,14 @@ impl<'a> Reactor<'a> {
         // Only a few more wake-ups are needed, so ring the doorbell unconditionally and stop
         // announcing sleeps.
         link.doorbell.ring_always();
-        while !self.peer_gone && link.peer.load(ControlWord::Closed) != STOPPED {
+        while !self.peer_gone && link.peer_control.load(ControlWord::Closed) != STOPPED {
             tokio::select! {
                 () = link.wake_event.wait() => {}
                 () = wait_for_hangup(link) => self.peer_gone = true,
             }
         }
         link.quarantine.lock().clear();
-        self.pinned.clear();
+        self.pinned_sources.clear();
     }
 }
 

@@ -7,7 +7,7 @@ use super::peer::PeerMapping;
 use super::{ShmLink, UnixStream};
 use crate::handshake::Session;
 use crate::local::LocalEnd;
-use crate::setup::{Kind, Role, SETUP_BYTES, Setup};
+use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
 use crate::{ClusterKey, ConnectError, Provider};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -23,16 +23,16 @@ use tokio::io::Interest;
 use tokio::net::UnixListener;
 
 /// Number of file descriptors that each end sends: control block, pool and eventfd.
-const EXPORTS: usize = 3;
+const EXPORT_COUNT: usize = 3;
 /// Capacity of the receive buffer, in descriptors. Larger than `EXPORT_COUNT`, so that excess
 /// descriptors can be detected.
 const EXPORTS_MAX: usize = 8;
 
 /// Unvalidated file descriptors received from a peer.
-pub(crate) struct Exports(Vec<OwnedFd>);
+pub(crate) struct ExportedFds(Vec<OwnedFd>);
 
 /// A peer's exports, validated and mapped.
-pub(super) struct Peer {
+pub(super) struct PeerResources {
     pub(super) control: PeerControl,
     pub(super) pool: PeerMapping,
     pub(super) doorbell: Doorbell,
@@ -56,17 +56,17 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 pub(crate) async fn connect(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     path: &Path,
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
     let mut socket = UnixStream::connect(path).await?;
-    let session = local.authenticate(&mut socket).await?;
-    let (own, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
-    let offer = local.offer();
+    let session = local_end.authenticate(&mut socket).await?;
+    let (own_control, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
+    let offer = local_end.encryption_offer();
     let request = Setup {
         encryption: offer,
-        ..local.setup(Kind::Request, Provider::Shm, private_data)
+        ..local_end.setup_message(SetupKind::Request, Provider::Shm, private_data)
     };
     let request = request
         .encode(&session.key, Role::Initiator)
@@ -74,37 +74,47 @@ pub(crate) async fn connect(
     send_exports(
         &socket,
         &request,
-        &[own.file(), local.pool.mapping().file(), wake_event.file()],
+        &[
+            own_control.file(),
+            local_end.pool.mapping().file(),
+            wake_event.file(),
+        ],
     )
     .await?;
-    let (response, exports) = receive(&socket, &session.key, Role::Acceptor).await?;
+    let (response, exports) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
     let protection = session
-        .protection(&mut socket, offer, response.encrypts(offer)?)
+        .into_protection(&mut socket, offer, response.negotiate_encryption(offer)?)
         .await?;
     let peer = map_exports(&response, exports)?;
-    let queue_pair = local.queue_pair(response.private_data, protection);
-    Ok(ShmLink::start(queue_pair, own, wake_event, peer, socket))
+    let queue_pair = local_end.new_queue_pair(response.private_data, protection);
+    Ok(ShmLink::start(
+        queue_pair,
+        own_control,
+        wake_event,
+        peer,
+        socket,
+    ))
 }
 
 pub(crate) async fn accept(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     mut socket: UnixStream,
-    exports: Exports,
+    exports: ExportedFds,
     session: Session,
     request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
-    let offer = local.offer();
-    let encrypts = match offer.negotiate(request.encryption) {
-        Ok(encrypts) => encrypts,
-        Err(rejected) => {
+    let offer = local_end.encryption_offer();
+    let is_encrypted = match offer.negotiate(request.encryption) {
+        Ok(is_encrypted) => is_encrypted,
+        Err(error) => {
             write_reject(
                 &socket,
-                &local.reject_plain_text(Provider::Shm),
+                &local_end.plain_text_rejection(Provider::Shm),
                 &session.key,
             )
             .await?;
-            return Err(rejected.into());
+            return Err(error.into());
         }
     };
     let peer = match map_exports(&request, exports) {
@@ -112,34 +122,46 @@ pub(crate) async fn accept(
         Err(error) => {
             write_reject(
                 &socket,
-                &local.setup(Kind::Reject, Provider::Shm, Vec::new()),
+                &local_end.setup_message(SetupKind::Reject, Provider::Shm, Vec::new()),
                 &session.key,
             )
             .await?;
             return Err(error);
         }
     };
-    let (own, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
-    let response = local.accept(Provider::Shm, encrypts, private_data);
+    let (own_control, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
+    let response = local_end.accept_message(Provider::Shm, is_encrypted, private_data);
     let response = response
         .encode(&session.key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
     send_exports(
         &socket,
         &response,
-        &[own.file(), local.pool.mapping().file(), wake_event.file()],
+        &[
+            own_control.file(),
+            local_end.pool.mapping().file(),
+            wake_event.file(),
+        ],
     )
     .await?;
-    let protection = session.protection(&mut socket, offer, encrypts).await?;
-    let queue_pair = local.queue_pair(request.private_data, protection);
-    Ok(ShmLink::start(queue_pair, own, wake_event, peer, socket))
+    let protection = session
+        .into_protection(&mut socket, offer, is_encrypted)
+        .await?;
+    let queue_pair = local_end.new_queue_pair(request.private_data, protection);
+    Ok(ShmLink::start(
+        queue_pair,
+        own_control,
+        wake_event,
+        peer,
+        socket,
+    ))
 }
 
 pub(crate) async fn read_request(
     socket: &UnixStream,
     key: &ClusterKey,
-) -> Result<(Setup, Exports), ConnectError> {
-    receive(socket, key, Role::Initiator).await
+) -> Result<(Setup, ExportedFds), ConnectError> {
+    receive_setup(socket, key, Role::Initiator).await
 }
 
 pub(crate) async fn write_reject(
@@ -153,13 +175,13 @@ pub(crate) async fn write_reject(
     Ok(send_exports(socket, &bytes, &[]).await?)
 }
 
-fn map_exports(setup: &Setup, exports: Exports) -> Result<Peer, ConnectError> {
-    let Ok([control, pool, wake_event]) = <[OwnedFd; EXPORTS]>::try_from(exports.0) else {
+fn map_exports(setup: &Setup, exports: ExportedFds) -> Result<PeerResources, ConnectError> {
+    let Ok([control, pool, wake_event]) = <[OwnedFd; EXPORT_COUNT]>::try_from(exports.0) else {
         return Err(ConnectError::Setup("expected three file descriptors"));
     };
     let pool_bytes =
         usize::try_from(setup.pool_bytes).map_err(|_| ConnectError::Setup("pool too large"))?;
-    Ok(Peer {
+    Ok(PeerResources {
         control: PeerControl::map(control.as_fd())?,
         pool: PeerMapping::map(pool.as_fd(), pool_bytes)?,
         doorbell: Doorbell::new(wake_event),
@@ -173,10 +195,11 @@ async fn send_exports(
     bytes: &[u8; SETUP_BYTES],
     exports: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
-    let sent = socket
+    let sent_bytes = socket
         .async_io(Interest::WRITABLE, || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORTS))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
+            let mut cmsg_buffer =
+                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORT_COUNT))];
+            let mut control = SendAncillaryBuffer::new(&mut cmsg_buffer);
             if !exports.is_empty() && !control.push(SendAncillaryMessage::ScmRights(exports)) {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
@@ -188,28 +211,31 @@ async fn send_exports(
             )?)
         })
         .await?;
-    if sent == bytes.len() {
+    if sent_bytes == bytes.len() {
         Ok(())
     } else {
         Err(io::ErrorKind::WriteZero.into())
     }
 }
 
-async fn receive(
+async fn receive_setup(
     socket: &UnixStream,
     key: &ClusterKey,
     role: Role,
-) -> Result<(Setup, Exports), ConnectError> {
+) -> Result<(Setup, ExportedFds), ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     let mut exports = Vec::new();
-    let mut filled = 0;
-    while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        let received = socket
+    let mut filled_bytes = 0;
+    while let Some(rest) = bytes
+        .get_mut(filled_bytes..)
+        .filter(|rest| !rest.is_empty())
+    {
+        let received_bytes = socket
             .async_io(Interest::READABLE, || {
-                let mut space =
+                let mut cmsg_buffer =
                     [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORTS_MAX))];
-                let mut control = RecvAncillaryBuffer::new(&mut space);
-                let received = recvmsg(
+                let mut control = RecvAncillaryBuffer::new(&mut cmsg_buffer);
+                let result = recvmsg(
                     socket,
                     &mut [IoSliceMut::new(rest)],
                     &mut control,
@@ -220,18 +246,18 @@ async fn receive(
                         exports.extend(files);
                     }
                 }
-                Ok(received.bytes)
+                Ok(result.bytes)
             })
             .await?;
-        if received == 0 {
+        if received_bytes == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
-        filled += received;
-        if exports.len() > EXPORTS {
+        filled_bytes += received_bytes;
+        if exports.len() > EXPORT_COUNT {
             return Err(ConnectError::Setup("too many file descriptors"));
         }
     }
     let setup =
         Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))?;
-    Ok((setup, Exports(exports)))
+    Ok((setup, ExportedFds(exports)))
 }

@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use rustix::event::{EventfdFlags, eventfd};
 use std::time::Duration;
 
-const WORDS: [ControlWord; 7] = [
+const CONTROL_WORDS: [ControlWord; 7] = [
     ControlWord::Produced,
     ControlWord::Completed,
     ControlWord::Status,
@@ -40,19 +40,19 @@ impl MaliciousPeer {
             OwnControl::create().unwrap(),
             Mapping::create("liar", 1 << 16).unwrap(),
         );
-        let peer = setup::Peer {
+        let peer = setup::PeerResources {
             control: PeerControl::map(control.file()).unwrap(),
             pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),
             doorbell: Doorbell::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap()),
         };
-        let (ours, socket) = UnixStream::pair().unwrap();
-        let pair = QueuePair::new(1, pool.clone(), Tunables::default());
+        let (local_socket, socket) = UnixStream::pair().unwrap();
+        let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
         let link = ShmLink::start(
-            pair,
+            queue_pair,
             OwnControl::create().unwrap(),
             WakeEvent::new().unwrap(),
             peer,
-            ours,
+            local_socket,
         );
         let config = DomainConfig::new(Provider::Shm, "liar", ClusterKey::generate(), 4096);
         let connection = Connection::new(OpenLink::new(
@@ -105,38 +105,38 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_lying_peer_harms_only_itself(
-        words in prop::array::uniform7(prop_oneof![Just(0), 0..200u64, any::<u64>()]),
-        ring in descriptors(),
-        outstanding in 0u32..4,
+    fn malicious_peer_cannot_corrupt_or_leak_memory(
+        control_values in prop::array::uniform7(prop_oneof![Just(0), 0..200u64, any::<u64>()]),
+        ring_bytes in descriptors(),
+        read_count in 0u32..4,
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let pool = Pool::create("test", 1 << 16).unwrap();
-            let liar = MaliciousPeer::new(&pool);
-            let mut secret = pool.try_lease(4096).unwrap();
-            secret.fill(0xee);
-            let grant = grant_write(&liar.link.queue_pair.grants, secret, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
-            let mut waiting = Vec::new();
-            for _ in 0..outstanding {
-                let into = pool.try_lease(64).unwrap();
-                let from = Remote { address: words[0], bytes: 64, key: 0 };
-                waiting.push(liar.connection.post_read(into, from).await.unwrap());
+            let peer = MaliciousPeer::new(&pool);
+            let mut granted_buffer = pool.try_lease(4096).unwrap();
+            granted_buffer.fill(0xee);
+            let grant = grant_write(&peer.link.queue_pair.grants, granted_buffer, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
+            let mut completions = Vec::new();
+            for _ in 0..read_count {
+                let buffer = pool.try_lease(64).unwrap();
+                let source = Remote { address: control_values[0], bytes: 64, key: 0 };
+                completions.push(peer.connection.post_read(buffer, source).await.unwrap());
             }
-            liar.control.write_ring(0, &ring);
-            for (word, value) in WORDS.into_iter().zip(words) {
-                liar.control.store(word, value);
+            peer.control.write_ring(0, &ring_bytes);
+            for (word, value) in CONTROL_WORDS.into_iter().zip(control_values) {
+                peer.control.store(word, value);
             }
-            liar.wake();
+            peer.wake();
             tokio::time::sleep(Duration::from_millis(1)).await;
             // Whatever the peer wrote, a hangup ends the connection and frees all memory.
-            drop(liar.socket);
+            drop(peer.socket);
             tokio::time::timeout(Duration::from_secs(5), async {
-                liar.connection.closed().await;
-                for completion in waiting {
+                peer.connection.closed().await;
+                for completion in completions {
                     let _ = completion.await;
                 }
-                liar.link.shutdown.wait().await;
+                peer.link.shutdown.wait().await;
             }).await.unwrap();
             let sealed = grant.seal().await;
             assert!(sealed.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
@@ -146,7 +146,7 @@ proptest! {
     }
 }
 
-async fn violation(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
+async fn error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
     tamper(&peer);
@@ -165,41 +165,42 @@ async fn violation(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
 
 #[tokio::test]
 async fn each_violation_has_its_own_error() {
-    let malformed = ConnectionError::Rejected(OperationError::RemoteOperation);
+    let protocol_error = ConnectionError::Rejected(OperationError::RemoteOperation);
     assert_eq!(
-        violation(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1)).await,
-        malformed
+        error_after_tampering(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1))
+            .await,
+        protocol_error
     );
     assert_eq!(
-        violation(|peer| peer.control.store(ControlWord::Produced, 39)).await,
-        malformed
+        error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 39)).await,
+        protocol_error
     );
     assert_eq!(
-        violation(|peer| peer.control.store(ControlWord::Produced, 40)).await,
-        malformed
+        error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 40)).await,
+        protocol_error
     );
-    let message = |bytes, produced| {
-        violation(move |peer| {
+    let error_after_send = |bytes, produced_bytes| {
+        error_after_tampering(move |peer| {
             peer.control
                 .write_ring(0, &Descriptor::Send { bytes }.encode());
-            peer.control.store(ControlWord::Produced, produced);
+            peer.control.store(ControlWord::Produced, produced_bytes);
         })
     };
-    assert_eq!(message(64, 48).await, malformed);
+    assert_eq!(error_after_send(64, 48).await, protocol_error);
     assert_eq!(
-        message(17_000, 60_000).await,
+        error_after_send(17_000, 60_000).await,
         ConnectionError::Rejected(OperationError::MessageTooLong)
     );
     assert_eq!(
-        violation(|peer| peer.control.store(ControlWord::Completed, 1)).await,
+        error_after_tampering(|peer| peer.control.store(ControlWord::Completed, 1)).await,
         ConnectionError::Operation(OperationError::RemoteOperation)
     );
     assert_eq!(
-        violation(|peer| peer.control.store(ControlWord::Status, 10)).await,
+        error_after_tampering(|peer| peer.control.store(ControlWord::Status, 10)).await,
         ConnectionError::Operation(OperationError::RemoteAccess)
     );
     assert_eq!(
-        violation(|peer| peer.control.store(ControlWord::Closed, 1)).await,
+        error_after_tampering(|peer| peer.control.store(ControlWord::Closed, 1)).await,
         ConnectionError::PeerClosed
     );
     assert_eq!(CONTROL_BYTES, 4096 + RING_BYTES as usize);
@@ -253,20 +254,20 @@ async fn source_beyond_pool_is_rejected() {
 async fn quarantine_lasts_until_the_peer_has_stopped() {
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
-    let invalid = Remote {
+    let invalid_remote = Remote {
         address: 0,
         bytes: 4096,
         key: 0,
     };
     let source = pool.try_lease(4096).unwrap().freeze();
-    let posted = peer
+    let completion = peer
         .connection
-        .post_write(source, invalid, None)
+        .post_write(source, invalid_remote, None)
         .await
         .unwrap();
     peer.link
         .fail(ConnectionError::Closed, OperationError::Flushed);
-    assert_eq!(posted.await, Err(OperationError::Flushed));
+    assert_eq!(completion.await, Err(OperationError::Flushed));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(pool.free_bytes(), 0);
     assert_eq!(peer.link.own_control.load(ControlWord::Closed), STOPPED);
@@ -284,14 +285,14 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();
     let peer = MaliciousPeer::new(&pool);
-    let from = Remote {
+    let remote = Remote {
         address: crate::engine::grants::ADDRESS_BASE,
         bytes: 64,
         key: 0,
     };
-    let read = peer
+    let read_completion = peer
         .connection
-        .post_read(pool.try_lease(64).unwrap(), from)
+        .post_read(pool.try_lease(64).unwrap(), remote)
         .await
         .unwrap();
     let source = pool.try_lease(64).unwrap().freeze();
@@ -320,7 +321,7 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
     peer.control
         .store(ControlWord::Produced, descriptor.ring_bytes());
     peer.wake();
-    assert!(read.await.is_ok());
+    assert!(read_completion.await.is_ok());
     peer.control.store(ControlWord::ReadsDone, 1);
     peer.control
         .store(ControlWord::Produced, 2 * descriptor.ring_bytes());

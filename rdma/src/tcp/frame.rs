@@ -42,7 +42,7 @@ pub(crate) enum Frame {
 
 impl Frame {
     pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
-        let (kind, flags, bytes, sequence, key, address, word) = match self {
+        let (kind, flags, bytes, sequence, key, address, immediate_or_code) = match self {
             Self::Write {
                 sequence,
                 key,
@@ -77,7 +77,7 @@ impl Frame {
         header[8..16].copy_from_slice(&sequence.to_le_bytes());
         header[16..24].copy_from_slice(&key.to_le_bytes());
         header[24..32].copy_from_slice(&address.to_le_bytes());
-        header[32..36].copy_from_slice(&word.to_le_bytes());
+        header[32..36].copy_from_slice(&immediate_or_code.to_le_bytes());
         header
     }
 
@@ -88,14 +88,14 @@ impl Frame {
         let sequence = u64::from_le_bytes(*header.get(8..)?.first_chunk()?);
         let key = u64::from_le_bytes(*header.get(16..)?.first_chunk()?);
         let address = u64::from_le_bytes(*header.get(24..)?.first_chunk()?);
-        let word = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
+        let immediate_or_code = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
         let frame = match kind {
             1 => Self::Write {
                 sequence,
                 key,
                 address,
                 bytes,
-                immediate: (flags == 1).then_some(word),
+                immediate: (flags == 1).then_some(immediate_or_code),
             },
             2 => Self::Read {
                 sequence,
@@ -108,7 +108,7 @@ impl Frame {
             5 => Self::ReadData { sequence, bytes },
             6 => Self::Reject {
                 sequence,
-                code: word,
+                code: immediate_or_code,
             },
             7 => Self::Bye,
             _ => return None,
@@ -126,33 +126,33 @@ mod tests {
 
     #[test]
     fn headers_match_documented_vectors() {
-        let bytes = |name| vector(name).len() as u32 / 2;
-        let login = Frame::Send {
+        let vector_len = |name| vector(name).len() as u32 / 2;
+        let login_frame = Frame::Send {
             sequence: 1,
-            bytes: bytes("Login"),
+            bytes: vector_len("Login"),
         };
         let (key, address) = (0x0123_4567_89ab_cdef, (1 << 32) + 65_536);
-        let put = Frame::Write {
+        let put_frame = Frame::Write {
             sequence: 2,
             key,
             address,
-            bytes: bytes("bytes of the slot"),
+            bytes: vector_len("bytes of the slot"),
             immediate: Some(1),
         };
         assert_documented(&[
-            ("head before Login", &login.encode()),
-            ("head before the slot", &put.encode()),
+            ("head before Login", &login_frame.encode()),
+            ("head before the slot", &put_frame.encode()),
         ]);
     }
 
     fn frames() -> impl Strategy<Value = Frame> {
-        let (sequence, word) = (any::<u64>, any::<u32>);
+        let (any_u64, any_u32) = (any::<u64>, any::<u32>);
         prop_oneof![
             (
-                sequence(),
-                sequence(),
-                sequence(),
-                word(),
+                any_u64(),
+                any_u64(),
+                any_u64(),
+                any_u32(),
                 any::<Option<u32>>()
             )
                 .prop_map(|(sequence, key, address, bytes, immediate)| Frame::Write {
@@ -162,7 +162,7 @@ mod tests {
                     bytes,
                     immediate
                 }),
-            (sequence(), sequence(), sequence(), word()).prop_map(
+            (any_u64(), any_u64(), any_u64(), any_u32()).prop_map(
                 |(sequence, key, address, bytes)| Frame::Read {
                     sequence,
                     key,
@@ -170,28 +170,29 @@ mod tests {
                     bytes
                 }
             ),
-            (sequence(), word()).prop_map(|(sequence, bytes)| Frame::Send { sequence, bytes }),
-            sequence().prop_map(|sequence| Frame::Ack { sequence }),
-            (sequence(), word()).prop_map(|(sequence, bytes)| Frame::ReadData { sequence, bytes }),
-            (sequence(), word()).prop_map(|(sequence, code)| Frame::Reject { sequence, code }),
+            (any_u64(), any_u32()).prop_map(|(sequence, bytes)| Frame::Send { sequence, bytes }),
+            any_u64().prop_map(|sequence| Frame::Ack { sequence }),
+            (any_u64(), any_u32())
+                .prop_map(|(sequence, bytes)| Frame::ReadData { sequence, bytes }),
+            (any_u64(), any_u32()).prop_map(|(sequence, code)| Frame::Reject { sequence, code }),
             Just(Frame::Bye),
         ]
     }
 
     proptest! {
         #[test]
-        fn a_frame_survives_its_bytes(frame in frames()) {
+        fn frames_round_trip(frame in frames()) {
             prop_assert_eq!(Frame::decode(&frame.encode()), Some(frame));
         }
 
         #[test]
-        fn any_bytes_are_a_frame_or_refused(kind in 0u8..9, flags in 0u8..3, rest in prop::array::uniform32(any::<u8>())) {
-            let mut head = [0; HEADER_BYTES];
-            head[0] = kind;
-            head[1] = flags;
-            head[4..36].copy_from_slice(&rest);
-            if let Some(frame) = Frame::decode(&head) {
-                prop_assert_eq!(frame.encode(), head);
+        fn arbitrary_bytes_decode_canonically_or_are_rejected(kind in 0u8..9, flags in 0u8..3, rest in prop::array::uniform32(any::<u8>())) {
+            let mut header = [0; HEADER_BYTES];
+            header[0] = kind;
+            header[1] = flags;
+            header[4..36].copy_from_slice(&rest);
+            if let Some(frame) = Frame::decode(&header) {
+                prop_assert_eq!(frame.encode(), header);
             }
         }
     }

@@ -39,7 +39,7 @@ use tokio::net::TcpStream;
 use writer::{Outbox, Payload};
 
 /// Idle time before the first keep-alive probe, and the interval between probes.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of unanswered probes that end the connection.
 const KEEP_ALIVE_PROBES: u32 = 3;
 /// The connection ends if sent data stays unacknowledged by the peer's kernel for this long.
@@ -80,18 +80,18 @@ impl TcpLink {
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
-        let mut posted = 0;
+        let mut last_sequence = 0;
         {
-            let mut state = self.queue_pair.sends.lock();
+            let mut state = self.queue_pair.send_queue.lock();
             for (operation, completer) in chain {
-                let sequence = state.posted + 1;
+                let sequence = state.last_sequence + 1;
                 let (frame, payload) = request_frame(sequence, &operation);
-                posted = state.push(operation, completer)?;
+                last_sequence = state.push(operation, completer)?;
                 self.outbox.push(frame, payload);
             }
         }
         self.flush();
-        Ok(posted)
+        Ok(last_sequence)
     }
 
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
@@ -104,13 +104,13 @@ impl TcpLink {
         &self,
         reason: ConnectionError,
         oldest_operation_error: OperationError,
-        last: Option<Frame>,
+        final_frame: Option<Frame>,
     ) {
         // A TCP peer never reads our memory, so the buffers are freed immediately, except for the
         // payload of a partly written frame.
-        if let Some(pending_buffers) = self.queue_pair.fail(reason, oldest_operation_error) {
-            drop(pending_buffers);
-            self.outbox.finish(last.unwrap_or(Frame::Bye));
+        if let Some(pending_operations) = self.queue_pair.fail(reason, oldest_operation_error) {
+            drop(pending_operations);
+            self.outbox.finish(final_frame.unwrap_or(Frame::Bye));
             self.flush();
             self.outbox.wake();
         }
@@ -125,7 +125,7 @@ fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
     match operation {
         Operation::Write {
             source,
-            to,
+            destination: to,
             immediate,
         } => {
             let (key, address, bytes) = (to.key, to.address, source.len() as u32);
@@ -140,7 +140,7 @@ fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
                 Payload::Frozen(source.clone()),
             )
         }
-        Operation::Read { from, .. } => (
+        Operation::Read { source: from, .. } => (
             Frame::Read {
                 sequence,
                 key: from.key,
@@ -164,8 +164,8 @@ fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEP_ALIVE.scaled())?;
-    sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE.scaled())?;
+    sockopt::set_tcp_keepidle(stream, KEEP_ALIVE_INTERVAL.scaled())?;
+    sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE_INTERVAL.scaled())?;
     sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     let user_timeout_ms = u32::try_from(USER_TIMEOUT.scaled().as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, user_timeout_ms)?;

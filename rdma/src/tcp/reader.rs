@@ -19,17 +19,17 @@ use tenfour_types::Scaled;
 use tokio::time::timeout;
 
 /// Size of the read-ahead buffer: enough for a page with its header, and for most messages.
-const INPUT_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Bytes read between yields.
 const YIELD_BYTES: usize = 2 << 20;
 /// Nominal cost of each frame toward `YIELD_BYTES`.
-const FRAME_BYTES: usize = 8 << 10;
+const FRAME_COST_BYTES: usize = 8 << 10;
 /// Maximum number of executed requests per acknowledgement.
-const ACK_EVERY: u64 = 16;
+const REQUESTS_PER_ACK_MAX: u64 = 16;
 /// Maximum bytes read and discarded after a failure, so that our last frame reaches a peer that is
 /// still sending.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
-const DRAIN_TIME: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the reader stopped.
 enum StopReason {
@@ -49,7 +49,7 @@ enum StopReason {
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
     let reason = loop {
-        if let Err(reason) = reader.step().await {
+        if let Err(reason) = reader.process_frame().await {
             break reason;
         }
     };
@@ -65,56 +65,56 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
             link.fail(ConnectionError::Operation(error), error, None);
         }
         StopReason::RejectRequest(sequence, error) => {
-            let last = Frame::Reject {
+            let final_frame = Frame::Reject {
                 sequence,
                 code: error.code(),
             };
             link.fail(
                 ConnectionError::Rejected(error),
                 OperationError::Flushed,
-                Some(last),
+                Some(final_frame),
             );
         }
     }
     // If this times out, the peer has kept its side open; the stream is then closed abruptly.
-    let _ = timeout(DRAIN_TIME.scaled(), reader.drain()).await;
+    let _ = timeout(DRAIN_TIMEOUT.scaled(), reader.drain()).await;
 }
 
 struct Reader<'a> {
     link: &'a TcpLink,
     opener: Option<Opener>,
-    input: Box<[u8]>,
-    start: usize,
-    end: usize,
+    read_buffer: Box<[u8]>,
+    buffered_start: usize,
+    buffered_end: usize,
     /// Sequence number of the peer's last executed request; `last_acknowledged` is the last one
     /// reported to the peer.
-    executed: u64,
-    acknowledged: u64,
-    since_yield: usize,
+    last_executed: u64,
+    last_acknowledged: u64,
+    bytes_since_yield: usize,
 }
 
 impl<'a> Reader<'a> {
     fn new(link: &'a TcpLink, opener: Option<Opener>) -> Self {
-        let input = vec![0; INPUT_BYTES].into_boxed_slice();
+        let read_buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             link,
             opener,
-            input,
-            start: 0,
-            end: 0,
-            executed: 0,
-            acknowledged: 0,
-            since_yield: 0,
+            read_buffer,
+            buffered_start: 0,
+            buffered_end: 0,
+            last_executed: 0,
+            last_acknowledged: 0,
+            bytes_since_yield: 0,
         }
     }
 
     /// Reads and handles one frame.
-    async fn step(&mut self) -> Result<(), StopReason> {
+    async fn process_frame(&mut self) -> Result<(), StopReason> {
         let header = self.read_header().await?;
-        self.maybe_yield(FRAME_BYTES).await;
-        let violation =
-            StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation);
-        match Frame::decode(&header).ok_or(violation)? {
+        self.maybe_yield(FRAME_COST_BYTES).await;
+        let protocol_violation =
+            StopReason::RejectRequest(self.last_executed + 1, OperationError::RemoteOperation);
+        match Frame::decode(&header).ok_or(protocol_violation)? {
             Frame::Write {
                 sequence,
                 key,
@@ -123,14 +123,14 @@ impl<'a> Reader<'a> {
                 immediate,
             } => {
                 self.check_sequence(sequence)?;
-                self.write(sequence, (key, address, bytes), immediate)
+                self.execute_write(sequence, (key, address, bytes), immediate)
                     .await?;
-                self.executed(sequence);
+                self.mark_executed(sequence);
             }
             Frame::Send { sequence, bytes } => {
                 self.check_sequence(sequence)?;
                 self.receive_message(sequence, bytes as usize).await?;
-                self.executed(sequence);
+                self.mark_executed(sequence);
             }
             Frame::Read {
                 sequence,
@@ -142,7 +142,7 @@ impl<'a> Reader<'a> {
                 let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
                 let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
                 // The response also acknowledges this request and all earlier ones.
-                (self.executed, self.acknowledged) = (sequence, sequence);
+                (self.last_executed, self.last_acknowledged) = (sequence, sequence);
                 self.link
                     .outbox
                     .push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
@@ -152,11 +152,11 @@ impl<'a> Reader<'a> {
                 self.link.outbox.wait_for_write();
                 self.link
                     .queue_pair
-                    .sends
+                    .send_queue
                     .complete_through(sequence)
                     .map_err(StopReason::RejectedByPeer)?;
             }
-            Frame::ReadData { sequence, bytes } => self.read_data(sequence, bytes).await?,
+            Frame::ReadData { sequence, bytes } => self.receive_read_data(sequence, bytes).await?,
             Frame::Reject { sequence, code } => {
                 let previous_sequence = sequence
                     .checked_sub(1)
@@ -164,16 +164,16 @@ impl<'a> Reader<'a> {
                 self.link.outbox.wait_for_write();
                 self.link
                     .queue_pair
-                    .sends
+                    .send_queue
                     .complete_through(previous_sequence)
                     .map_err(StopReason::RejectedByPeer)?;
                 return Err(StopReason::RejectedByPeer(OperationError::from_code(code)));
             }
             Frame::Bye => return Err(StopReason::Bye),
         }
-        if self.link.outbox.overflowed() {
+        if self.link.outbox.has_overflowed() {
             return Err(StopReason::RejectRequest(
-                self.executed + 1,
+                self.last_executed + 1,
                 OperationError::RemoteOperation,
             ));
         }
@@ -181,28 +181,28 @@ impl<'a> Reader<'a> {
     }
 
     fn check_sequence(&self, sequence: u64) -> Result<(), StopReason> {
-        if sequence != self.executed + 1 {
+        if sequence != self.last_executed + 1 {
             return Err(StopReason::RejectRequest(
-                self.executed + 1,
+                self.last_executed + 1,
                 OperationError::RemoteOperation,
             ));
         }
         Ok(())
     }
 
-    fn executed(&mut self, sequence: u64) {
-        self.executed = sequence;
-        if self.executed - self.acknowledged >= ACK_EVERY {
+    fn mark_executed(&mut self, sequence: u64) {
+        self.last_executed = sequence;
+        if self.last_executed - self.last_acknowledged >= REQUESTS_PER_ACK_MAX {
             self.acknowledge();
         }
     }
 
     fn acknowledge(&mut self) {
-        if self.executed > self.acknowledged {
-            self.acknowledged = self.executed;
+        if self.last_executed > self.last_acknowledged {
+            self.last_acknowledged = self.last_executed;
             self.link.outbox.push(
                 Frame::Ack {
-                    sequence: self.executed,
+                    sequence: self.last_executed,
                 },
                 Payload::None,
             );
@@ -210,7 +210,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn write(
+    async fn execute_write(
         &mut self,
         sequence: u64,
         (key, address, bytes): (u64, u64, u32),
@@ -221,18 +221,19 @@ impl<'a> Reader<'a> {
             self.wait_for_space().await.map_err(reject)?;
         }
         if bytes > 0 {
-            let mut incoming = self
+            let mut incoming_write = self
                 .link
                 .queue_pair
                 .grants
                 .begin_write(key, address, bytes)
                 .map_err(reject)?;
-            self.receive_into_grant(sequence, &mut incoming).await?;
+            self.receive_into_grant(sequence, &mut incoming_write)
+                .await?;
         }
         if let Some(value) = immediate {
             self.link
                 .queue_pair
-                .receives
+                .receive_queue
                 .push(Received::Immediate { value, bytes });
         }
         Ok(())
@@ -242,25 +243,28 @@ impl<'a> Reader<'a> {
     async fn receive_into_grant(
         &mut self,
         sequence: u64,
-        incoming: &mut IncomingWrite,
+        incoming_write: &mut IncomingWrite,
     ) -> Result<(), StopReason> {
-        let mut filled = self.take_buffered(incoming.bytes());
-        while filled < incoming.bytes().len() {
-            if !incoming.is_open() {
+        let mut filled_bytes = self.take_buffered(incoming_write.bytes_mut());
+        while filled_bytes < incoming_write.bytes_mut().len() {
+            if !incoming_write.is_permitted() {
                 return Err(StopReason::RejectRequest(
                     sequence,
                     OperationError::RemoteAccess,
                 ));
             }
-            let rest = incoming.bytes().get_mut(filled..).unwrap_or_default();
+            let rest = incoming_write
+                .bytes_mut()
+                .get_mut(filled_bytes..)
+                .unwrap_or_default();
             match try_read(self.link, &mut self.opener, rest) {
                 Ok(0) => return Err(StopReason::Disconnected),
-                Ok(bytes) => {
-                    filled += bytes;
-                    self.maybe_yield(bytes).await;
+                Ok(read_bytes) => {
+                    filled_bytes += read_bytes;
+                    self.maybe_yield(read_bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait(Some((sequence, incoming))).await?;
+                    self.wait_readable(Some((sequence, incoming_write))).await?;
                 }
                 Err(_) => return Err(StopReason::Disconnected),
             }
@@ -279,13 +283,13 @@ impl<'a> Reader<'a> {
             .await
             .map_err(|error| StopReason::RejectRequest(sequence, error))?;
         let message = match self
-            .input
-            .get(self.start..self.end)
+            .read_buffer
+            .get(self.buffered_start..self.buffered_end)
             .and_then(|buffered| buffered.get(..bytes))
         {
-            Some(whole) => {
-                let message = Bytes::copy_from_slice(whole);
-                self.start += bytes;
+            Some(message_bytes) => {
+                let message = Bytes::copy_from_slice(message_bytes);
+                self.buffered_start += bytes;
                 message
             }
             None => {
@@ -296,115 +300,139 @@ impl<'a> Reader<'a> {
         };
         self.link
             .queue_pair
-            .receives
+            .receive_queue
             .push(Received::Message(message));
         Ok(())
     }
 
     /// Waits for space in the receive queue, acknowledging executed requests before it blocks.
     async fn wait_for_space(&mut self) -> Result<(), OperationError> {
-        if !self.link.queue_pair.receives.has_space() {
+        if !self.link.queue_pair.receive_queue.has_space() {
             self.acknowledge();
         }
         self.link
             .queue_pair
-            .receives
+            .receive_queue
             .wait_for_space(&self.link.queue_pair.tunables)
             .await
     }
 
     /// Receives the data for our oldest outstanding operation, which must be a READ of that length.
-    async fn read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
-        let violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
-        let previous_sequence = sequence.checked_sub(1).ok_or_else(violation)?;
+    async fn receive_read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
+        let protocol_violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
+        let previous_sequence = sequence.checked_sub(1).ok_or_else(protocol_violation)?;
         self.link.outbox.wait_for_write();
-        let sends = &self.link.queue_pair.sends;
-        sends
+        let send_queue = &self.link.queue_pair.send_queue;
+        send_queue
             .complete_through(previous_sequence)
             .map_err(StopReason::RejectedByPeer)?;
-        let front = {
-            let mut state = sends.lock();
-            let matched = state.pending.pop_front_if(|front| {
-                let Operation::Read { from, .. } = &front.operation else {
+        let pending_read = {
+            let mut state = send_queue.lock();
+            let matching_read = state.pending.pop_front_if(|front| {
+                let Operation::Read { source: from, .. } = &front.operation else {
                     return false;
                 };
                 front.sequence == sequence && from.bytes == bytes
             });
-            if matched.is_none() && state.failed {
+            if matching_read.is_none() && state.is_failed {
                 return Err(StopReason::LocalFailure);
             }
-            matched
+            matching_read
         };
-        let mut front = front.ok_or_else(violation)?;
-        if let Operation::Read { into, .. } = &mut front.operation {
-            let into = into.get_mut(..bytes as usize).ok_or_else(violation)?;
+        let mut pending_read = pending_read.ok_or_else(protocol_violation)?;
+        if let Operation::Read { buffer: into, .. } = &mut pending_read.operation {
+            let destination = into
+                .get_mut(..bytes as usize)
+                .ok_or_else(protocol_violation)?;
             // If the stream ends here, the operation is dropped and completes as flushed.
-            self.read_exact(into).await?;
+            self.read_exact(destination).await?;
         }
-        front.succeed();
-        sends.release(1);
+        pending_read.succeed();
+        send_queue.release(1);
         Ok(())
     }
 
     async fn read_header(&mut self) -> Result<[u8; HEADER_BYTES], StopReason> {
         loop {
-            let buffered = self.input.get(self.start..self.end).unwrap_or_default();
+            let buffered = self
+                .read_buffer
+                .get(self.buffered_start..self.buffered_end)
+                .unwrap_or_default();
             if let Some(header) = buffered.first_chunk::<HEADER_BYTES>() {
-                self.start += HEADER_BYTES;
+                self.buffered_start += HEADER_BYTES;
                 return Ok(*header);
             }
-            self.input.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
-            let free = self.input.get_mut(self.end..).unwrap_or_default();
-            match try_read(self.link, &mut self.opener, free) {
+            self.read_buffer
+                .copy_within(self.buffered_start..self.buffered_end, 0);
+            (self.buffered_start, self.buffered_end) = (0, self.buffered_end - self.buffered_start);
+            let free_space = self
+                .read_buffer
+                .get_mut(self.buffered_end..)
+                .unwrap_or_default();
+            match try_read(self.link, &mut self.opener, free_space) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(bytes) => {
-                    self.end += bytes;
+                    self.buffered_end += bytes;
                     self.maybe_yield(bytes).await;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait(None).await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.wait_readable(None).await?;
+                }
                 Err(_) => return Err(StopReason::Disconnected),
             }
         }
     }
 
-    async fn read_exact(&mut self, into: &mut [u8]) -> Result<(), StopReason> {
-        let mut filled = self.take_buffered(into);
-        while let Some(rest) = into.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+    async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), StopReason> {
+        let mut filled_bytes = self.take_buffered(buffer);
+        while let Some(rest) = buffer
+            .get_mut(filled_bytes..)
+            .filter(|rest| !rest.is_empty())
+        {
             match try_read(self.link, &mut self.opener, rest) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(bytes) => {
-                    filled += bytes;
+                    filled_bytes += bytes;
                     self.maybe_yield(bytes).await;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait(None).await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.wait_readable(None).await?;
+                }
                 Err(_) => return Err(StopReason::Disconnected),
             }
         }
         Ok(())
     }
 
-    fn take_buffered(&mut self, into: &mut [u8]) -> usize {
-        let buffered = self.input.get(self.start..self.end).unwrap_or_default();
-        let bytes = buffered.len().min(into.len());
-        if let (Some(into), Some(buffered)) = (into.get_mut(..bytes), buffered.get(..bytes)) {
-            into.copy_from_slice(buffered);
+    fn take_buffered(&mut self, buffer: &mut [u8]) -> usize {
+        let buffered = self
+            .read_buffer
+            .get(self.buffered_start..self.buffered_end)
+            .unwrap_or_default();
+        let bytes = buffered.len().min(buffer.len());
+        if let (Some(destination), Some(buffered)) =
+            (buffer.get_mut(..bytes), buffered.get(..bytes))
+        {
+            destination.copy_from_slice(buffered);
         }
-        self.start += bytes;
+        self.buffered_start += bytes;
         bytes
     }
 
     /// Waits until the stream is readable, this end fails, or the grant being written is revoked.
-    async fn wait(&mut self, incoming: Option<(u64, &IncomingWrite)>) -> Result<(), StopReason> {
+    async fn wait_readable(
+        &mut self,
+        incoming_write: Option<(u64, &IncomingWrite)>,
+    ) -> Result<(), StopReason> {
         self.acknowledge();
-        let interrupted = self.link.queue_pair.grants.revoked_in_use.notified();
-        tokio::pin!(interrupted);
-        interrupted.as_mut().enable();
+        let revocation = self.link.queue_pair.grants.revoked_in_use.notified();
+        tokio::pin!(revocation);
+        revocation.as_mut().enable();
         if self.link.queue_pair.error().is_some() {
             return Err(StopReason::LocalFailure);
         }
-        if let Some((sequence, incoming)) = incoming
-            && !incoming.is_open()
+        if let Some((sequence, incoming_write)) = incoming_write
+            && !incoming_write.is_permitted()
         {
             return Err(StopReason::RejectRequest(
                 sequence,
@@ -413,24 +441,24 @@ impl<'a> Reader<'a> {
         }
         tokio::select! {
             readable = self.link.stream.readable() => readable.map_err(|_| StopReason::Disconnected),
-            () = interrupted => Ok(()),
+            () = revocation => Ok(()),
         }
     }
 
     async fn maybe_yield(&mut self, bytes: usize) {
-        self.since_yield += bytes;
-        if self.since_yield >= YIELD_BYTES {
-            self.since_yield = 0;
+        self.bytes_since_yield += bytes;
+        if self.bytes_since_yield >= YIELD_BYTES {
+            self.bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
 
     async fn drain(&mut self) {
-        let mut drained = 0;
-        while drained < DRAIN_BYTES_MAX {
-            match self.link.stream.try_read(&mut self.input) {
+        let mut drained_bytes = 0;
+        while drained_bytes < DRAIN_BYTES_MAX {
+            match self.link.stream.try_read(&mut self.read_buffer) {
                 Ok(0) => return,
-                Ok(bytes) => drained += bytes,
+                Ok(bytes) => drained_bytes += bytes,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if self.link.stream.readable().await.is_err() {
                         return;
@@ -443,12 +471,12 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads without blocking, and decrypts if the stream is encrypted.
-fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io::Result<usize> {
+fn try_read(link: &TcpLink, opener: &mut Option<Opener>, buffer: &mut [u8]) -> io::Result<usize> {
     let Some(opener) = opener else {
-        return link.stream.try_read(into);
+        return link.stream.try_read(buffer);
     };
-    let read = opener.read(into, |records| link.stream.try_read(records));
-    if let Err(error) = &read
+    let result = opener.read(buffer, |records| link.stream.try_read(records));
+    if let Err(error) = &result
         && error.kind() == io::ErrorKind::InvalidData
     {
         tracing::warn!(
@@ -457,5 +485,5 @@ fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io:
             "closing a fabric connection: a record failed authentication (modified in transit)"
         );
     }
-    read
+    result
 }

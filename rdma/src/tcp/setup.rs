@@ -5,7 +5,7 @@ use super::{TcpLink, configure_socket};
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
-use crate::setup::{Kind, Role, SETUP_BYTES, Setup};
+use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
 use crate::wire::stream::Channel;
 use crate::wire::{EncryptionOffer, Protection};
 use crate::{ClusterKey, ConnectError, Provider};
@@ -15,68 +15,74 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 pub(crate) async fn connect(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     address: SocketAddr,
     private_data: Vec<u8>,
 ) -> Result<Arc<TcpLink>, ConnectError> {
     let mut stream = TcpStream::connect(address).await?;
     configure_socket(&stream)?;
-    let session = local.authenticate(&mut stream).await?;
-    let offer = EncryptionOffer::for_stream(&stream, local.config.encryption)?;
+    let session = local_end.authenticate(&mut stream).await?;
+    let offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
     let request = Setup {
         encryption: offer,
-        ..local.setup(Kind::Request, Provider::Tcp, private_data)
+        ..local_end.setup_message(SetupKind::Request, Provider::Tcp, private_data)
     };
     let request = request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
     stream.write_all(&request).await?;
     let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
-    let encrypts = response.encrypts(offer)?;
-    let channel = if encrypts {
-        Some(session.channel(&mut stream).await?)
+    let is_encrypted = response.negotiate_encryption(offer)?;
+    let channel = if is_encrypted {
+        Some(session.into_channel(&mut stream).await?)
     } else {
         None
     };
-    Ok(start(local, stream, response.private_data, offer, channel))
+    Ok(start_link(
+        local_end,
+        stream,
+        response.private_data,
+        offer,
+        channel,
+    ))
 }
 
 /// An authenticated peer that waits to be accepted or rejected.
 pub(crate) struct PendingConnection {
     stream: TcpStream,
     offer: EncryptionOffer,
-    encrypts: bool,
+    is_encrypted: bool,
 }
 
 /// Authenticates a peer and reads its request. Sends a rejection if the peer offers only plaintext
 /// and encryption is required.
 pub(crate) async fn handshake(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     mut stream: TcpStream,
     key: &ClusterKey,
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
     configure_socket(&stream)?;
     let session = accept_session(&mut stream, key, b"fabric").await?;
     let request = read_setup(&mut stream, &session.key, Role::Initiator).await?;
-    let offer = EncryptionOffer::for_stream(&stream, local.config.encryption)?;
+    let offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
     match offer.negotiate(request.encryption) {
-        Ok(encrypts) => Ok((
+        Ok(is_encrypted) => Ok((
             session,
             request,
             PendingConnection {
                 stream,
                 offer,
-                encrypts,
+                is_encrypted,
             },
         )),
-        Err(rejected) => {
+        Err(error) => {
             write_setup(
                 &mut stream,
-                &local.reject_plain_text(Provider::Tcp),
+                &local_end.plain_text_rejection(Provider::Tcp),
                 &session.key,
             )
             .await?;
-            Err(rejected.into())
+            Err(error.into())
         }
     }
 }
@@ -84,21 +90,21 @@ pub(crate) async fn handshake(
 impl PendingConnection {
     pub(crate) async fn accept(
         mut self,
-        local: &LocalEnd,
+        local_end: &LocalEnd,
         session: Session,
         request: Setup,
         private_data: Vec<u8>,
     ) -> Result<Arc<TcpLink>, ConnectError> {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
-        let accept = local.accept(Provider::Tcp, self.encrypts, private_data);
-        write_setup(&mut self.stream, &accept, &session.key).await?;
-        let channel = if self.encrypts {
-            Some(session.channel(&mut self.stream).await?)
+        let response = local_end.accept_message(Provider::Tcp, self.is_encrypted, private_data);
+        write_setup(&mut self.stream, &response, &session.key).await?;
+        let channel = if self.is_encrypted {
+            Some(session.into_channel(&mut self.stream).await?)
         } else {
             None
         };
-        Ok(start(
-            local,
+        Ok(start_link(
+            local_end,
             self.stream,
             request.private_data,
             self.offer,
@@ -115,8 +121,8 @@ impl PendingConnection {
     }
 }
 
-fn start(
-    local: &LocalEnd,
+fn start_link(
+    local_end: &LocalEnd,
     stream: TcpStream,
     peer_private_data: Vec<u8>,
     offer: EncryptionOffer,
@@ -129,7 +135,7 @@ fn start(
         payload_cipher: None,
     };
     TcpLink::start(
-        local.queue_pair(peer_private_data, protection),
+        local_end.new_queue_pair(peer_private_data, protection),
         stream,
         channel,
     )

@@ -32,9 +32,9 @@ impl MaliciousPeer {
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let (ours, _) = listener.accept().await.unwrap();
-        let pair = QueuePair::new(1, pool.clone(), Tunables::default());
-        let link = TcpLink::start(pair, ours, None);
+        let (local_stream, _) = listener.accept().await.unwrap();
+        let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
+        let link = TcpLink::start(queue_pair, local_stream, None);
         let config = DomainConfig::new(Provider::Tcp, "liar", ClusterKey::generate(), 4096);
         let connection = Connection::new(OpenLink::new(
             Link::Tcp(link.clone()),
@@ -48,11 +48,18 @@ impl MaliciousPeer {
     }
 
     /// Grants the peer write access to a page filled with `byte`.
-    fn grant_page(&self, pool: &Pool, byte: u8, expires: Duration) -> Grant<Open> {
+    fn grant_page(&self, pool: &Pool, byte: u8, ttl: Duration) -> Grant<Open> {
         let mut page = pool.try_lease(4096).unwrap();
         page.fill(byte);
-        let key = crate::engine::grants::random_key;
-        grant_write(&self.link.queue_pair.grants, page, 0..4096, expires, key).unwrap()
+        let allocate_key = crate::engine::grants::random_key;
+        grant_write(
+            &self.link.queue_pair.grants,
+            page,
+            0..4096,
+            ttl,
+            allocate_key,
+        )
+        .unwrap()
     }
 
     async fn send(&mut self, frames: &[Frame]) {
@@ -71,7 +78,7 @@ impl MaliciousPeer {
     }
 }
 
-fn parts() -> impl Strategy<Value = Vec<u8>> {
+fn frames_or_garbage() -> impl Strategy<Value = Vec<u8>> {
     let frame = (1u8..8, any::<u8>(), 0u32..70_000, 0u64..4, any::<u64>()).prop_map(
         |(kind, flags, bytes, sequence, key)| {
             let frame = match kind {
@@ -107,29 +114,29 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_lying_peer_harms_only_itself(said in prop::collection::vec(parts(), 0..6), outstanding in 0u32..4) {
+    fn malicious_peer_cannot_corrupt_or_leak_memory(chunks in prop::collection::vec(frames_or_garbage(), 0..6), read_count in 0u32..4) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let pool = Pool::create("test", 1 << 16).unwrap();
-            let mut liar = MaliciousPeer::new(&pool).await;
-            let grant = liar.grant_page(&pool, 0xee, TIMEOUT);
-            let mut waiting = Vec::new();
-            for _ in 0..outstanding {
-                let from = Remote { address: 0, bytes: 64, key: 0 };
-                let posted = liar.connection.post_read(pool.try_lease(64).unwrap(), from).await;
-                waiting.extend(posted);
+            let mut peer = MaliciousPeer::new(&pool).await;
+            let grant = peer.grant_page(&pool, 0xee, TIMEOUT);
+            let mut completions = Vec::new();
+            for _ in 0..read_count {
+                let source = Remote { address: 0, bytes: 64, key: 0 };
+                let completion = peer.connection.post_read(pool.try_lease(64).unwrap(), source).await;
+                completions.extend(completion);
             }
-            for part in said {
+            for chunk in chunks {
                 // The write fails if the link has already rejected the peer.
-                let _ = liar.stream.write_all(&part).await;
+                let _ = peer.stream.write_all(&chunk).await;
             }
-            drop(liar.stream);
+            drop(peer.stream);
             timeout(TIMEOUT, async {
-                liar.connection.closed().await;
-                for completion in waiting {
+                peer.connection.closed().await;
+                for completion in completions {
                     let _ = completion.await;
                 }
-                liar.link.shutdown.wait().await;
+                peer.link.shutdown.wait().await;
             }).await.unwrap();
             let sealed = grant.seal().await;
             assert!(sealed.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
@@ -142,7 +149,7 @@ proptest! {
 #[tokio::test]
 async fn out_of_sequence_frame_is_rejected() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let rejected = |sequence| Frame::Reject {
+    let reject_frame = |sequence| Frame::Reject {
         sequence,
         code: OperationError::RemoteOperation.code(),
     };
@@ -152,7 +159,7 @@ async fn out_of_sequence_frame_is_rejected() {
         bytes: 0,
     }])
     .await;
-    assert_eq!(peer.receive().await, rejected(1));
+    assert_eq!(peer.receive().await, reject_frame(1));
     let mut peer = MaliciousPeer::new(&pool).await;
     peer.send(&[
         Frame::Send {
@@ -169,18 +176,18 @@ async fn out_of_sequence_frame_is_rejected() {
         timeout(TIMEOUT, peer.connection.recv()).await.unwrap(),
         Ok(Received::Message(Default::default()))
     );
-    assert_eq!(peer.receive().await, rejected(2));
+    assert_eq!(peer.receive().await, reject_frame(2));
     let mut peer = MaliciousPeer::new(&pool).await;
     peer.send(&[Frame::Send {
         sequence: 1,
         bytes: u32::MAX,
     }])
     .await;
-    let too_long = Frame::Reject {
+    let too_long_frame = Frame::Reject {
         sequence: 1,
         code: OperationError::MessageTooLong.code(),
     };
-    assert_eq!(peer.receive().await, too_long);
+    assert_eq!(peer.receive().await, too_long_frame);
     let mut peer = MaliciousPeer::new(&pool).await;
     peer.send(&[Frame::Ack { sequence: 1 }]).await;
     assert_eq!(peer.receive().await, Frame::Bye);
@@ -218,12 +225,15 @@ async fn seal_aborts_slow_write() {
         (&[7; 2048][..], &[0; 2048][..])
     );
     peer.stream.write_all(&[7; 2048]).await.unwrap();
-    let rejected = Frame::Reject {
+    let reject_frame = Frame::Reject {
         sequence: 1,
         code: OperationError::RemoteAccess.code(),
     };
-    assert_eq!(peer.receive().await, rejected);
-    assert!(peer.connection.recv().await.is_err(), "an aborted WRITE must not deliver its immediate data");
+    assert_eq!(peer.receive().await, reject_frame);
+    assert!(
+        peer.connection.recv().await.is_err(),
+        "an aborted WRITE must not deliver its immediate data"
+    );
     assert_eq!(&sealed[2048..], &[0; 2048]);
 }
 
@@ -266,7 +276,7 @@ async fn expiry_aborts_slow_write() {
 /// A peer that sends requests but never reads cannot grow our queue without bound, or block the
 /// close forever.
 #[tokio::test]
-async fn non_reading_peer_is_dropped() {
+async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let source = pool.try_lease(1 << 20).unwrap().freeze();

@@ -23,9 +23,9 @@ const FRAMES_MAX: usize = 1024;
 /// Maximum number of slices per `writev(2)`.
 const SLICES_MAX: usize = 64;
 /// Bytes encrypted per write.
-const SEALED_BYTES: usize = 128 << 10;
+const ENCRYPT_BYTES_PER_WRITE: usize = 128 << 10;
 /// Timeout for sending the last frame.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Outbox {
     state: Mutex<State>,
@@ -34,26 +34,26 @@ pub(super) struct Outbox {
 
 #[derive(Default)]
 struct State {
-    frames: VecDeque<Outgoing>,
+    frames: VecDeque<OutgoingFrame>,
     /// Bytes of the first frame that are sent, or encrypted and waiting to be sent.
-    written: usize,
+    written_bytes: usize,
     /// Set for an encrypted stream.
-    sealed: Option<EncryptedOutput>,
+    encrypted_output: Option<EncryptedOutput>,
     /// The socket is full; the writer task resumes when it is writable.
-    blocked: bool,
+    is_blocked: bool,
     /// The last frame is queued, or the stream is broken.
-    finished: bool,
-    overflowed: bool,
+    is_finished: bool,
+    has_overflowed: bool,
 }
 
 /// Encrypted records waiting to be sent.
 struct EncryptedOutput {
     sealer: Sealer,
     records: Vec<u8>,
-    sent: usize,
+    sent_bytes: usize,
 }
 
-struct Outgoing {
+struct OutgoingFrame {
     header: [u8; HEADER_BYTES],
     frame: Frame,
     payload: Payload,
@@ -79,14 +79,14 @@ impl Payload {
 impl Outbox {
     /// `sealer` is set for an encrypted stream.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
-        let sealed = sealer.map(|sealer| EncryptedOutput {
+        let encrypted_output = sealer.map(|sealer| EncryptedOutput {
             sealer,
             records: Vec::new(),
-            sent: 0,
+            sent_bytes: 0,
         });
         Self {
             state: Mutex::new(State {
-                sealed,
+                encrypted_output,
                 ..State::default()
             }),
             writer_wakeup: Notify::new(),
@@ -95,24 +95,24 @@ impl Outbox {
 
     pub(super) fn push(&self, frame: Frame, payload: Payload) {
         let mut state = self.state.lock();
-        if state.finished {
+        if state.is_finished {
             return;
         }
         if state.frames.len() >= FRAMES_MAX {
-            state.overflowed = true;
+            state.has_overflowed = true;
             return;
         }
         // Acknowledgements are cumulative, so replace an unsent one.
-        let unsent = state.frames.len() > 1 || state.written == 0;
+        let is_unsent = state.frames.len() > 1 || state.written_bytes == 0;
         if let Frame::Ack { .. } = frame
-            && unsent
-            && let Some(last) = state.frames.back_mut()
-            && let Frame::Ack { .. } = last.frame
+            && is_unsent
+            && let Some(last_queued) = state.frames.back_mut()
+            && let Frame::Ack { .. } = last_queued.frame
         {
-            (last.header, last.frame) = (frame.encode(), frame);
+            (last_queued.header, last_queued.frame) = (frame.encode(), frame);
             return;
         }
-        state.frames.push_back(Outgoing {
+        state.frames.push_back(OutgoingFrame {
             header: frame.encode(),
             frame,
             payload,
@@ -120,19 +120,19 @@ impl Outbox {
     }
 
     /// Drops all frames that have not started sending, and queues `final_frame`.
-    pub(super) fn finish(&self, last: Frame) {
+    pub(super) fn finish(&self, final_frame: Frame) {
         let mut state = self.state.lock();
-        if state.finished {
+        if state.is_finished {
             return;
         }
-        let started = usize::from(state.written > 0);
-        state.frames.truncate(started);
-        state.frames.push_back(Outgoing {
-            header: last.encode(),
-            frame: last,
+        let started_count = usize::from(state.written_bytes > 0);
+        state.frames.truncate(started_count);
+        state.frames.push_back(OutgoingFrame {
+            header: final_frame.encode(),
+            frame: final_frame,
             payload: Payload::None,
         });
-        state.finished = true;
+        state.is_finished = true;
     }
 
     /// Waits until a socket write on another thread has released the buffers that it sent. This is
@@ -143,12 +143,12 @@ impl Outbox {
 
     /// Returns whether our responses to the peer's requests have overflowed the queue
     /// (`FRAMES_MAX`).
-    pub(super) fn overflowed(&self) -> bool {
-        self.state.lock().overflowed
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.state.lock().has_overflowed
     }
 
     fn is_finished(&self) -> bool {
-        self.state.lock().finished
+        self.state.lock().is_finished
     }
 
     pub(super) fn wake(&self) {
@@ -159,8 +159,8 @@ impl Outbox {
     /// detects a broken stream.
     pub(super) fn flush(&self, stream: &TcpStream) {
         let mut state = self.state.lock();
-        if !state.blocked && state.write(stream) == Progress::Blocked {
-            state.blocked = true;
+        if !state.is_blocked && state.write(stream) == WriteProgress::Blocked {
+            state.is_blocked = true;
             self.writer_wakeup.notify_one();
         }
     }
@@ -171,21 +171,21 @@ impl Outbox {
     /// write directly again.
     fn resume(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
-        state.blocked = state.write(stream) == Progress::Blocked;
-        !state.blocked
+        state.is_blocked = state.write(stream) == WriteProgress::Blocked;
+        !state.is_blocked
     }
 }
 
 #[derive(PartialEq, Eq)]
-enum Progress {
+enum WriteProgress {
     Done,
     Blocked,
 }
 
 impl State {
-    fn write(&mut self, stream: &TcpStream) -> Progress {
-        if self.sealed.is_some() {
-            return self.write_sealed(stream);
+    fn write(&mut self, stream: &TcpStream) -> WriteProgress {
+        if self.encrypted_output.is_some() {
+            return self.write_encrypted(stream);
         }
         while !self.frames.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -193,43 +193,43 @@ impl State {
                 .frames
                 .iter()
                 .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
-            let mut skip = self.written;
-            let mut used = 0;
+            let mut bytes_to_skip = self.written_bytes;
+            let mut slice_count = 0;
             for part in parts {
-                let Some(slot) = slices.get_mut(used) else {
+                let Some(slot) = slices.get_mut(slice_count) else {
                     break;
                 };
-                let skipped = skip.min(part.len());
-                skip -= skipped;
-                if let Some(rest) = part.get(skipped..).filter(|rest| !rest.is_empty()) {
+                let skipped_bytes = bytes_to_skip.min(part.len());
+                bytes_to_skip -= skipped_bytes;
+                if let Some(rest) = part.get(skipped_bytes..).filter(|rest| !rest.is_empty()) {
                     *slot = IoSlice::new(rest);
-                    used += 1;
+                    slice_count += 1;
                 }
             }
-            match stream.try_write_vectored(slices.get(..used).unwrap_or_default()) {
-                Ok(written) => self.advance(written),
+            match stream.try_write_vectored(slices.get(..slice_count).unwrap_or_default()) {
+                Ok(written_bytes) => self.advance(written_bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Progress::Blocked;
+                    return WriteProgress::Blocked;
                 }
                 Err(_) => self.abort(),
             }
         }
-        Progress::Done
+        WriteProgress::Done
     }
 
     /// Like `write`, for an encrypted stream.
-    fn write_sealed(&mut self, stream: &TcpStream) -> Progress {
+    fn write_encrypted(&mut self, stream: &TcpStream) -> WriteProgress {
         while let Some(EncryptedOutput {
             sealer,
             records,
-            sent,
-        }) = &mut self.sealed
+            sent_bytes: sent,
+        }) = &mut self.encrypted_output
         {
             if *sent < records.len() {
                 match stream.try_write(&records[*sent..]) {
-                    Ok(written) => *sent += written,
+                    Ok(written_bytes) => *sent += written_bytes,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        return Progress::Blocked;
+                        return WriteProgress::Blocked;
                     }
                     Err(_) => self.abort(),
                 }
@@ -244,34 +244,34 @@ impl State {
                 .frames
                 .iter()
                 .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
-            let rest = parts.scan(self.written, |skip, part| {
-                let skipped = part.len().min(*skip);
-                *skip -= skipped;
-                part.get(skipped..)
+            let rest = parts.scan(self.written_bytes, |bytes_to_skip, part| {
+                let skipped_bytes = part.len().min(*bytes_to_skip);
+                *bytes_to_skip -= skipped_bytes;
+                part.get(skipped_bytes..)
             });
-            let consumed = sealer.seal(rest, SEALED_BYTES, records);
-            self.advance(consumed);
+            let consumed_bytes = sealer.seal(rest, ENCRYPT_BYTES_PER_WRITE, records);
+            self.advance(consumed_bytes);
         }
-        Progress::Done
+        WriteProgress::Done
     }
 
     /// Discards all output once the stream can no longer be written.
     fn abort(&mut self) {
         self.frames.clear();
-        if let Some(sealed) = &mut self.sealed {
-            sealed.records.clear();
+        if let Some(encrypted_output) = &mut self.encrypted_output {
+            encrypted_output.records.clear();
         }
-        self.finished = true;
+        self.is_finished = true;
     }
 
-    fn advance(&mut self, written: usize) {
-        self.written += written;
+    fn advance(&mut self, written_bytes: usize) {
+        self.written_bytes += written_bytes;
         while let Some(front) = self.frames.front() {
-            let bytes = HEADER_BYTES + front.payload.as_slice().len();
-            if self.written < bytes {
+            let frame_bytes = HEADER_BYTES + front.payload.as_slice().len();
+            if self.written_bytes < frame_bytes {
                 break;
             }
-            self.written -= bytes;
+            self.written_bytes -= frame_bytes;
             self.frames.pop_front();
         }
     }
@@ -293,14 +293,14 @@ pub(super) async fn run(link: &TcpLink) {
         }
     }
     // If this times out, the peer is not reading; the remaining output is then discarded.
-    let _ = timeout(LINGER.scaled(), drain(link)).await;
+    let _ = timeout(LINGER_TIMEOUT.scaled(), drain(link)).await;
     outbox.state.lock().abort();
     // Fails only if the stream is already broken.
     let _ = rustix::net::shutdown(&link.stream, rustix::net::Shutdown::Write);
 }
 
 async fn drain(link: &TcpLink) {
-    while link.outbox.state.lock().write(&link.stream) == Progress::Blocked {
+    while link.outbox.state.lock().write(&link.stream) == WriteProgress::Blocked {
         if link.stream.writable().await.is_err() {
             return;
         }

@@ -2,7 +2,7 @@
 //! has executed or flushed it.
 
 use super::ffi::{MemoryWindow, Region};
-use crate::engine::grants::Right;
+use crate::engine::grants::AccessRight;
 use parking_lot::Mutex;
 use rdma_sys::{ibv_access_flags, ibv_mr, ibv_mw};
 use std::ptr::null_mut;
@@ -14,12 +14,12 @@ pub(super) struct WindowBinding {
     pub(super) key: u32,
     pub(super) address: u64,
     pub(super) bytes: u32,
-    access: Right,
+    access: AccessRight,
     /// `None` once the window is deallocated or taken for reuse.
     window: Mutex<Option<MemoryWindow>>,
     region: RegionPointer,
     /// Set once the bind was executed, or flushed with its queue pair.
-    completed: AtomicBool,
+    is_completed: AtomicBool,
 }
 
 struct RegionPointer(*mut ibv_mr);
@@ -34,7 +34,7 @@ impl WindowBinding {
         window: MemoryWindow,
         region: &Region,
         (address, bytes): (u64, u32),
-        access: Right,
+        access: AccessRight,
     ) -> Arc<Self> {
         Arc::new(Self {
             key: next_key(window.key()),
@@ -43,7 +43,7 @@ impl WindowBinding {
             access,
             window: Mutex::new(Some(window)),
             region: RegionPointer(region.as_ptr()),
-            completed: AtomicBool::new(false),
+            is_completed: AtomicBool::new(false),
         })
     }
 
@@ -53,7 +53,7 @@ impl WindowBinding {
     }
 
     /// Takes the window for reuse, after the device has invalidated its key.
-    pub(super) fn take_free(&self) -> Option<MemoryWindow> {
+    pub(super) fn take_for_reuse(&self) -> Option<MemoryWindow> {
         let window = self.window.lock().take()?;
         window.set_key(self.key);
         Some(window)
@@ -72,17 +72,17 @@ impl WindowBinding {
 
     pub(super) fn access_flags(&self) -> u32 {
         match self.access {
-            Right::Read => ibv_access_flags::IBV_ACCESS_REMOTE_READ.0,
-            Right::Write => ibv_access_flags::IBV_ACCESS_REMOTE_WRITE.0,
+            AccessRight::Read => ibv_access_flags::IBV_ACCESS_REMOTE_READ.0,
+            AccessRight::Write => ibv_access_flags::IBV_ACCESS_REMOTE_WRITE.0,
         }
     }
 
     pub(super) fn mark_completed(&self) {
-        self.completed.store(true, Ordering::Release);
+        self.is_completed.store(true, Ordering::Release);
     }
 
     pub(super) fn is_completed(&self) -> bool {
-        self.completed.load(Ordering::Acquire)
+        self.is_completed.load(Ordering::Acquire)
     }
 }
 

@@ -7,7 +7,7 @@
 //! Invariant: an id is destroyed after its queue pair (`link` ensures this), and before its
 //! channel.
 
-use super::context::{Context, claim};
+use super::context::{Context, claim_for_process};
 use super::ffi::set_non_blocking;
 use super::message::{GREETING_BYTES, Greeting};
 use super::return_code::check;
@@ -30,9 +30,9 @@ use tenfour_types::Scaled;
 use tokio::io::unix::AsyncFd;
 
 /// Default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
-const ACK_TIMEOUT: u8 = 16;
+const ACK_TIMEOUT_EXPONENT: u8 = 16;
 /// Upper bound for the scaled timeout on slow machines: 4.096 µs × 2^20, or 4.3 s per attempt.
-const ACK_TIMEOUT_MAX: u8 = 20;
+const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. Never 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
 /// Receiver-not-ready retry count. Credits keep the receiver ready; retries cover a receive that is
@@ -46,14 +46,14 @@ const OPTION_ACK_TIMEOUT: c_int = 3;
 /// Timeout for address resolution, and again for route resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-struct Channel(NonNull<rdma_event_channel>);
+struct EventChannel(NonNull<rdma_event_channel>);
 
 // SAFETY: librdmacm is thread-safe.
-unsafe impl Send for Channel {}
+unsafe impl Send for EventChannel {}
 // SAFETY: as above.
-unsafe impl Sync for Channel {}
+unsafe impl Sync for EventChannel {}
 
-impl Channel {
+impl EventChannel {
     fn create() -> io::Result<AsyncFd<Self>> {
         // SAFETY: the call has no preconditions.
         let channel = unsafe { rdma_create_event_channel() };
@@ -64,20 +64,20 @@ impl Channel {
     }
 }
 
-impl AsRawFd for Channel {
+impl AsRawFd for EventChannel {
     fn as_raw_fd(&self) -> RawFd {
         self.as_fd().as_raw_fd()
     }
 }
 
-impl AsFd for Channel {
+impl AsFd for EventChannel {
     fn as_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: a live channel, which owns its descriptor.
         unsafe { BorrowedFd::borrow_raw((*self.0.as_ptr()).fd) }
     }
 }
 
-impl Drop for Channel {
+impl Drop for EventChannel {
     fn drop(&mut self) {
         // SAFETY: we created the channel, and its id has already been destroyed.
         unsafe { rdma_destroy_event_channel(self.0.as_ptr()) }
@@ -142,17 +142,17 @@ impl Drop for CmId {
 }
 
 /// An RDMA CM id with its own event channel.
-pub(super) struct Cm {
+pub(super) struct CmEndpoint {
     pub(super) id: CmId,
     /// Declared after `id`, which must be destroyed first.
-    channel: AsyncFd<Channel>,
+    channel: AsyncFd<EventChannel>,
 }
 
-impl Cm {
+impl CmEndpoint {
     /// Must be called within a tokio runtime.
     pub(super) fn create() -> io::Result<Self> {
-        claim()?;
-        let channel = Channel::create()?;
+        claim_for_process()?;
+        let channel = EventChannel::create()?;
         let mut id = null_mut();
         // SAFETY: a live channel, and a valid output pointer.
         check(unsafe {
@@ -174,7 +174,7 @@ impl Cm {
 
     /// Migrates the id of a connection request to its own channel.
     pub(super) fn from_request(id: CmId) -> io::Result<Self> {
-        let channel = Channel::create()?;
+        let channel = EventChannel::create()?;
         // SAFETY: both are live. The request's event was acknowledged, so this does not block.
         check(unsafe { rdma_migrate_id(id.as_ptr(), channel.get_ref().0.as_ptr()) })?;
         Ok(Self { id, channel })
@@ -218,7 +218,7 @@ impl Cm {
                 )
             })?;
         }
-        self.expect(|event| matches!(event, Event::AddressResolved))
+        self.expect_event(|event| matches!(event, Event::AddressResolved))
             .await?;
         self.set_ack_timeout();
         // SAFETY: a live id with a resolved address.
@@ -228,7 +228,7 @@ impl Cm {
                 RESOLVE_TIMEOUT.scaled().as_millis() as c_int,
             )
         })?;
-        self.expect(|event| matches!(event, Event::RouteResolved))
+        self.expect_event(|event| matches!(event, Event::RouteResolved))
             .await
     }
 
@@ -254,7 +254,7 @@ impl Cm {
         }
     }
 
-    async fn expect(&self, predicate: impl Fn(&Event) -> bool) -> io::Result<()> {
+    async fn expect_event(&self, predicate: impl Fn(&Event) -> bool) -> io::Result<()> {
         match self.next_event().await? {
             Event::Rejected(error) => Err(error),
             event if predicate(&event) => Ok(()),
@@ -266,17 +266,17 @@ impl Cm {
 
     /// Connects the id's queue pair, allowing `max_reads` outstanding READs in each direction. The
     /// result is an `Established` or `Rejected` event.
-    pub(super) fn connect(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
+    pub(super) fn connect(&self, greeting: Greeting, max_reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
-        let mut parameters = parameters(&greeting, reads);
+        let mut parameters = connection_parameters(&greeting, max_reads);
         // SAFETY: a live id with a route and a queue pair; the private data is copied.
         check(unsafe { rdma_connect(self.id.as_ptr(), &raw mut parameters) })
     }
 
     /// Accepts the connection on the id's queue pair. An `Established` event follows.
-    pub(super) fn accept(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
+    pub(super) fn accept(&self, greeting: Greeting, max_reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
-        let mut parameters = parameters(&greeting, reads);
+        let mut parameters = connection_parameters(&greeting, max_reads);
         // SAFETY: a live id with a request and a queue pair; the private data is copied.
         check(unsafe { rdma_accept(self.id.as_ptr(), &raw mut parameters) })
     }
@@ -302,8 +302,8 @@ impl Cm {
 
 /// Returns the device and port of a local address. On InfiniBand, IP addresses are not among the
 /// port's GIDs, so CM finds the port through its IPoIB interface (see `rdma_bind_addr(3)`).
-pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
-    claim()?;
+pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
+    claim_for_process()?;
     let mut id = null_mut();
     // SAFETY: a valid output pointer. Without a channel the id is synchronous, and none of these
     // calls has to wait.
@@ -316,9 +316,9 @@ pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
         )
     })?;
     let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
-    let mut socket = socket_address(SocketAddr::new(address, 0));
+    let mut sockaddr = socket_address(SocketAddr::new(address, 0));
     // SAFETY: a live id; the address is copied.
-    check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut socket).cast()) })?;
+    check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut sockaddr).cast()) })?;
     let context = id.context().ok_or(io::ErrorKind::AddrNotAvailable)?;
     // SAFETY: a live id, which is bound.
     Ok((context, unsafe { (*id.as_ptr()).port_num }))
@@ -327,20 +327,20 @@ pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
 /// Returns the local ACK timeout exponent, scaled for this machine's speed.
 pub(super) fn ack_timeout() -> u8 {
     let scale_exponent = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
-    ACK_TIMEOUT
+    ACK_TIMEOUT_EXPONENT
         .saturating_add(scale_exponent)
-        .min(ACK_TIMEOUT_MAX)
+        .min(ACK_TIMEOUT_EXPONENT_MAX)
 }
 
-fn take_event(channel: &Channel) -> io::Result<Event> {
+fn take_event(channel: &EventChannel) -> io::Result<Event> {
     let mut event: *mut rdma_cm_event = null_mut();
     // SAFETY: a live channel; the event is valid until it is acknowledged, which happens once,
     // after it was copied.
     unsafe {
         check(rdma_get_cm_event(channel.0.as_ptr(), &raw mut event))?;
-        let copied = copy_event(&*event);
+        let event_copy = copy_event(&*event);
         check(rdma_ack_cm_event(event))?;
-        Ok(copied)
+        Ok(event_copy)
     }
 }
 
@@ -355,7 +355,7 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
         Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
     };
-    let rejected = |default_kind: io::ErrorKind| match event.status {
+    let rejected_event = |default_kind: io::ErrorKind| match event.status {
         status if status < 0 => Event::Rejected(io::Error::from_raw_os_error(-status)),
         _ => Event::Rejected(default_kind.into()),
     };
@@ -367,24 +367,24 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
             None => Event::Other,
         },
         event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(greeting()),
-        event_type::RDMA_CM_EVENT_REJECTED => rejected(io::ErrorKind::ConnectionRefused),
+        event_type::RDMA_CM_EVENT_REJECTED => rejected_event(io::ErrorKind::ConnectionRefused),
         event_type::RDMA_CM_EVENT_ADDR_ERROR
         | event_type::RDMA_CM_EVENT_ROUTE_ERROR
         | event_type::RDMA_CM_EVENT_UNREACHABLE
-        | event_type::RDMA_CM_EVENT_CONNECT_ERROR => rejected(io::ErrorKind::HostUnreachable),
+        | event_type::RDMA_CM_EVENT_CONNECT_ERROR => rejected_event(io::ErrorKind::HostUnreachable),
         event_type::RDMA_CM_EVENT_DISCONNECTED => Event::Disconnected,
         event_type::RDMA_CM_EVENT_DEVICE_REMOVAL => Event::DeviceRemoved,
         _ => Event::Other,
     }
 }
 
-fn parameters(greeting: &[u8; GREETING_BYTES], reads: u8) -> rdma_conn_param {
+fn connection_parameters(greeting: &[u8; GREETING_BYTES], max_reads: u8) -> rdma_conn_param {
     // SAFETY: a plain structure of numbers and a pointer; zero is a valid value of each.
     let mut parameters = unsafe { zeroed::<rdma_conn_param>() };
     parameters.private_data = greeting.as_ptr().cast();
     parameters.private_data_len = GREETING_BYTES as u8;
-    parameters.initiator_depth = reads;
-    parameters.responder_resources = reads;
+    parameters.initiator_depth = max_reads;
+    parameters.responder_resources = max_reads;
     parameters.retry_count = RETRIES;
     parameters.rnr_retry_count = RNR_RETRIES;
     parameters

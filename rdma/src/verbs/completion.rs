@@ -9,7 +9,7 @@
 
 use super::context::{Context, OpenDevice};
 use super::ffi::{CompletionChannel, CompletionQueue};
-use super::threads::runtime_near;
+use super::threads::runtime_for_numa_node;
 use parking_lot::{Mutex, RwLock};
 use rdma_sys::ibv_wc;
 use std::collections::HashMap;
@@ -23,12 +23,12 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 
 /// Entries per completion queue. Another queue is created once connections have reserved them all.
-const ENTRIES: u32 = 8192;
+const CQ_ENTRIES: u32 = 8192;
 /// Completions per poll.
-const BATCH: usize = 32;
+const POLL_BATCH_SIZE: usize = 32;
 
 /// The receiver of a connection's completions.
-pub(super) trait HandleCompletion: Send + Sync {
+pub(super) trait CompletionHandler: Send + Sync {
     /// Handles a completed work request of this connection.
     fn complete(&self, completion: &ibv_wc);
 }
@@ -37,17 +37,17 @@ pub(super) trait HandleCompletion: Send + Sync {
 /// request ids.
 #[derive(Default)]
 pub(super) struct LinkTable {
-    by_number: RwLock<HashMap<u32, Weak<dyn HandleCompletion>>>,
-    next: AtomicU32,
+    by_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
+    next_number: AtomicU32,
 }
 
 impl LinkTable {
     /// Returns a unique connection number.
     pub(super) fn allocate_number(&self) -> u32 {
-        self.next.fetch_add(1, Ordering::Relaxed)
+        self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) fn insert(&self, number: u32, link: Weak<dyn HandleCompletion>) {
+    pub(super) fn insert(&self, number: u32, link: Weak<dyn CompletionHandler>) {
         self.by_number.write().insert(number, link);
     }
 
@@ -55,7 +55,7 @@ impl LinkTable {
         self.by_number.write().remove(&number);
     }
 
-    fn get(&self, number: u32) -> Option<Arc<dyn HandleCompletion>> {
+    fn get(&self, number: u32) -> Option<Arc<dyn CompletionHandler>> {
         self.by_number.read().get(&number).and_then(Weak::upgrade)
     }
 }
@@ -64,11 +64,11 @@ impl LinkTable {
 pub(super) struct Poller {
     context: Context,
     /// The NUMA node of the device.
-    node: Option<usize>,
-    vector: u32,
-    entries: u32,
+    numa_node: Option<usize>,
+    completion_vector: u32,
+    entries_per_queue: u32,
     links: Arc<LinkTable>,
-    spin: Duration,
+    busy_poll: Duration,
     queues: Mutex<Vec<Arc<SharedQueue>>>,
     task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
@@ -79,8 +79,8 @@ pub(super) struct SharedQueue {
     pub(super) queue: CompletionQueue,
     /// Held while completions are polled and handled.
     poll_lock: Mutex<()>,
-    reserved: Mutex<u32>,
-    entries: u32,
+    reserved_entries: Mutex<u32>,
+    capacity: u32,
     links: Arc<LinkTable>,
 }
 
@@ -92,30 +92,30 @@ pub(super) struct CqReservation {
 
 impl Drop for CqReservation {
     fn drop(&mut self) {
-        *self.queue.reserved.lock() -= self.entries;
+        *self.queue.reserved_entries.lock() -= self.entries;
     }
 }
 
 impl Poller {
     pub(super) fn create(
         device: &OpenDevice,
-        node: Option<usize>,
-        vector: u32,
+        numa_node: Option<usize>,
+        completion_vector: u32,
         entries_max: u32,
         links: Arc<LinkTable>,
-        spin: Duration,
+        busy_poll: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
-        let entries = ENTRIES.min(entries_max);
+        let entries = CQ_ENTRIES.min(entries_max);
         let (queues, task) = (Mutex::default(), Mutex::default());
         let context = **device;
         Ok(Arc::new(Self {
             context,
-            node,
-            vector,
-            entries,
+            numa_node,
+            completion_vector,
+            entries_per_queue: entries,
             links,
-            spin,
+            busy_poll,
             queues,
             task,
             channel,
@@ -123,11 +123,11 @@ impl Poller {
     }
 
     /// Returns the total number of reserved entries.
-    pub(super) fn reserved(&self) -> u32 {
+    pub(super) fn reserved_entries(&self) -> u32 {
         self.queues
             .lock()
             .iter()
-            .map(|queue| *queue.reserved.lock())
+            .map(|queue| *queue.reserved_entries.lock())
             .sum()
     }
 
@@ -136,30 +136,31 @@ impl Poller {
         self.ensure_task()?;
         let mut queues = self.queues.lock();
         for queue in queues.iter() {
-            let mut reserved = queue.reserved.lock();
-            if *reserved + entries <= queue.entries {
-                *reserved += entries;
+            let mut reserved_entries = queue.reserved_entries.lock();
+            if *reserved_entries + entries <= queue.capacity {
+                *reserved_entries += entries;
                 return Ok(CqReservation {
                     queue: queue.clone(),
                     entries,
                 });
             }
         }
-        let number = queues.len();
+        let queue_index = queues.len();
         let queue = CompletionQueue::create(
             self.context,
-            self.entries,
+            self.entries_per_queue,
             &self.channel,
-            number,
-            self.vector,
+            queue_index,
+            self.completion_vector,
         )?;
         queue.arm()?;
-        let (order, reserved, links) = (Mutex::new(()), Mutex::new(entries), self.links.clone());
+        let (poll_lock, reserved_entries, links) =
+            (Mutex::new(()), Mutex::new(entries), self.links.clone());
         let queue = Arc::new(SharedQueue {
             queue,
-            poll_lock: order,
-            reserved,
-            entries: self.entries,
+            poll_lock,
+            reserved_entries,
+            capacity: self.entries_per_queue,
             links,
         });
         queues.push(queue.clone());
@@ -170,17 +171,17 @@ impl Poller {
     fn ensure_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            let runtime = runtime_near(self.node)?;
-            let _entered = runtime.enter();
+            let runtime = runtime_for_numa_node(self.numa_node)?;
+            let _runtime_guard = runtime.enter();
             // SAFETY: the descriptor is open as long as the channel, which the result keeps alive.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
-            *task = Some(runtime.spawn(run(Arc::downgrade(self), channel)));
+            *task = Some(runtime.spawn(run_poller(Arc::downgrade(self), channel)));
         }
         Ok(())
     }
 
-    async fn handle(&self, number: usize) {
-        let Some(queue) = self.queues.lock().get(number).cloned() else {
+    async fn poll_queue(&self, queue_index: usize) {
+        let Some(queue) = self.queues.lock().get(queue_index).cloned() else {
             return;
         };
         if let Err(error) = queue.queue.arm() {
@@ -190,7 +191,7 @@ impl Poller {
         let mut last_completion = Instant::now();
         loop {
             match queue.poll_once() {
-                0 if last_completion.elapsed() >= self.spin => return,
+                0 if last_completion.elapsed() >= self.busy_poll => return,
                 0 => {}
                 _ => last_completion = Instant::now(),
             }
@@ -222,7 +223,7 @@ impl AsFd for ReadableChannel {
     }
 }
 
-async fn run(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
+async fn run_poller(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
     loop {
         let Ok(mut ready) = channel.readable().await else {
             return;
@@ -231,7 +232,7 @@ async fn run(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
             return;
         };
         match channel.get_ref().0.take_event() {
-            Some(number) => poller.handle(number).await,
+            Some(queue_index) => poller.poll_queue(queue_index).await,
             None => ready.clear_ready(),
         }
     }
@@ -242,7 +243,7 @@ impl SharedQueue {
     pub(super) fn poll_once(&self) -> usize {
         let _guard = self.poll_lock.lock();
         // SAFETY: plain structures of numbers, for the library to fill in.
-        let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
+        let mut completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
         let count = self.queue.poll(&mut completions);
         for completion in completions.iter().take(count) {
             if let Some(link) = self.links.get((completion.wr_id >> 32) as u32) {
@@ -254,6 +255,6 @@ impl SharedQueue {
 
     /// Handles all available completions.
     pub(super) fn poll_all(&self) {
-        while self.poll_once() == BATCH {}
+        while self.poll_once() == POLL_BATCH_SIZE {}
     }
 }

@@ -23,7 +23,7 @@ const FORKED_MESSAGE: &str =
     "the RDMA devices were opened before a fork: start processes with spawn or forkserver";
 
 /// Claims connection management for this process. Fails in a forked child of the owner.
-pub(super) fn claim() -> io::Result<()> {
+pub(super) fn claim_for_process() -> io::Result<()> {
     let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
     check_not_forked().map_err(io::Error::other)
 }
@@ -64,7 +64,7 @@ impl Context {
     }
 
     /// Returns the number of interrupt vectors for completion queues.
-    pub(super) fn vectors(self) -> u32 {
+    pub(super) fn vector_count(self) -> u32 {
         // SAFETY: an open context.
         unsafe { (*self.0.as_ptr()).num_comp_vectors.max(1) as u32 }
     }
@@ -79,8 +79,8 @@ pub(super) struct OpenDevice {
 
 impl OpenDevice {
     /// Returns all devices that connection management can use.
-    pub(super) fn all() -> io::Result<Vec<Self>> {
-        claim()?;
+    pub(super) fn open_all() -> io::Result<Vec<Self>> {
+        claim_for_process()?;
         let mut count = 0;
         // SAFETY: the call only needs a valid output pointer.
         let list = unsafe { rdma_get_devices(&raw mut count) };
@@ -88,8 +88,8 @@ impl OpenDevice {
             NonNull::new(list).ok_or_else(io::Error::last_os_error)?,
         ));
         // SAFETY: the list has `count` entries.
-        let listed = (0..count as usize).map(|i| unsafe { *list.0.as_ptr().add(i) });
-        Ok(listed
+        let contexts = (0..count as usize).map(|i| unsafe { *list.0.as_ptr().add(i) });
+        Ok(contexts
             .filter_map(NonNull::new)
             .map(|context| Self {
                 context: Context(context),

@@ -60,19 +60,19 @@ pub(super) enum GrantMethod {
 /// The devices that a domain has opened.
 pub(crate) struct Devices {
     pool: Pool,
-    spin: Duration,
-    opened: Mutex<Vec<Arc<Device>>>,
+    spin_time: Duration,
+    open_devices: Mutex<Vec<Arc<Device>>>,
 }
 
 impl Devices {
     /// Registers the pool immediately if there is exactly one device.
-    pub(crate) fn open(pool: &Pool, spin: Duration) -> io::Result<Arc<Self>> {
+    pub(crate) fn open(pool: &Pool, spin_time: Duration) -> io::Result<Arc<Self>> {
         let this = Arc::new(Self {
             pool: pool.clone(),
-            spin,
-            opened: Mutex::default(),
+            spin_time,
+            open_devices: Mutex::default(),
         });
-        if let [device] = &OpenDevice::all()?[..] {
+        if let [device] = &OpenDevice::open_all()?[..] {
             this.device(**device)?;
         }
         Ok(this)
@@ -80,22 +80,25 @@ impl Devices {
 
     /// Returns the device for a connection's context, opening it on first use.
     pub(super) fn device(&self, context: Context) -> io::Result<Arc<Device>> {
-        let mut opened = self.opened.lock();
-        if let Some(device) = opened.iter().find(|device| *device.context == context) {
+        let mut open_devices = self.open_devices.lock();
+        if let Some(device) = open_devices
+            .iter()
+            .find(|device| *device.context == context)
+        {
             return Ok(device.clone());
         }
-        let context = OpenDevice::all()?
+        let context = OpenDevice::open_all()?
             .into_iter()
-            .find(|opened| **opened == context);
+            .find(|candidate| **candidate == context);
         let context = context.ok_or(io::ErrorKind::NotConnected)?;
-        let device = Device::open(context, self.pool.clone(), self.spin)?;
-        opened.push(device.clone());
+        let device = Device::open(context, self.pool.clone(), self.spin_time)?;
+        open_devices.push(device.clone());
         Ok(device)
     }
 
     /// Forgets a removed device. It is closed with its last connection.
     pub(super) fn remove(&self, context: Context) {
-        self.opened
+        self.open_devices
             .lock()
             .retain(|device| *device.context != context);
     }
@@ -139,11 +142,11 @@ pub(super) struct Device {
     pollers: Mutex<Vec<Arc<Poller>>>,
     pollers_max: usize,
     completions_max: u32,
-    spin: Duration,
+    spin_time: Duration,
     /// Set on hosts with several NUMA nodes.
     numa_node: Option<usize>,
     pub(super) region: Region,
-    messages: Mutex<MessagePool>,
+    message_pool: Mutex<MessagePool>,
     pub(super) domain: Arc<ProtectionDomain>,
     pub(super) grant_method: GrantMethod,
     /// On a software device, sends execute on the posting thread.
@@ -155,15 +158,15 @@ pub(super) struct Device {
 }
 
 impl Device {
-    fn open(context: OpenDevice, pool: Pool, spin: Duration) -> io::Result<Arc<Self>> {
+    fn open(context: OpenDevice, pool: Pool, spin_time: Duration) -> io::Result<Arc<Self>> {
         let attributes = context.attributes()?;
         let is_software = !Path::new(SYSFS)
             .join(context.name())
             .join("device")
             .exists();
-        let windows = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
+        let window_flags = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
-        let has_windows = attributes.device_cap_flags & windows.0 != 0;
+        let has_windows = attributes.device_cap_flags & window_flags.0 != 0;
         let domain = Arc::new(ProtectionDomain::allocate(&context)?);
         let register = |access| {
             let (memory, bytes) = (pool.mapping().base().as_ptr(), pool.capacity_bytes());
@@ -174,18 +177,18 @@ impl Device {
         #[cfg(test)]
         let is_hardware =
             is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
-        let with_windows = if has_windows {
+        let window_region = if has_windows {
             probe_memory_windows(&domain, register)
         } else {
             None
         };
-        let (grant_method, region) = match with_windows {
+        let (grant_method, region) = match window_region {
             None => (GrantMethod::Region, register(Access::Local)?),
             Some(region) if is_hardware => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let pollers_max = cores.min(context.vectors().max(2) as usize);
+        let pollers_max = cores.min(context.vector_count().max(2) as usize);
         tracing::info!(
             device = context.name(),
             narrowing = ?grant_method,
@@ -198,9 +201,9 @@ impl Device {
             pollers: Mutex::default(),
             pollers_max,
             completions_max: attributes.max_cqe.max(1) as u32,
-            spin,
+            spin_time,
             region,
-            messages: Mutex::default(),
+            message_pool: Mutex::default(),
             domain,
             grant_method,
             is_software,
@@ -218,22 +221,22 @@ impl Device {
         let mut pollers = self.pollers.lock();
         let least_loaded = pollers
             .iter()
-            .map(|poller| (poller.reserved(), poller))
+            .map(|poller| (poller.reserved_entries(), poller))
             .min_by_key(|(reserved, _)| *reserved);
         let poller = match least_loaded {
             Some((reserved, poller)) if reserved == 0 || pollers.len() >= self.pollers_max => {
                 poller.clone()
             }
             _ => {
-                let vector = pollers.len() as u32 % self.context.vectors();
-                let (links, node) = (self.links.clone(), self.numa_node);
+                let vector = pollers.len() as u32 % self.context.vector_count();
+                let (links, numa_node) = (self.links.clone(), self.numa_node);
                 let poller = Poller::create(
                     &self.context,
-                    node,
+                    numa_node,
                     vector,
                     self.completions_max,
                     links,
-                    self.spin,
+                    self.spin_time,
                 )?;
                 pollers.push(poller.clone());
                 poller
@@ -244,30 +247,33 @@ impl Device {
 
     /// Returns a pool handle that prefers this device's NUMA node.
     pub(super) fn local_pool(&self) -> Pool {
-        self.pool.near(self.numa_node)
+        self.pool.preferring_node(self.numa_node)
     }
 
     /// Allocates message memory for one connection.
     pub(super) fn allocate_message_slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
-        let mut messages = self.messages.lock();
-        if messages.free.is_empty() {
+        let mut message_pool = self.message_pool.lock();
+        if message_pool.free_slots.is_empty() {
             let chunk = Arc::new(MessageChunk::register(&self.domain)?);
-            messages
-                .free
+            message_pool
+                .free_slots
                 .extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
         }
-        let (chunk, index) = messages.free.pop().ok_or(io::ErrorKind::OutOfMemory)?;
+        let (chunk, index) = message_pool
+            .free_slots
+            .pop()
+            .ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(MessageSlots {
             device: self.clone(),
             chunk,
-            place: index,
+            index_in_chunk: index,
         })
     }
 }
 
 #[derive(Default)]
 struct MessagePool {
-    free: Vec<(Arc<MessageChunk>, usize)>,
+    free_slots: Vec<(Arc<MessageChunk>, usize)>,
 }
 
 /// Registered memory for the messages of several connections.
@@ -292,7 +298,7 @@ impl MessageChunk {
 pub(super) struct MessageSlots {
     device: Arc<Device>,
     chunk: Arc<MessageChunk>,
-    place: usize,
+    index_in_chunk: usize,
 }
 
 impl MessageSlots {
@@ -304,7 +310,7 @@ impl MessageSlots {
     pub(super) fn address(&self, slot: usize) -> u64 {
         debug_assert!(slot < RECEIVE_SLOTS + SEND_SLOTS);
         self.chunk.memory.base().as_ptr() as u64
-            + (self.place * CONNECTION_BYTES + slot * SLOT_BYTES) as u64
+            + (self.index_in_chunk * CONNECTION_BYTES + slot * SLOT_BYTES) as u64
     }
 
     /// Returns the bytes received in a slot.
@@ -326,27 +332,27 @@ impl MessageSlots {
     /// The caller must own the slot, and no outstanding work request may use it.
     pub(super) unsafe fn fill(&self, slot: usize, parts: [&[u8]; 2]) -> usize {
         let mut cursor = self.address(slot) as *mut u8;
-        let mut filled = 0;
+        let mut filled_bytes = 0;
         for part in parts {
-            let bytes = part.len().min(SLOT_BYTES - filled);
+            let bytes = part.len().min(SLOT_BYTES - filled_bytes);
             // SAFETY: inside the slot, which is the caller's; the source is ordinary memory
             // elsewhere.
             unsafe {
                 std::ptr::copy_nonoverlapping(part.as_ptr(), cursor, bytes);
                 cursor = cursor.add(bytes);
             }
-            filled += bytes;
+            filled_bytes += bytes;
         }
-        filled
+        filled_bytes
     }
 }
 
 impl Drop for MessageSlots {
     fn drop(&mut self) {
         self.device
-            .messages
+            .message_pool
             .lock()
-            .free
-            .push((self.chunk.clone(), self.place));
+            .free_slots
+            .push((self.chunk.clone(), self.index_in_chunk));
     }
 }

@@ -27,25 +27,18 @@ fn resolve_register_fn() -> Option<RegisterFn> {
 pub(super) fn register(
     domain: &Arc<ProtectionDomain>,
     memory: &DmaBuf,
-    from: usize,
+    start: usize,
     bytes: usize,
     address: u64,
     access: Access,
 ) -> io::Result<Region> {
     let register_fn = resolve_register_fn()
         .ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
-    let (offset, file) = (memory.offset + from as u64, memory.file.as_raw_fd());
+    let (offset, fd) = (memory.offset + start as u64, memory.file.as_raw_fd());
     // SAFETY: a live domain and descriptor. The kernel checks the range, and keeps the memory as
     // long as the region.
     unsafe {
-        let region = register_fn(
-            domain.as_ptr(),
-            offset,
-            bytes,
-            address,
-            file,
-            access.flags(),
-        );
+        let region = register_fn(domain.as_ptr(), offset, bytes, address, fd, access.flags());
         Region::from_raw(region, domain)
     }
 }

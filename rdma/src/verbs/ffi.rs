@@ -168,7 +168,7 @@ impl Region {
         access: Access,
     ) -> io::Result<Self> {
         // SAFETY: guaranteed by the caller.
-        unsafe { Self::with_flags(domain, memory, bytes, address, access.flags()) }
+        unsafe { Self::register_with_flags(domain, memory, bytes, address, access.flags()) }
     }
 
     /// Like `register`, with relaxed ordering, which lets the device write bytes in any order. That
@@ -185,17 +185,17 @@ impl Region {
         address: u64,
         access: Access,
     ) -> io::Result<Self> {
-        let relaxed = access.flags() | RELAXED_ORDERING;
+        let relaxed_flags = access.flags() | RELAXED_ORDERING;
         // SAFETY: guaranteed by the caller.
         unsafe {
-            Self::with_flags(domain, memory, bytes, address, relaxed)
+            Self::register_with_flags(domain, memory, bytes, address, relaxed_flags)
                 .or_else(|_| Self::register(domain, memory, bytes, address, access))
         }
     }
 
     /// # Safety
     /// As for [`Region::register`].
-    unsafe fn with_flags(
+    unsafe fn register_with_flags(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
         bytes: usize,
@@ -356,16 +356,16 @@ impl CompletionChannel {
     /// Takes one event, and returns the number of its completion queue, or `None` if there is no
     /// event.
     pub(super) fn take_event(&self) -> Option<usize> {
-        let (mut queue, mut number) = (null_mut(), null_mut());
+        let (mut queue, mut queue_number) = (null_mut(), null_mut());
         // SAFETY: a live channel; the queue of an event lives until its events are acknowledged,
         // which is done at once.
         unsafe {
-            if ibv_get_cq_event(self.channel.as_ptr(), &raw mut queue, &raw mut number) != 0 {
+            if ibv_get_cq_event(self.channel.as_ptr(), &raw mut queue, &raw mut queue_number) != 0 {
                 return None;
             }
             ibv_ack_cq_events(queue, 1);
         }
-        Some(number as usize)
+        Some(queue_number as usize)
     }
 }
 

@@ -35,15 +35,15 @@ impl Device {
         &self,
         host: &AdoptedMemory,
     ) -> io::Result<Arc<HostRegistration>> {
-        let mut registered = host.registrations.lock();
-        let mut registrations = registered
+        let mut registration_state = host.registrations.lock();
+        let mut registrations = registration_state
             .entries
             .iter()
             .filter_map(|entry| entry.clone().downcast::<HostRegistration>().ok());
         if let Some(existing) = registrations.find(|entry| entry.0.belongs_to(&self.domain)) {
             return Ok(existing);
         }
-        if registered
+        if registration_state
             .last_failure
             .is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY)
         {
@@ -75,18 +75,18 @@ impl Device {
                 bytes = host.bytes(),
                 "failed to register caller-owned memory with the RDMA device"
             );
-            registered.last_failure = Some(Instant::now());
+            registration_state.last_failure = Some(Instant::now());
         })?;
         let registration = Arc::new(HostRegistration(region));
         host.counters().record_registration();
-        registered.entries.push(registration.clone());
+        registration_state.entries.push(registration.clone());
         Ok(registration)
     }
 
     /// Returns the memory's local key, if it has been registered with this device.
     pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
-        let registered = host.registrations.lock();
-        let mut registrations = registered
+        let registration_state = host.registrations.lock();
+        let mut registrations = registration_state
             .entries
             .iter()
             .filter_map(|entry| entry.downcast_ref::<HostRegistration>());

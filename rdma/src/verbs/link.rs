@@ -20,8 +20,8 @@ mod window;
 pub(super) use inbound::DATA_RECEIVES;
 
 use super::binding::WindowBinding;
-use super::cm::Cm;
-use super::completion::{CqReservation, HandleCompletion};
+use super::cm::CmEndpoint;
+use super::completion::{CompletionHandler, CqReservation};
 use super::device::{Device, MessageSlots};
 use super::ffi::MemoryWindow;
 use super::message::{Bye, FRAGMENT_BYTES};
@@ -34,7 +34,7 @@ use crate::memory::AdoptedMemory;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdma_sys::{ibv_wc, ibv_wc_status as status};
-use state::{ByeState, Control, Data, Outgoing, Phase, PostedKind, State};
+use state::{ByeState, ControlRequest, DataRequest, Phase, PostedKind, QueuedRequest, State};
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
@@ -52,17 +52,17 @@ pub(crate) struct VerbsLink {
     pub(super) number: u32,
     state: Mutex<State>,
     /// Wakes the connection's task.
-    pub(super) work: Notify,
+    pub(super) task_notify: Notify,
     /// When the connection's task next wakes up without being notified.
     pub(super) next_wakeup: Mutex<Instant>,
-    this: Weak<Self>,
+    weak_self: Weak<Self>,
     pub(super) queue_pair: DeviceQueuePair,
-    pub(super) slots: MessageSlots,
+    pub(super) message_slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
     /// Free memory windows for future grants, least recently closed first.
-    windows: Mutex<VecDeque<MemoryWindow>>,
+    free_windows: Mutex<VecDeque<MemoryWindow>>,
     /// Dropped after the queue pair, which needs its connection manager id.
-    pub(super) cm: Cm,
+    pub(super) cm: CmEndpoint,
     pub(super) device: Arc<Device>,
 }
 
@@ -71,7 +71,7 @@ impl VerbsLink {
     pub(super) fn new(
         pair: QueuePair,
         device: &Arc<Device>,
-        cm: Cm,
+        cm: CmEndpoint,
         cq_reservation: CqReservation,
         queue_pair: DeviceQueuePair,
         slots: MessageSlots,
@@ -83,13 +83,13 @@ impl VerbsLink {
             shutdown: ShutdownSignal::default(),
             number,
             state: Mutex::new(State::new(credits)),
-            work: Notify::new(),
+            task_notify: Notify::new(),
             next_wakeup: Mutex::new(Instant::now()),
-            this: this.clone(),
+            weak_self: this.clone(),
             queue_pair,
-            slots,
+            message_slots: slots,
             cq_reservation,
-            windows: Mutex::default(),
+            free_windows: Mutex::default(),
             cm,
             device: device.clone(),
         });
@@ -107,7 +107,7 @@ impl VerbsLink {
     }
 
     pub(super) fn weak(&self) -> Weak<Self> {
-        self.this.clone()
+        self.weak_self.clone()
     }
 
     /// Queues a chain of operations in order, and posts as many as the send queue has space for.
@@ -115,75 +115,88 @@ impl VerbsLink {
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
-        let mut posted = 0;
+        let mut last_sequence = 0;
         {
             let mut state = self.state.lock();
-            let mut sends = self.pair.sends.lock();
+            let mut sends = self.pair.send_queue.lock();
             for (operation, completer) in chain {
-                let signalled = !matches!(completer, Completer::ByNext);
-                let work_requests = self.work_requests(&operation);
-                posted = sends.push(operation, completer)?;
+                let signalled = !matches!(completer, Completer::Unsignaled);
+                let work_requests = self.build_work_requests(&operation);
+                last_sequence = sends.push(operation, completer)?;
                 let count = work_requests.len();
-                let outgoing = work_requests
-                    .into_iter()
-                    .enumerate()
-                    .map(|(i, data)| Outgoing {
-                        sequence: posted,
-                        signalled: signalled && i + 1 == count,
-                        data,
-                    });
+                let outgoing =
+                    work_requests
+                        .into_iter()
+                        .enumerate()
+                        .map(|(i, data)| QueuedRequest {
+                            sequence: last_sequence,
+                            signalled: signalled && i + 1 == count,
+                            data,
+                        });
                 state.outbox.extend(outgoing);
             }
         }
-        self.pump();
-        Ok(posted)
+        self.post_queued();
+        Ok(last_sequence)
     }
 
     /// Builds the work requests of an operation. They refer to memory that the operation owns.
-    fn work_requests(&self, operation: &Operation) -> Vec<Data> {
-        let local = |offset: usize, bytes: usize, host: Option<&Arc<AdoptedMemory>>| LocalBuffer {
-            address: ADDRESS_BASE + offset as u64,
-            bytes: bytes as u32,
-            key: match host {
-                None => self.device.region.local_key(),
-                // `register_host_memory` registers the memory before posting; otherwise the device
-                // rejects the request.
-                Some(host) => self.device.host_key(host).unwrap_or(0),
-            },
-        };
+    fn build_work_requests(&self, operation: &Operation) -> Vec<DataRequest> {
+        let local_buffer =
+            |offset: usize, bytes: usize, host: Option<&Arc<AdoptedMemory>>| LocalBuffer {
+                address: ADDRESS_BASE + offset as u64,
+                bytes: bytes as u32,
+                key: match host {
+                    None => self.device.region.local_key(),
+                    // `register_host_memory` registers the memory before posting; otherwise the device
+                    // rejects the request.
+                    Some(host) => self.device.host_key(host).unwrap_or(0),
+                },
+            };
         match operation {
             Operation::Write {
                 source,
-                to,
+                destination: to,
                 immediate,
             } => {
-                let local = local(source.pool_offset(), source.len(), source.host());
-                if let Some(host) = source.host() {
+                let source_buffer =
+                    local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
+                if let Some(host) = source.adopted_memory() {
                     host.counters().record_transfer(source.len());
                 }
-                vec![Data::Write {
-                    local,
-                    to: *to,
+                vec![DataRequest::Write {
+                    local: source_buffer,
+                    remote: *to,
                     immediate: *immediate,
                 }]
             }
-            Operation::Read { into, from } => {
-                let local = local(into.pool_offset(), from.bytes as usize, into.host());
-                vec![Data::Read { local, from: *from }]
+            Operation::Read {
+                buffer: into,
+                source: from,
+            } => {
+                let destination_buffer = local_buffer(
+                    into.pool_offset(),
+                    from.bytes as usize,
+                    into.adopted_memory(),
+                );
+                vec![DataRequest::Read {
+                    local: destination_buffer,
+                    remote: *from,
+                }]
             }
             Operation::Send { message } if message.is_empty() => {
-                vec![Data::Fragment {
+                vec![DataRequest::Fragment {
                     bytes: Bytes::new(),
-                    last: true,
+                    is_last: true,
                 }]
             }
             Operation::Send { message } => (0..message.len())
                 .step_by(FRAGMENT_BYTES)
                 .map(|start| {
                     let end = message.len().min(start + FRAGMENT_BYTES);
-                    Data::Fragment {
+                    DataRequest::Fragment {
                         bytes: message.slice(start..end),
-                        last: end == message.len(),
+                        is_last: end == message.len(),
                     }
                 })
                 .collect(),
@@ -191,7 +204,10 @@ impl VerbsLink {
     }
 
     /// Registers caller-owned memory with the device, for an operation that is about to be posted.
-    pub(crate) fn prepare(&self, host: &Arc<AdoptedMemory>) -> Result<(), OperationError> {
+    pub(crate) fn register_host_memory(
+        &self,
+        host: &Arc<AdoptedMemory>,
+    ) -> Result<(), OperationError> {
         self.device
             .host_registration(host)
             .map(drop)
@@ -199,16 +215,19 @@ impl VerbsLink {
     }
 
     pub(super) fn post_binding(&self, binding: Arc<WindowBinding>) {
-        self.state.lock().control.push_back(Control::Bind(binding));
-        self.pump();
+        self.state
+            .lock()
+            .control_queue
+            .push_back(ControlRequest::Bind(binding));
+        self.post_queued();
     }
 
     /// Cancels a binding that has not been posted yet. Returns whether it was still queued.
     pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
-        let is_match = |control: &Control| matches!(control, Control::Bind(other) if Arc::ptr_eq(other, binding));
-        let found = state.control.iter().position(is_match);
-        found.is_some_and(|index| state.control.remove(index).is_some())
+        let is_match = |control: &ControlRequest| matches!(control, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
+        let position = state.control_queue.iter().position(is_match);
+        position.is_some_and(|index| state.control_queue.remove(index).is_some())
     }
 
     pub(super) fn queue_credits(&self) {
@@ -217,9 +236,9 @@ impl VerbsLink {
             if std::mem::replace(&mut state.credits_queued, true) {
                 return;
             }
-            state.control.push_back(Control::Credits);
+            state.control_queue.push_back(ControlRequest::Credits);
         }
-        self.pump();
+        self.post_queued();
     }
 
     /// Checks that the peer's device still responds, with a zero-length WRITE. Skipped while work
@@ -230,37 +249,40 @@ impl VerbsLink {
             if !state.posted.is_empty() {
                 return;
             }
-            state.control.push_back(Control::Probe);
+            state.control_queue.push_back(ControlRequest::Probe);
         }
-        self.pump();
+        self.post_queued();
     }
 
     /// Drops the queued work requests, and queues `bye` as the final message after those already
     /// posted.
-    pub(super) fn begin_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
+    pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.outbox.clear();
         let State {
-            control, closing, ..
+            control_queue: control,
+            unclosed_windows: closing,
+            ..
         } = &mut *state;
         for control in control.drain(..) {
             match control {
-                Control::Bind(binding) => binding.mark_completed(),
-                Control::Unbind(window) => closing.push(window),
-                Control::Credits | Control::Probe | Control::Bye(_) => {}
+                ControlRequest::Bind(binding) => binding.mark_completed(),
+                ControlRequest::Unbind(window) => closing.push(window),
+                ControlRequest::Credits | ControlRequest::Probe | ControlRequest::Bye(_) => {}
             }
         }
         state.failed_operations = failed_operations;
         state.phase = state.phase.max_of(Phase::Closing);
         if let Some(bye) = bye {
-            state.control.push_back(Control::Bye(bye));
-            state.bye = ByeState::Pending;
+            state.control_queue.push_back(ControlRequest::Bye(bye));
+            state.bye_state = ByeState::Pending;
         }
     }
 
-    fn on_send_completion(&self, number: u32, outcome: status::Type) {
-        let failed = outcome != status::IBV_WC_SUCCESS;
-        let (mut completed_through, mut failing, mut closed) = (0, false, Vec::new());
+    fn on_send_completion(&self, number: u32, completion_status: status::Type) {
+        let is_error = completion_status != status::IBV_WC_SUCCESS;
+        let (mut completed_through, mut operation_failed, mut closed_windows) =
+            (0, false, Vec::new());
         {
             let mut state = self.state.lock();
             let index = (number.wrapping_sub(state.oldest_number as u32) & !RECEIVE_FLAG) as usize;
@@ -272,35 +294,39 @@ impl VerbsLink {
                     break;
                 };
                 state.oldest_number += 1;
-                let has_failed = failed && i == index;
-                let is_failing = has_failed && matches!(entry.kind, PostedKind::Data);
-                failing |= is_failing;
-                completed_through = completed_through.max(if is_failing {
+                let has_failed = is_error && i == index;
+                let is_failed_operation = has_failed && matches!(entry.kind, PostedKind::Data);
+                operation_failed |= is_failed_operation;
+                completed_through = completed_through.max(if is_failed_operation {
                     entry.sequence - 1
                 } else {
                     entry.completes_through
                 });
-                closed.extend(state.retire(entry, !has_failed));
+                closed_windows.extend(state.retire(entry, !has_failed));
             }
         }
-        closed.into_iter().for_each(|closing| closing.finish(self));
+        closed_windows
+            .into_iter()
+            .for_each(|window| window.finish(self));
         // A fragmented operation is complete only when its last fragment is.
-        self.pair.sends.complete_placed_through(completed_through);
-        if failed {
-            self.operation_failed(outcome, failing);
+        self.pair
+            .send_queue
+            .complete_placed_through(completed_through);
+        if is_error {
+            self.on_send_failed(completion_status, operation_failed);
         } else {
-            self.pump();
+            self.post_queued();
         }
     }
 }
 
-impl HandleCompletion for VerbsLink {
+impl CompletionHandler for VerbsLink {
     fn complete(&self, completion: &ibv_wc) {
-        let low = completion.wr_id as u32;
-        if low & RECEIVE_FLAG != 0 {
-            self.on_receive_completion((low & !RECEIVE_FLAG) as usize, completion);
+        let id_low_bits = completion.wr_id as u32;
+        if id_low_bits & RECEIVE_FLAG != 0 {
+            self.on_receive_completion((id_low_bits & !RECEIVE_FLAG) as usize, completion);
         } else {
-            self.on_send_completion(low, completion.status);
+            self.on_send_completion(id_low_bits, completion.status);
         }
     }
 }

@@ -71,9 +71,9 @@ impl Header {
 
     /// Returns the header and the payload, or `None` for any input that `encode` cannot produce.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (head, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-        let [kind, flags, low, high, ..] = *head;
-        let code = u32::from_le_bytes(*head.last_chunk()?);
+        let (header_bytes, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+        let [kind, flags, credits_low, credits_high, ..] = *header_bytes;
+        let code = u32::from_le_bytes(*header_bytes.last_chunk()?);
         let kind = match (kind, code) {
             (1, _) => Kind::Fragment { last: flags == 1 },
             (2, _) => Kind::Credits,
@@ -88,10 +88,10 @@ impl Header {
         };
         let decoded = Self {
             kind,
-            credits: u16::from_le_bytes([low, high]),
+            credits: u16::from_le_bytes([credits_low, credits_high]),
         };
-        let is_whole = matches!(kind, Kind::Fragment { .. }) || payload.is_empty();
-        (decoded.encode() == *head && is_whole).then_some((decoded, payload))
+        let is_payload_valid = matches!(kind, Kind::Fragment { .. }) || payload.is_empty();
+        (decoded.encode() == *header_bytes && is_payload_valid).then_some((decoded, payload))
     }
 }
 
@@ -147,25 +147,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_head_survives_its_bytes(kind in kinds(), credits in any::<u16>()) {
-            let head = Header { kind, credits };
-            let bytes = head.encode();
-            prop_assert_eq!(Header::decode(&bytes), Some((head, &[][..])));
+        fn header_round_trips(kind in kinds(), credits in any::<u16>()) {
+            let header = Header { kind, credits };
+            let bytes = header.encode();
+            prop_assert_eq!(Header::decode(&bytes), Some((header, &[][..])));
         }
 
         #[test]
-        fn any_bytes_are_a_head_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..24), kind in 0u8..5) {
+        fn arbitrary_bytes_round_trip_or_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..24), kind in 0u8..5) {
             let mut bytes = bytes;
             if let Some(first) = bytes.first_mut() {
                 *first = kind;
             }
-            if let Some((head, payload)) = Header::decode(&bytes) {
-                prop_assert_eq!([&head.encode()[..], payload].concat(), bytes);
+            if let Some((header, payload)) = Header::decode(&bytes) {
+                prop_assert_eq!([&header.encode()[..], payload].concat(), bytes);
             }
         }
 
         #[test]
-        fn a_greeting_survives_padding_and_strangers_do_not(receives in 1u16.., padding in 0usize..196) {
+        fn greeting_ignores_padding_and_rejects_other_versions(receives in 1u16.., padding in 0usize..196) {
             let mut bytes = Greeting { receives }.encode().to_vec();
             bytes.resize(bytes.len() + padding, 0);
             prop_assert_eq!(Greeting::decode(&bytes), Some(Greeting { receives }));

@@ -21,12 +21,13 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
 /// Maximum number of outstanding work requests for operations.
-pub(super) const DATA_REQUESTS: usize = 160;
+pub(super) const DATA_REQUESTS_MAX: usize = 160;
 /// Maximum number of outstanding control requests: window binds and invalidations, credits, probes
 /// and the `Bye`.
-pub(super) const CONTROL_REQUESTS: usize = 64;
+pub(super) const CONTROL_REQUESTS_MAX: usize = 64;
 /// Maximum number of outstanding completions per connection.
-pub(super) const COMPLETIONS: u32 = (DATA_REQUESTS + CONTROL_REQUESTS + RECEIVE_SLOTS) as u32;
+pub(super) const COMPLETIONS_MAX: u32 =
+    (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX + RECEIVE_SLOTS) as u32;
 /// SENDs up to this length, including the header, are sent inline and need no buffer.
 pub(super) const INLINE_BYTES: usize = 64;
 
@@ -106,7 +107,7 @@ impl DeviceQueuePair {
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
         attributes.send_cq = reservation.queue.queue.as_ptr();
         attributes.recv_cq = attributes.send_cq;
-        attributes.cap.max_send_wr = (DATA_REQUESTS + CONTROL_REQUESTS) as u32;
+        attributes.cap.max_send_wr = (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX) as u32;
         attributes.cap.max_recv_wr = RECEIVE_SLOTS as u32;
         attributes.cap.max_send_sge = 1;
         attributes.cap.max_recv_sge = 1;
@@ -146,9 +147,11 @@ impl DeviceQueuePair {
             sg_list: &raw mut sge,
             num_sge: 1,
         };
-        let mut bad = null_mut();
+        let mut bad_request = null_mut();
         // SAFETY: a live queue pair; the device owns the slot until the receive completes.
-        check(unsafe { ibv_post_recv(handle.pair.as_ptr(), &raw mut request, &raw mut bad) })
+        check(unsafe {
+            ibv_post_recv(handle.pair.as_ptr(), &raw mut request, &raw mut bad_request)
+        })
     }
 
     /// Returns whether the queue pair is in the error state or destroyed.
@@ -158,19 +161,19 @@ impl DeviceQueuePair {
             return true;
         };
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
-        let (mut state, mut init_attributes) =
+        let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
         let result = unsafe {
             ibv_query_qp(
                 handle.pair.as_ptr(),
-                &raw mut state,
+                &raw mut attributes,
                 mask,
                 &raw mut init_attributes,
             )
         };
-        result != 0 || state.qp_state == ibv_qp_state::IBV_QPS_ERR
+        result != 0 || attributes.qp_state == ibv_qp_state::IBV_QPS_ERR
     }
 
     /// Moves the queue pair to the error state: no new work starts, and outstanding requests are
@@ -181,7 +184,7 @@ impl DeviceQueuePair {
             return;
         };
         // SAFETY: a live queue pair.
-        unsafe { enter_error(handle.pair) }
+        unsafe { enter_error_state(handle.pair) }
     }
 
     /// Returns the traffic class of outgoing packets.
@@ -190,20 +193,20 @@ impl DeviceQueuePair {
         let handle = self.0.read();
         let pair = handle.as_ref().unwrap().pair;
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
-        let (mut state, mut init_attributes) =
+        let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
         check(unsafe {
             ibv_query_qp(
                 pair.as_ptr(),
-                &raw mut state,
+                &raw mut attributes,
                 mask,
                 &raw mut init_attributes,
             )
         })
         .unwrap();
-        state.ah_attr.grh.traffic_class
+        attributes.ah_attr.grh.traffic_class
     }
 
     /// Destroys the queue pair; idempotent. After this returns, the device accesses no memory on
@@ -222,22 +225,22 @@ impl DeviceQueuePair {
 /// The queue pair must be live. The memory that the requests refer to must stay valid until they
 /// complete or the queue pair is destroyed.
 pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
-    let mut sges: Vec<ibv_sge> = requests.iter().map(sge).collect();
+    let mut sges: Vec<ibv_sge> = requests.iter().map(to_sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, entry) in requests.iter().zip(&mut sges) {
         // SAFETY: a binding's window and region stay alive until the request is executed, flushed
         // or cancelled (see `window`).
         chain.push(unsafe { encode(request, entry) });
     }
-    let first = chain.as_mut_ptr();
+    let chain_head = chain.as_mut_ptr();
     for i in 1..chain.len() {
         // SAFETY: both elements are within the vector, which no longer grows.
-        unsafe { (*first.add(i - 1)).next = first.add(i) };
+        unsafe { (*chain_head.add(i - 1)).next = chain_head.add(i) };
     }
-    let mut bad = null_mut();
+    let mut bad_request = null_mut();
     // SAFETY: a live queue pair and a well-formed chain; the caller guarantees that the memory is
     // valid.
-    let code = unsafe { ibv_post_send(pair.as_ptr(), first, &raw mut bad) };
+    let code = unsafe { ibv_post_send(pair.as_ptr(), chain_head, &raw mut bad_request) };
     if code == 0 {
         return Ok(());
     }
@@ -245,11 +248,11 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
         error = %io::Error::from_raw_os_error(code),
         "failed to post a work request to the RDMA device"
     );
-    Err(if bad.is_null() {
+    Err(if bad_request.is_null() {
         0
     } else {
         // SAFETY: `bad` points into the chain when a post has failed.
-        unsafe { bad.offset_from(first) }.max(0) as usize
+        unsafe { bad_request.offset_from(chain_head) }.max(0) as usize
     })
 }
 
@@ -258,18 +261,18 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
 ///
 /// # Safety
 /// The queue pair must be live.
-pub(super) unsafe fn enter_error(pair: NonNull<ibv_qp>) {
+pub(super) unsafe fn enter_error_state(pair: NonNull<ibv_qp>) {
     // SAFETY: a plain struct of integers.
-    let mut state = unsafe { zeroed::<ibv_qp_attr>() };
-    state.qp_state = ibv_qp_state::IBV_QPS_ERR;
+    let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
+    attributes.qp_state = ibv_qp_state::IBV_QPS_ERR;
     let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
     // SAFETY: a live queue pair and a structure of the right type.
-    if let Err(error) = check(unsafe { ibv_modify_qp(pair.as_ptr(), &raw mut state, mask) }) {
+    if let Err(error) = check(unsafe { ibv_modify_qp(pair.as_ptr(), &raw mut attributes, mask) }) {
         tracing::debug!(%error, "failed to move a queue pair to the error state");
     }
 }
 
-fn sge(request: &WorkRequest) -> ibv_sge {
+fn to_sge(request: &WorkRequest) -> ibv_sge {
     match &request.work {
         WorkKind::Write { local, .. } | WorkKind::Read { local, .. } | WorkKind::Send { local } => {
             ibv_sge {
@@ -296,15 +299,15 @@ fn sge(request: &WorkRequest) -> ibv_sge {
 unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
     // SAFETY: a plain struct of integers, pointers and unions of them, for which all zeros is
     // valid.
-    let mut encoded = unsafe { zeroed::<ibv_send_wr>() };
-    encoded.wr_id = request.id;
+    let mut send_wr = unsafe { zeroed::<ibv_send_wr>() };
+    send_wr.wr_id = request.id;
     let mut flags = ibv_send_flags(0);
     if request.signalled {
         flags |= ibv_send_flags::IBV_SEND_SIGNALED;
     }
     if sge.length > 0 {
-        encoded.sg_list = sge;
-        encoded.num_sge = 1;
+        send_wr.sg_list = sge;
+        send_wr.num_sge = 1;
     }
     match &request.work {
         WorkKind::Write {
@@ -313,35 +316,35 @@ unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
             immediate,
             ..
         } => {
-            encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE;
+            send_wr.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE;
             if let Some(value) = immediate {
-                encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
-                encoded.imm_data_invalidated_rkey_union.imm_data = value.to_be();
+                send_wr.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
+                send_wr.imm_data_invalidated_rkey_union.imm_data = value.to_be();
             }
-            encoded.wr.rdma = rdma_t {
+            send_wr.wr.rdma = rdma_t {
                 remote_addr: *address,
                 rkey: *key,
             };
         }
         WorkKind::Read { address, key, .. } => {
-            encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
-            encoded.wr.rdma = rdma_t {
+            send_wr.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
+            send_wr.wr.rdma = rdma_t {
                 remote_addr: *address,
                 rkey: *key,
             };
         }
-        WorkKind::Send { .. } => encoded.opcode = ibv_wr_opcode::IBV_WR_SEND,
+        WorkKind::Send { .. } => send_wr.opcode = ibv_wr_opcode::IBV_WR_SEND,
         WorkKind::SendInline { .. } => {
-            encoded.opcode = ibv_wr_opcode::IBV_WR_SEND;
+            send_wr.opcode = ibv_wr_opcode::IBV_WR_SEND;
             flags |= ibv_send_flags::IBV_SEND_INLINE;
         }
         WorkKind::Invalidate { key } => {
-            encoded.opcode = ibv_wr_opcode::IBV_WR_LOCAL_INV;
-            encoded.imm_data_invalidated_rkey_union.invalidated_rkey = *key;
+            send_wr.opcode = ibv_wr_opcode::IBV_WR_LOCAL_INV;
+            send_wr.imm_data_invalidated_rkey_union.invalidated_rkey = *key;
         }
         WorkKind::Bind(binding) => {
-            encoded.opcode = ibv_wr_opcode::IBV_WR_BIND_MW;
-            encoded.bind_mw_tso_union.bind_mw = bind_mw_t {
+            send_wr.opcode = ibv_wr_opcode::IBV_WR_BIND_MW;
+            send_wr.bind_mw_tso_union.bind_mw = bind_mw_t {
                 mw: binding.window_pointer(),
                 rkey: binding.key,
                 bind_info: ibv_mw_bind_info {
@@ -353,6 +356,6 @@ unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
             };
         }
     }
-    encoded.send_flags = flags.0;
-    encoded
+    send_wr.send_flags = flags.0;
+    send_wr
 }

@@ -1,16 +1,16 @@
 //! Connection setup: connects through the connection manager, authenticates with the cluster key
 //! over the new queue pair, and exchanges `Setup` messages.
 
-use super::cm::{Cm, Event};
+use super::cm::{CmEndpoint, Event};
 use super::context::OpenDevice;
 use super::device::Devices;
 use super::link::{DATA_RECEIVES, VerbsLink};
 use super::message::Greeting;
-use super::queue_pair::{COMPLETIONS, DeviceQueuePair};
+use super::queue_pair::{COMPLETIONS_MAX, DeviceQueuePair};
 use super::stream::MessageStream;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
-use crate::setup::{Kind, Role, SETUP_BYTES, Setup};
+use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
 use crate::wire::Protection;
 use crate::{ClusterKey, ConnectError, ConnectionError, OperationError, Provider};
 use std::io;
@@ -68,7 +68,7 @@ impl Drop for PendingConnection {
 fn create_link(
     local: &LocalEnd,
     devices: &Devices,
-    cm: Cm,
+    cm: CmEndpoint,
     credits: u16,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let context = cm
@@ -76,7 +76,7 @@ fn create_link(
         .context()
         .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
     let device = devices.device(context)?;
-    let reservation = device.reserve(COMPLETIONS)?;
+    let reservation = device.reserve(COMPLETIONS_MAX)?;
     let slots = device.allocate_message_slots()?;
     let queue_pair = DeviceQueuePair::create(&device, &cm.id, &reservation)?;
     let mut pair = local.unconnected_queue_pair();
@@ -101,7 +101,7 @@ pub(crate) async fn connect(
     address: SocketAddr,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let cm = Cm::create()?;
+    let cm = CmEndpoint::create()?;
     cm.resolve(address, local.config.tunables.traffic_class)
         .await?;
     let link = create_link(local, devices, cm, 0)?;
@@ -116,10 +116,10 @@ pub(crate) async fn connect(
     link.start();
     let mut pending = PendingConnection::new(link);
     let session = local.authenticate(&mut pending.stream).await?;
-    let offer = local.offer();
+    let offer = local.encryption_offer();
     let request = Setup {
         encryption: offer,
-        ..local.setup(Kind::Request, Provider::Verbs, private_data)
+        ..local.setup_message(SetupKind::Request, Provider::Verbs, private_data)
     };
     let request = request
         .encode(&session.key, Role::Initiator)
@@ -127,7 +127,11 @@ pub(crate) async fn connect(
     pending.stream.write_all(&request).await?;
     let response = read_setup(&mut pending, &session.key, Role::Acceptor).await?;
     let protection = session
-        .protection(&mut pending.stream, offer, response.encrypts(offer)?)
+        .into_protection(
+            &mut pending.stream,
+            offer,
+            response.negotiate_encryption(offer)?,
+        )
         .await?;
     pending.finish(response.private_data, protection)
 }
@@ -136,7 +140,7 @@ pub(crate) async fn connect(
 pub(crate) struct VerbsListener {
     devices: Arc<Devices>,
     /// `None` while the device is missing.
-    cm: Option<Cm>,
+    cm: Option<CmEndpoint>,
     address: SocketAddr,
     backlog: usize,
 }
@@ -149,7 +153,7 @@ impl VerbsListener {
         bind_address: SocketAddr,
         backlog: usize,
     ) -> io::Result<Self> {
-        let cm = Cm::create()?;
+        let cm = CmEndpoint::create()?;
         cm.bind(bind_address)?;
         if let Some(context) = cm.id.context() {
             devices.device(context)?;
@@ -179,7 +183,7 @@ impl VerbsListener {
             match cm.next_event().await? {
                 // Migrate the id to its own event channel now, while the listener's channel still
                 // exists.
-                Event::Request(id, Some(greeting)) => match Cm::from_request(id) {
+                Event::Request(id, Some(greeting)) => match CmEndpoint::from_request(id) {
                     Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept an RDMA connection request");
@@ -204,7 +208,7 @@ impl VerbsListener {
         sleep(RELISTEN_INTERVAL).await;
         // Make the library rescan devices and close the removed ones. Until then, Soft-RoCE cannot
         // add a new device.
-        drop(OpenDevice::all());
+        drop(OpenDevice::open_all());
         match Self::bind(self.devices.clone(), self.address, self.backlog) {
             Ok(listener) => {
                 tracing::info!(address = %self.address, "listening on the RDMA device again");
@@ -223,7 +227,7 @@ impl VerbsListener {
 
 /// An incoming connection request. Dropping it rejects the request.
 pub(crate) struct ConnectRequest {
-    cm: Cm,
+    cm: CmEndpoint,
     greeting: Greeting,
 }
 
@@ -258,23 +262,23 @@ pub(crate) async fn accept(
     request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let offer = local.offer();
+    let offer = local.encryption_offer();
     let encrypts = match offer.negotiate(request.encryption) {
         Ok(encrypts) => encrypts,
-        Err(rejected) => {
+        Err(error) => {
             write_setup(
                 &mut pending,
-                &local.reject_plain_text(Provider::Verbs),
+                &local.plain_text_rejection(Provider::Verbs),
                 &session.key,
             )
             .await?;
-            return Err(rejected.into());
+            return Err(error.into());
         }
     };
-    let response = local.accept(Provider::Verbs, encrypts, private_data);
+    let response = local.accept_message(Provider::Verbs, encrypts, private_data);
     write_setup(&mut pending, &response, &session.key).await?;
     let protection = session
-        .protection(&mut pending.stream, offer, encrypts)
+        .into_protection(&mut pending.stream, offer, encrypts)
         .await?;
     pending.finish(request.private_data, protection)
 }

@@ -20,7 +20,7 @@ pub(super) struct MessageStream {
     link: Arc<VerbsLink>,
     /// The unread part of the last message.
     unread: Bytes,
-    receiving: Option<ReceiveFuture>,
+    pending_receive: Option<ReceiveFuture>,
 }
 
 impl MessageStream {
@@ -28,7 +28,7 @@ impl MessageStream {
         Self {
             link,
             unread: Bytes::new(),
-            receiving: None,
+            pending_receive: None,
         }
     }
 }
@@ -41,11 +41,11 @@ impl AsyncRead for MessageStream {
     ) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
             let link = self.link.clone();
-            let receiving = self
-                .receiving
-                .get_or_insert_with(|| Box::pin(async move { link.pair.receives.receive().await }));
-            let received = ready!(receiving.as_mut().poll(context));
-            self.receiving = None;
+            let pending_receive = self.pending_receive.get_or_insert_with(|| {
+                Box::pin(async move { link.pair.receive_queue.receive().await })
+            });
+            let received = ready!(pending_receive.as_mut().poll(context));
+            self.pending_receive = None;
             match received {
                 Ok(Received::Message(message)) => self.unread = message,
                 Ok(Received::Immediate { .. }) => {
@@ -69,16 +69,22 @@ impl AsyncWrite for MessageStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let bytes = bytes.get(..MESSAGE_BYTES_MAX).unwrap_or(bytes);
-        let broken = |_| io::Error::from(io::ErrorKind::BrokenPipe);
+        let to_broken_pipe = |_| io::Error::from(io::ErrorKind::BrokenPipe);
         // Setup takes only a few messages, so it never fills the send queue.
-        if !self.link.pair.sends.try_reserve(1).map_err(broken)? {
+        if !self
+            .link
+            .pair
+            .send_queue
+            .try_reserve(1)
+            .map_err(to_broken_pipe)?
+        {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
         let (completion_tx, _) = oneshot::channel();
         let message = Bytes::copy_from_slice(bytes);
         self.link
             .post([(Operation::Send { message }, Completer::Unit(completion_tx))].into_iter())
-            .map_err(broken)?;
+            .map_err(to_broken_pipe)?;
         Poll::Ready(Ok(bytes.len()))
     }
 

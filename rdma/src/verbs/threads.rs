@@ -4,7 +4,7 @@
 //! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. None is created
 //! if the process may run on only one node.
 
-use crate::numa::Numa;
+use crate::numa::NumaTopology;
 use parking_lot::Mutex;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::collections::BTreeMap;
@@ -17,11 +17,12 @@ static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
 /// Returns the runtime for tasks that serve a NIC on this NUMA node, or the caller's runtime if the
 /// node is unknown or the only one.
-pub(super) fn runtime_near(node: Option<usize>) -> io::Result<Handle> {
-    let current = || Handle::try_current().map_err(io::Error::other);
-    let processors = node.and_then(|node| Some((node, Numa::for_process().processors_of(node)?)));
+pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
+    let current_runtime = || Handle::try_current().map_err(io::Error::other);
+    let processors =
+        node.and_then(|node| Some((node, NumaTopology::for_process().processors_of(node)?)));
     let Some((node, processors)) = processors else {
-        return current();
+        return current_runtime();
     };
     let mut runtimes = RUNTIMES.lock();
     if let Some(runtime) = runtimes.get(&node) {
@@ -44,7 +45,7 @@ fn pinned_runtime(node: usize, processors: &[usize]) -> io::Result<Runtime> {
         .iter()
         .filter(|processor| **processor < CpuSet::MAX_CPU)
         .for_each(|processor| cpu_set.set(*processor));
-    let pin = move || {
+    let pin_thread = move || {
         if let Err(error) = sched_setaffinity(None, &cpu_set) {
             tracing::warn!(node, %error, "failed to pin a thread to its NUMA node");
         }
@@ -52,7 +53,7 @@ fn pinned_runtime(node: usize, processors: &[usize]) -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(processors.len().clamp(1, THREADS_MAX))
         .thread_name(format!("rdma-numa-{node}"))
-        .on_thread_start(pin)
+        .on_thread_start(pin_thread)
         .enable_all()
         .build()
 }
@@ -64,20 +65,23 @@ mod tests {
 
     #[test]
     fn threads_are_pinned_to_their_node() {
-        let allowed = sched_getaffinity(None).unwrap();
-        let last = (0..CpuSet::MAX_CPU)
-            .rfind(|processor| allowed.is_set(*processor))
+        let allowed_cpus = sched_getaffinity(None).unwrap();
+        let last_cpu = (0..CpuSet::MAX_CPU)
+            .rfind(|processor| allowed_cpus.is_set(*processor))
             .unwrap();
-        let runtime = pinned_runtime(1, &[last]).unwrap();
+        let runtime = pinned_runtime(1, &[last_cpu]).unwrap();
         let affinity = runtime
             .block_on(async { tokio::spawn(async { sched_getaffinity(None) }).await })
             .unwrap()
             .unwrap();
-        assert!(affinity.count() == 1 && affinity.is_set(last));
+        assert!(affinity.count() == 1 && affinity.is_set(last_cpu));
     }
 
     #[tokio::test]
     async fn unknown_numa_node_uses_callers_runtime() {
-        assert_eq!(runtime_near(None).unwrap().id(), Handle::current().id());
+        assert_eq!(
+            runtime_for_numa_node(None).unwrap().id(),
+            Handle::current().id()
+        );
     }
 }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 pub(crate) struct SharedSecret(pub(super) Prk);
 
 impl SharedSecret {
-    pub(crate) fn keys(&self, label: &str) -> Result<RecordKeys, Unspecified> {
+    pub(crate) fn derive_keys(&self, label: &str) -> Result<RecordKeys, Unspecified> {
         Ok(RecordKeys::new(Prk::from(
             self.0.expand(&[label.as_bytes()], HKDF_SHA256)?,
         )))
     }
 
-    pub(crate) fn bytes(&self, label: &str) -> Result<[u8; 32], Unspecified> {
+    pub(crate) fn derive_bytes(&self, label: &str) -> Result<[u8; 32], Unspecified> {
         let mut bytes = [0; 32];
         self.0
             .expand(&[label.as_bytes()], Bytes32)?
@@ -38,20 +38,20 @@ pub(super) const RECORDS_PER_KEY: u64 = 1 << 20;
 pub(crate) struct RecordKeys {
     secret: Prk,
     key: Arc<LessSafeKey>,
-    pub(super) number: u64,
+    pub(super) next_record_number: u64,
 }
 
 #[allow(clippy::expect_used)] // All lengths are constants or come from values created here.
 impl RecordKeys {
     pub(crate) fn new(secret: Prk) -> Self {
         Self {
-            key: Self::key(&secret),
+            key: Self::derive_key(&secret),
             secret,
-            number: 0,
+            next_record_number: 0,
         }
     }
 
-    fn key(secret: &Prk) -> Arc<LessSafeKey> {
+    fn derive_key(secret: &Prk) -> Arc<LessSafeKey> {
         let key = secret
             .expand(&[b"key"], &AES_256_GCM)
             .expect("the key length is within HKDF's output limit");
@@ -60,16 +60,16 @@ impl RecordKeys {
 
     /// Returns the key and nonce for the next record. Each number is used once; the 64-bit counter
     /// cannot wrap in practice.
-    pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
-        if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
+    pub(crate) fn next_key_and_nonce(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
+        if self.next_record_number > 0 && self.next_record_number.is_multiple_of(RECORDS_PER_KEY) {
             let next_secret = self.secret.expand(&[b"next"], HKDF_SHA256);
             self.secret =
                 Prk::from(next_secret.expect("the secret length is within HKDF's output limit"));
-            self.key = Self::key(&self.secret);
+            self.key = Self::derive_key(&self.secret);
         }
         let mut nonce = [0; NONCE_LEN];
-        nonce[4..].copy_from_slice(&self.number.to_le_bytes());
-        self.number += 1;
+        nonce[4..].copy_from_slice(&self.next_record_number.to_le_bytes());
+        self.next_record_number += 1;
         (&self.key, Nonce::assume_unique_for_key(nonce))
     }
 }

@@ -47,11 +47,11 @@ pub enum EncryptionOffer {
 
 /// One end requires encryption, but the other does not support it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("{}", Self::TEXT)]
+#[error("{}", Self::MESSAGE)]
 pub struct PlainTextRejected;
 
 impl PlainTextRejected {
-    pub(crate) const TEXT: &str = "one side requires encryption, but the other supports only plain text: it runs an older \
+    pub(crate) const MESSAGE: &str = "one side requires encryption, but the other supports only plain text: it runs an older \
          version or has encryption set to never";
 }
 
@@ -135,7 +135,7 @@ mod tests {
         );
         let (plain, supported, preferred, required) =
             (offers[0], offers[1], EncryptionOffer::Preferred, offers[2]);
-        for (one, other, encrypts) in [
+        for (left, right, encrypts) in [
             (plain, plain, Ok(false)),
             (plain, supported, Ok(false)),
             (plain, preferred, Ok(false)),
@@ -146,8 +146,8 @@ mod tests {
             (preferred, preferred, Ok(true)),
             (required, required, Ok(true)),
         ] {
-            assert_eq!(one.negotiate(other), encrypts, "{one:?}, {other:?}");
-            assert_eq!(other.negotiate(one), encrypts, "{other:?}, {one:?}");
+            assert_eq!(left.negotiate(right), encrypts, "{left:?}, {right:?}");
+            assert_eq!(right.negotiate(left), encrypts, "{right:?}, {left:?}");
         }
         for offer in [plain, supported, preferred, required] {
             assert_eq!(EncryptionOffer::from_code(offer.code()), offer);

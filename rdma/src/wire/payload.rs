@@ -80,25 +80,25 @@ impl EncryptedWrite {
     }
 
     /// Decrypts the data in place. If authentication fails, zeroes it and returns false.
-    pub(crate) fn open(self, range: &mut [u8]) -> bool {
-        let Some(written) = range
+    pub(crate) fn open(self, grant_memory: &mut [u8]) -> bool {
+        let Some(data) = grant_memory
             .get_mut(self.offset..)
             .and_then(|rest| rest.get_mut(..self.bytes))
         else {
             return false;
         };
-        let opened =
-            self.key
-                .open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, written);
-        let is_authentic = opened.is_ok();
+        let result = self
+            .key
+            .open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, data);
+        let is_authentic = result.is_ok();
         if !is_authentic {
-            written.fill(0);
+            data.fill(0);
         }
         is_authentic
     }
 }
 
-struct Direction {
+struct DirectionKeys {
     messages: RecordKeys,
     writes: RecordKeys,
     /// Set after an invalid message. All later messages are rejected.
@@ -107,24 +107,24 @@ struct Direction {
 
 /// The payload encryption state for both directions of a connection.
 pub(crate) struct PayloadCipher {
-    outgoing: Mutex<Direction>,
-    incoming: Mutex<Direction>,
+    outgoing: Mutex<DirectionKeys>,
+    incoming: Mutex<DirectionKeys>,
 }
 
 /// Encrypts one chain of operations. Holds the lock on the outgoing keys, so that nonces are
 /// assigned in posting order.
-pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
+pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
 
 impl PayloadCipher {
     /// Derives the cipher for a connection with direct memory access (`shm` or `verbs`).
     pub(crate) fn derive(secret: &SharedSecret, is_initiator: bool) -> Result<Self, Unspecified> {
         let initiator_keys = (
-            secret.keys("initiator to acceptor")?,
-            secret.keys("written by the initiator")?,
+            secret.derive_keys("initiator to acceptor")?,
+            secret.derive_keys("written by the initiator")?,
         );
         let acceptor_keys = (
-            secret.keys("acceptor to initiator")?,
-            secret.keys("written by the acceptor")?,
+            secret.derive_keys("acceptor to initiator")?,
+            secret.derive_keys("written by the acceptor")?,
         );
         let (outgoing_keys, incoming_keys) = if is_initiator {
             (initiator_keys, acceptor_keys)
@@ -139,10 +139,10 @@ impl PayloadCipher {
         outgoing_keys: (RecordKeys, RecordKeys),
         incoming_keys: (RecordKeys, RecordKeys),
     ) -> Self {
-        let direction = |(messages, written)| {
-            Mutex::new(Direction {
+        let direction = |(messages, write_keys)| {
+            Mutex::new(DirectionKeys {
                 messages,
-                writes: written,
+                writes: write_keys,
                 is_broken: false,
             })
         };
@@ -152,7 +152,7 @@ impl PayloadCipher {
         }
     }
 
-    pub(crate) fn seal(&self) -> SealGuard<'_> {
+    pub(crate) fn lock_for_sealing(&self) -> SealGuard<'_> {
         SealGuard(self.outgoing.lock())
     }
 
@@ -166,9 +166,9 @@ impl PayloadCipher {
         if incoming.is_broken {
             return None;
         }
-        let opened = incoming.open(message);
-        incoming.is_broken = opened.is_none();
-        opened
+        let result = incoming.open(message);
+        incoming.is_broken = result.is_none();
+        result
     }
 }
 
@@ -179,33 +179,37 @@ pub(crate) struct WriteKey {
 }
 
 impl WriteKey {
-    pub(crate) fn locate(self, offset: usize, written: &WriteNotice) -> EncryptedWrite {
+    pub(crate) fn into_encrypted_write(
+        self,
+        offset: usize,
+        notice: &WriteNotice,
+    ) -> EncryptedWrite {
         let Self { key, nonce } = self;
         EncryptedWrite {
             offset,
-            bytes: written.bytes as usize,
-            tag: written.tag,
+            bytes: notice.bytes as usize,
+            tag: notice.tag,
             key,
             nonce,
         }
     }
 }
 
-impl Direction {
+impl DirectionKeys {
     fn open(&mut self, message: &[u8]) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
         let mut message = message.to_vec();
-        let (key, nonce) = self.messages.next();
-        let plain = key.open_in_place(nonce, Aad::empty(), &mut message).ok()?;
-        let (kind, rest) = plain.split_first()?;
-        let (written, rest) = match kind {
+        let (key, nonce) = self.messages.next_key_and_nonce();
+        let plaintext = key.open_in_place(nonce, Aad::empty(), &mut message).ok()?;
+        let (kind, rest) = plaintext.split_first()?;
+        let (write, rest) = match kind {
             0 => (None, rest),
             _ => {
-                let (written, rest) = rest.split_first_chunk()?;
-                let written = WriteNotice::decode(written)?;
-                let (key, nonce) = self.writes.next();
+                let (notice_bytes, rest) = rest.split_first_chunk()?;
+                let notice = WriteNotice::decode(notice_bytes)?;
+                let (key, nonce) = self.writes.next_key_and_nonce();
                 (
                     Some((
-                        written,
+                        notice,
                         WriteKey {
                             key: key.clone(),
                             nonce,
@@ -221,24 +225,29 @@ impl Direction {
             3 if rest.is_empty() => MessageBody::Empty,
             _ => return None,
         };
-        Some((written, body))
+        Some((write, body))
     }
 }
 
 #[allow(clippy::expect_used)] // AES-GCM's length limit exceeds the size of any grant.
 impl SealGuard<'_> {
     /// Encrypts in place the data of a WRITE to `key` and `address`.
-    pub(crate) fn seal_write(&mut self, plain: &mut [u8], key: u64, address: u64) -> WriteNotice {
-        let (cipher, nonce) = self.0.writes.next();
-        let sealed = cipher
-            .seal_in_place_separate_tag(nonce, Aad::empty(), plain)
+    pub(crate) fn seal_write(
+        &mut self,
+        plaintext: &mut [u8],
+        key: u64,
+        address: u64,
+    ) -> WriteNotice {
+        let (cipher, nonce) = self.0.writes.next_key_and_nonce();
+        let computed_tag = cipher
+            .seal_in_place_separate_tag(nonce, Aad::empty(), plaintext)
             .expect("a write is within AES-GCM's length limit");
         let mut tag = [0; TAG_BYTES];
-        tag.copy_from_slice(sealed.as_ref());
+        tag.copy_from_slice(computed_tag.as_ref());
         WriteNotice {
             key,
             address,
-            bytes: plain.len() as u32,
+            bytes: plaintext.len() as u32,
             tag,
         }
     }
@@ -246,10 +255,10 @@ impl SealGuard<'_> {
     /// Builds an encrypted message that carries a WRITE notice, a body, or both.
     pub(crate) fn seal_message(
         &mut self,
-        written: Option<&WriteNotice>,
+        notice: Option<&WriteNotice>,
         body: &MessageBody,
     ) -> Vec<u8> {
-        let (kind, rest) = match (written, body) {
+        let (kind, rest) = match (notice, body) {
             (None, MessageBody::Message(message)) => (0, &message[..]),
             (_, MessageBody::Message(message)) => (1, &message[..]),
             (_, MessageBody::Immediate(value)) => (2, &value.to_le_bytes()[..]),
@@ -257,11 +266,11 @@ impl SealGuard<'_> {
         };
         let mut bytes = Vec::with_capacity(rest.len() + OVERHEAD_BYTES);
         bytes.push(kind);
-        written
+        notice
             .iter()
-            .for_each(|written| bytes.extend_from_slice(&written.encode()));
+            .for_each(|notice| bytes.extend_from_slice(&notice.encode()));
         bytes.extend_from_slice(rest);
-        let (cipher, nonce) = self.0.messages.next();
+        let (cipher, nonce) = self.0.messages.next_key_and_nonce();
         cipher
             .seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)
             .expect("a message is within AES-GCM's length limit");
@@ -288,12 +297,12 @@ mod tests {
     fn write_is_decrypted_after_its_tag_arrives() {
         let (sender, receiver) = cipher_pair();
         let mut memory = *b"....a secret....";
-        let mut seal_guard = sender.seal();
-        let written = seal_guard.seal_write(&mut memory[4..12], 7, 1004);
+        let mut seal_guard = sender.lock_for_sealing();
+        let sent_notice = seal_guard.seal_write(&mut memory[4..12], 7, 1004);
         let messages = [
-            seal_guard.seal_message(Some(&written), &MessageBody::Message(b"and".to_vec())),
+            seal_guard.seal_message(Some(&sent_notice), &MessageBody::Message(b"and".to_vec())),
             seal_guard.seal_message(None, &MessageBody::Message(Vec::new())),
-            seal_guard.seal_message(Some(&written), &MessageBody::Immediate(9)),
+            seal_guard.seal_message(Some(&sent_notice), &MessageBody::Immediate(9)),
         ];
         drop(seal_guard);
         assert!(
@@ -305,9 +314,9 @@ mod tests {
         let (notice, write_key) = write.unwrap();
         assert_eq!(
             (notice, body),
-            (written, MessageBody::Message(b"and".to_vec()))
+            (sent_notice, MessageBody::Message(b"and".to_vec()))
         );
-        assert!(write_key.locate(4, &notice).open(&mut memory));
+        assert!(write_key.into_encrypted_write(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....a secret....");
         assert_eq!(
             receiver.open(&messages[1]).unwrap().1,
@@ -317,14 +326,14 @@ mod tests {
         let (write, body) = receiver.open(&messages[2]).unwrap();
         assert_eq!(body, MessageBody::Immediate(9));
         let (notice, write_key) = write.unwrap();
-        assert!(!write_key.locate(4, &notice).open(&mut memory));
+        assert!(!write_key.into_encrypted_write(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....\0\0\0\0\0\0\0\0....");
         assert!(receiver.open(&messages[1]).is_none(), "a replay");
-        let next = sender
-            .seal()
+        let next_message = sender
+            .lock_for_sealing()
             .seal_message(None, &MessageBody::Message(Vec::new()));
         assert!(
-            receiver.open(&next).is_none(),
+            receiver.open(&next_message).is_none(),
             "all messages after a replay should be rejected"
         );
     }
@@ -332,17 +341,17 @@ mod tests {
     proptest! {
         /// A peer with the keys can send arbitrary plain text without causing harm.
         #[test]
-        fn sealed_nonsense_is_refused_or_harmless(mut said in prop::collection::vec(any::<u8>(), 0..80), what in 0u8..6) {
-            said.iter_mut().take(1).for_each(|first| *first = what);
-            let (near, far) = cipher_pair();
-            let plain = said.clone();
-            let mut outgoing = near.outgoing.lock();
-            let (cipher, nonce) = outgoing.messages.next();
-            cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut said).unwrap();
-            match far.open(&said) {
-                Some((None, MessageBody::Message(message))) => prop_assert_eq!(&message[..], &plain[1..]),
-                Some((written, _)) => prop_assert!(written.is_some() && (1..4).contains(&what)),
-                None => prop_assert!(plain.is_empty() || what > 0),
+        fn arbitrary_authenticated_message_is_rejected_or_harmless(mut payload in prop::collection::vec(any::<u8>(), 0..80), kind in 0u8..6) {
+            payload.iter_mut().take(1).for_each(|first| *first = kind);
+            let (sender, receiver) = cipher_pair();
+            let plaintext = payload.clone();
+            let mut outgoing = sender.outgoing.lock();
+            let (cipher, nonce) = outgoing.messages.next_key_and_nonce();
+            cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut payload).unwrap();
+            match receiver.open(&payload) {
+                Some((None, MessageBody::Message(message))) => prop_assert_eq!(&message[..], &plaintext[1..]),
+                Some((write, _)) => prop_assert!(write.is_some() && (1..4).contains(&kind)),
+                None => prop_assert!(plaintext.is_empty() || kind > 0),
             }
         }
     }
@@ -350,8 +359,8 @@ mod tests {
     #[test]
     fn message_overhead_is_bounded() {
         let sender = cipher_pair().0;
-        let mut seal_guard = sender.seal();
-        let written = seal_guard.seal_write(&mut [1; 10], 1, 1);
+        let mut seal_guard = sender.lock_for_sealing();
+        let notice = seal_guard.seal_write(&mut [1; 10], 1, 1);
         for body in [
             MessageBody::Message(vec![7; 100]),
             MessageBody::Immediate(1),
@@ -363,7 +372,7 @@ mod tests {
                 0
             };
             assert!(
-                seal_guard.seal_message(Some(&written), &body).len() <= body_bytes + OVERHEAD_BYTES
+                seal_guard.seal_message(Some(&notice), &body).len() <= body_bytes + OVERHEAD_BYTES
             );
         }
     }

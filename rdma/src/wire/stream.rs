@@ -29,14 +29,14 @@ impl KeyExchange {
     }
 
     pub(crate) fn into_channel(self, is_initiator: bool) -> Result<Channel, Unspecified> {
-        let binding = self.secret().bytes("binding")?;
+        let binding = self.secret().derive_bytes("binding")?;
         let (sealer, opener) = match self {
             Self::Tls(tls) => {
                 let (sealer, opener) = tls.split();
                 (Protocol::Tls(sealer), Protocol::Tls(opener))
             }
             Self::Legacy(secret) => {
-                let (sealer, opener) = legacy::records(&secret, is_initiator)?;
+                let (sealer, opener) = legacy::record_ciphers(&secret, is_initiator)?;
                 (Protocol::Legacy(sealer), Protocol::Legacy(opener))
             }
         };
@@ -84,12 +84,12 @@ impl Opener {
     pub fn read_with(
         &mut self,
         receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
-        take: impl FnOnce(&[u8]) -> usize,
+        consume: impl FnOnce(&[u8]) -> usize,
     ) -> io::Result<usize> {
         match &mut self.0 {
-            Protocol::Tls(opener) => opener.read_with(receive, take),
+            Protocol::Tls(opener) => opener.read_with(receive, consume),
             Protocol::Legacy(opener) => {
-                let bytes = take(opener.fill(receive)?);
+                let bytes = consume(opener.fill(receive)?);
                 opener.consume(bytes);
                 Ok(bytes)
             }
@@ -99,12 +99,12 @@ impl Opener {
     /// Like [`Opener::read_with`], but copies the plaintext to `buf`.
     pub fn read(
         &mut self,
-        into: &mut [u8],
+        buf: &mut [u8],
         receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<usize> {
         self.read_with(receive, |plaintext| {
-            let bytes = plaintext.len().min(into.len());
-            into[..bytes].copy_from_slice(&plaintext[..bytes]);
+            let bytes = plaintext.len().min(buf.len());
+            buf[..bytes].copy_from_slice(&plaintext[..bytes]);
             bytes
         })
     }

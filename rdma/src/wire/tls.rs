@@ -58,21 +58,25 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let mut connection =
-            if is_initiator { client() } else { server() }.map_err(io::Error::other)?;
+        let mut connection = if is_initiator {
+            client_connection()
+        } else {
+            server_connection()
+        }
+        .map_err(io::Error::other)?;
         connection.set_buffer_limit(None);
         while connection.is_handshaking() {
             send_pending(&mut connection, stream).await?;
             receive_record(&mut connection, stream).await?;
         }
-        let exported = connection.export_keying_material(
+        let keying_material = connection.export_keying_material(
             Zeroizing::new([0; 32]),
             EXPORTER_LABEL,
             Some(session_key),
         );
         let secret = SharedSecret(Prk::new_less_safe(
             HKDF_SHA256,
-            &*exported.map_err(io::Error::other)?,
+            &*keying_material.map_err(io::Error::other)?,
         ));
         let confirmation = |for_initiator| {
             let label = if for_initiator {
@@ -81,7 +85,7 @@ impl Tls {
                 "acceptor confirms"
             };
             secret
-                .bytes(label)
+                .derive_bytes(label)
                 .map(|value| blake3::keyed_hash(session_key, &value))
                 .map_err(io::Error::other)
         };
@@ -176,17 +180,17 @@ impl Sealer {
         let mut slices = Vec::new();
         while consumed < limit {
             slices.clear();
-            let mut free = PLAINTEXT_BYTES;
-            while free > 0 {
+            let mut space = PLAINTEXT_BYTES;
+            while space > 0 {
                 if part.is_empty() {
                     let Some(next) = parts.next() else { break };
                     part = next;
                 }
-                let (head, tail) = part.split_at(part.len().min(free));
+                let (head, tail) = part.split_at(part.len().min(space));
                 slices.push(IoSlice::new(head));
-                (part, free) = (tail, free - head.len());
+                (part, space) = (tail, space - head.len());
             }
-            if free == PLAINTEXT_BYTES {
+            if space == PLAINTEXT_BYTES {
                 break;
             }
             let mut connection = self.0.lock();
@@ -194,7 +198,7 @@ impl Sealer {
             // discarded, as on a broken socket, and the alert goes out instead.
             let _ = connection.writer().write_vectored(&slices);
             take_pending(&mut connection, out);
-            consumed += PLAINTEXT_BYTES - free;
+            consumed += PLAINTEXT_BYTES - space;
         }
         consumed
     }
@@ -212,7 +216,7 @@ impl Opener {
     pub(crate) fn read_with(
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
-        take: impl FnOnce(&[u8]) -> usize,
+        consume: impl FnOnce(&[u8]) -> usize,
     ) -> io::Result<usize> {
         loop {
             let mut connection = self.connection.lock();
@@ -220,7 +224,7 @@ impl Opener {
                 let mut reader = connection.reader();
                 match reader.fill_buf() {
                     Ok(plaintext) => {
-                        let bytes = take(plaintext);
+                        let bytes = consume(plaintext);
                         reader.consume(bytes);
                         return Ok(bytes);
                     }
@@ -252,7 +256,7 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-fn client() -> Result<Connection, rustls::Error> {
+fn client_connection() -> Result<Connection, rustls::Error> {
     let provider = provider();
     let verifier = Arc::new(AnyRawKey(provider.signature_verification_algorithms));
     let mut config = ClientConfig::builder_with_provider(provider)
@@ -265,7 +269,7 @@ fn client() -> Result<Connection, rustls::Error> {
     Ok(ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?.into())
 }
 
-fn server() -> Result<Connection, rustls::Error> {
+fn server_connection() -> Result<Connection, rustls::Error> {
     let key =
         ephemeral_key().ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -283,13 +287,13 @@ fn server() -> Result<Connection, rustls::Error> {
 fn ephemeral_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;
-    let document = Ed25519KeyPair::from_seed_unchecked(&*seed)
+    let pkcs8 = Ed25519KeyPair::from_seed_unchecked(&*seed)
         .ok()?
         .to_pkcs8v1()
         .ok()?;
-    let key = any_eddsa_type(&document.as_ref().into()).ok()?;
-    let public = CertificateDer::from(key.public_key()?.to_vec());
-    Some(CertifiedKey::new(vec![public], key))
+    let key = any_eddsa_type(&pkcs8.as_ref().into()).ok()?;
+    let public_key = CertificateDer::from(key.public_key()?.to_vec());
+    Some(CertifiedKey::new(vec![public_key], key))
 }
 
 /// Uses `getrandom(2)`, which the simulation controls. rustls shuffles its extensions with these
@@ -361,7 +365,7 @@ mod tests {
     fn establish(initiator_key: u8, acceptor_key: u8) -> (Option<Tls>, Option<Tls>) {
         let (mut initiator, mut acceptor) = duplex(1 << 16);
         let keys = ([initiator_key; 32], [acceptor_key; 32]);
-        let both = async {
+        let handshakes = async {
             tokio::try_join!(
                 Tls::establish(&mut initiator, &keys.0, true),
                 Tls::establish(&mut acceptor, &keys.1, false)
@@ -370,25 +374,25 @@ mod tests {
         tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap()
-            .block_on(both)
+            .block_on(handshakes)
             .unwrap()
     }
 
-    fn ends() -> [(Sealer, Opener); 2] {
+    fn connected_ends() -> [(Sealer, Opener); 2] {
         let (sender, receiver) = establish(1, 1);
         [sender, receiver].map(|end| end.unwrap().split())
     }
 
     /// Decrypts `records`, which arrive in reads of at most `chunk` bytes.
     fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
-        let mut expected_plaintext = Vec::new();
+        let mut decrypted = Vec::new();
         loop {
-            let receive = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
+            let receive = |buf: &mut [u8]| Read::take(&mut records, chunk as u64).read(buf);
             if opener.read_with(receive, |plaintext| {
-                Write::write(&mut expected_plaintext, plaintext).unwrap()
+                Write::write(&mut decrypted, plaintext).unwrap()
             })? == 0
             {
-                return Ok(expected_plaintext);
+                return Ok(decrypted);
             }
         }
     }
@@ -408,8 +412,8 @@ mod tests {
             .unwrap();
         assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
         assert_eq!(
-            initiator.secret.bytes("binding"),
-            acceptor.secret.bytes("binding")
+            initiator.secret.derive_bytes("binding"),
+            acceptor.secret.derive_bytes("binding")
         );
     }
 
@@ -421,12 +425,12 @@ mod tests {
     /// The relay completes a TLS handshake with each end, and forwards the plaintext.
     #[tokio::test]
     async fn confirmations_cannot_be_relayed_between_two_sessions() {
-        let ((mut initiator, relay_near), (relay_far, mut acceptor)) =
+        let ((mut initiator, relay_to_initiator), (relay_to_acceptor, mut acceptor)) =
             (duplex(1 << 16), duplex(1 << 16));
         let relay = async {
             let mut sides = [
-                (server().unwrap(), relay_near, [0; 32]),
-                (client().unwrap(), relay_far, [0; 32]),
+                (server_connection().unwrap(), relay_to_initiator, [0; 32]),
+                (client_connection().unwrap(), relay_to_acceptor, [0; 32]),
             ];
             for (connection, stream, confirmation) in &mut sides {
                 while connection.reader().read_exact(confirmation).is_err() {
@@ -450,7 +454,7 @@ mod tests {
 
     #[test]
     fn data_flows_both_ways_across_key_updates() {
-        let mut ends = ends();
+        let mut ends = connected_ends();
         for round in 0..6 {
             if round % 3 == 0 {
                 ends[0].0.0.lock().refresh_traffic_keys().unwrap();
@@ -470,18 +474,18 @@ mod tests {
     #[test]
     fn sealing_after_a_fatal_error_sends_only_the_alert() {
         let [
-            (mut near_sealer, mut near_opener),
-            (mut far_sealer, mut far_opener),
-        ] = ends();
+            (mut client_sealer, mut client_opener),
+            (mut server_sealer, mut server_opener),
+        ] = connected_ends();
         let (mut request, mut response) = (Vec::new(), Vec::new());
-        near_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
-        assert!(open(&mut far_opener, &request.repeat(2), usize::MAX).is_err());
+        client_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
+        assert!(open(&mut server_opener, &request.repeat(2), usize::MAX).is_err());
         assert_eq!(
-            far_sealer.seal([&b"response"[..]], usize::MAX, &mut response),
+            server_sealer.seal([&b"response"[..]], usize::MAX, &mut response),
             8
         );
         assert_eq!(
-            open(&mut near_opener, &response, usize::MAX)
+            open(&mut client_opener, &response, usize::MAX)
                 .unwrap_err()
                 .kind(),
             io::ErrorKind::InvalidData
@@ -496,18 +500,18 @@ mod tests {
             lengths in prop::collection::vec(0usize..60_000, 1..6), limit in 1usize..100_000, chunk in 1usize..200_000,
         ) {
             let parts: Vec<Vec<u8>> = lengths.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
-            let ([(mut sealer, _), (_, mut opener)], all, mut records) = (ends(), parts.concat(), Vec::new());
-            let taken = sealer.seal(parts.iter().map(Vec::as_slice), limit, &mut records);
-            prop_assert!(taken >= limit.min(all.len()) && taken < limit + PLAINTEXT_BYTES);
-            prop_assert_eq!(sealer.seal([&all[taken..]], usize::MAX, &mut records), all.len() - taken);
-            prop_assert_eq!(open(&mut opener, &records, chunk).unwrap(), all);
+            let ([(mut sealer, _), (_, mut opener)], plaintext, mut records) = (connected_ends(), parts.concat(), Vec::new());
+            let consumed = sealer.seal(parts.iter().map(Vec::as_slice), limit, &mut records);
+            prop_assert!(consumed >= limit.min(plaintext.len()) && consumed < limit + PLAINTEXT_BYTES);
+            prop_assert_eq!(sealer.seal([&plaintext[consumed..]], usize::MAX, &mut records), plaintext.len() - consumed);
+            prop_assert_eq!(open(&mut opener, &records, chunk).unwrap(), plaintext);
         }
 
         #[test]
-        fn a_modified_record_is_rejected(at in HEADER_BYTES..1022, bit in 0u8..8) {
-            let ([(mut sealer, _), (_, mut opener)], mut records) = (ends(), Vec::new());
+        fn a_modified_record_is_rejected(offset in HEADER_BYTES..1022, bit in 0u8..8) {
+            let ([(mut sealer, _), (_, mut opener)], mut records) = (connected_ends(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut records);
-            records[at] ^= 1 << bit;
+            records[offset] ^= 1 << bit;
             prop_assert_eq!(open(&mut opener, &records, usize::MAX).unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
     }

@@ -16,16 +16,16 @@ macro_rules! on_every_provider {
     ($($case:ident),* $(,)?) => {
         mod shm {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $case() { crate::common::soon(super::$case(super::Provider::Shm)).await; })*
+            async fn $case() { crate::common::with_step_timeout(super::$case(super::Provider::Shm)).await; })*
         }
         mod tcp {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $case() { crate::common::soon(super::$case(super::Provider::Tcp)).await; })*
+            async fn $case() { crate::common::with_step_timeout(super::$case(super::Provider::Tcp)).await; })*
         }
         mod tcp_encrypted {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $case() {
-                crate::common::soon(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
+                crate::common::with_step_timeout(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
             })*
         }
         /// Run in a VM with an RDMA device:
@@ -34,7 +34,7 @@ macro_rules! on_every_provider {
         mod verbs {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "needs an RDMA device: tools/with-rxe"]
-            async fn $case() { crate::common::soon(super::$case(super::Provider::Verbs)).await; })*
+            async fn $case() { crate::common::with_step_timeout(super::$case(super::Provider::Verbs)).await; })*
         }
     };
 }
@@ -64,8 +64,8 @@ pub fn slowness() -> u32 {
 }
 
 /// Scales a duration by `slowness`.
-pub fn scaled(time: Duration) -> Duration {
-    time * slowness()
+pub fn scaled(duration: Duration) -> Duration {
+    duration * slowness()
 }
 
 /// Reduces a repetition count on slow machines.
@@ -139,7 +139,7 @@ impl Fabric {
     /// Returns the client's end and the server's end of a new connection.
     pub async fn connect(&mut self) -> (Connection, Connection) {
         let server_endpoint = self.listener.local_endpoint();
-        let accepted = async {
+        let accept_task = async {
             let incoming = self.listener.accept().await.unwrap();
             incoming.accept(b"from the server".to_vec()).await.unwrap()
         };
@@ -148,13 +148,13 @@ impl Fabric {
             ..Default::default()
         };
         let (client, server) =
-            tokio::join!(self.client.connect(&server_endpoint, options), accepted);
+            tokio::join!(self.client.connect(&server_endpoint, options), accept_task);
         (client.unwrap(), server)
     }
 }
 
 /// Copies `bytes` into a frozen buffer from the domain's pool.
-pub fn frozen(domain: &Domain, bytes: &[u8]) -> Frozen {
+pub fn frozen_buffer(domain: &Domain, bytes: &[u8]) -> Frozen {
     let mut buffer = domain.pool().try_lease(bytes.len()).unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
@@ -174,7 +174,7 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
 }
 
 /// Awaits `future`, and panics if it exceeds the scaled step timeout.
-pub async fn soon<F: Future>(future: F) -> F::Output {
+pub async fn with_step_timeout<F: Future>(future: F) -> F::Output {
     timeout(scaled(STEP_TIMEOUT), future)
         .await
         .expect("test step timed out")

@@ -3,7 +3,9 @@
 //! Providers are listed in `on_every_provider!`. Rejected operations are tested in
 //! `conformance_rejections.rs`.
 
-use crate::common::{self, Fabric, LONG_TTL, frozen, pattern, rounds, slowness, soon};
+use crate::common::{
+    self, Fabric, LONG_TTL, frozen_buffer, pattern, rounds, slowness, with_step_timeout,
+};
 use bytes::Bytes;
 use tenfour_rdma::{
     Connection, Grant, GrantError, Open, OperationError, Provider, Received, Remote,
@@ -13,16 +15,16 @@ on_every_provider!(
     connecting_exchanges_private_data,
     write_lands_exactly_in_granted_range,
     a_read_fetches_exactly_what_was_granted,
-    an_immediate_comes_after_its_bytes,
+    immediate_arrives_after_written_data,
     messages_arrive_whole_and_in_order,
     a_write_is_placed_before_the_message_after_it,
     sixty_four_operations_are_outstanding_in_both_directions,
-    far_more_than_the_send_queue_is_posted_in_order,
-    a_mebibyte_travels_both_ways,
+    posts_beyond_send_queue_depth_stay_in_order,
+    one_mebibyte_is_written_and_read_back,
     empty_operations_need_no_grant,
     many_connections_share_a_domain,
-    one_frozen_buffer_fans_out_to_fourteen,
-    a_cancelled_wait_cancels_nothing,
+    one_frozen_buffer_fans_out_to_fourteen_connections,
+    dropping_a_completion_does_not_cancel_the_operation,
     dropped_completion_returns_its_memory,
     pool_pressure_reclaims_completed_operations,
     sealed_grant_returns_its_buffer,
@@ -60,19 +62,19 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
     assert_eq!(grant.remote().bytes, 2000);
     let data = pattern(1, 2000);
     client
-        .write(frozen(&fabric.client, &data), grant.remote(), None)
+        .write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
         .await
         .unwrap();
-    let part = grant.remote().sub(500, 10).unwrap();
+    let part = grant.remote().subrange(500, 10).unwrap();
     client
-        .write(frozen(&fabric.client, &[5; 10]), part, None)
+        .write(frozen_buffer(&fabric.client, &[5; 10]), part, None)
         .await
         .unwrap();
-    let sealed = grant.seal().await;
-    assert_eq!(&sealed[..500], &data[..500]);
-    assert_eq!(&sealed[500..510], &[5; 10]);
-    assert_eq!(&sealed[510..], &data[510..]);
-    let buffer = sealed.into_buffer();
+    let sealed_grant = grant.seal().await;
+    assert_eq!(&sealed_grant[..500], &data[..500]);
+    assert_eq!(&sealed_grant[500..510], &[5; 10]);
+    assert_eq!(&sealed_grant[510..], &data[510..]);
+    let buffer = sealed_grant.into_buffer();
     assert!(
         buffer[..1000]
             .iter()
@@ -86,14 +88,14 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let data = pattern(2, 10_000);
     let grant = server
-        .grant_read(frozen(&fabric.server, &data), 100..9000, LONG_TTL)
+        .grant_read(frozen_buffer(&fabric.server, &data), 100..9000, LONG_TTL)
         .unwrap();
-    let mut into = fabric.client.pool().lease(9000).await.unwrap();
-    into.fill(0xee);
-    let received = client.read(into, grant.remote()).await.unwrap();
+    let mut read_buffer = fabric.client.pool().lease(9000).await.unwrap();
+    read_buffer.fill(0xee);
+    let received = client.read(read_buffer, grant.remote()).await.unwrap();
     assert_eq!(&received[..8900], &data[100..9000]);
     assert_eq!(&received[8900..], &[0xee; 100]);
-    let part = grant.remote().sub(17, 3).unwrap();
+    let part = grant.remote().subrange(17, 3).unwrap();
     let received = client.read(received, part).await.unwrap();
     assert_eq!(&received[..3], &data[117..120]);
     // The memory returns to the pool once the grant is revoked and no READ can access it.
@@ -105,14 +107,18 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     .await;
 }
 
-async fn an_immediate_comes_after_its_bytes(provider: Provider) {
+async fn immediate_arrives_after_written_data(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..rounds(200) {
         let grant = new_grant(&server, &fabric.server, 6000).await;
         let data = pattern(u64::from(round), 6000);
-        let posted = client
-            .post_write(frozen(&fabric.client, &data), grant.remote(), Some(round))
+        let completion = client
+            .post_write(
+                frozen_buffer(&fabric.client, &data),
+                grant.remote(),
+                Some(round),
+            )
             .await
             .unwrap();
         assert_eq!(
@@ -123,7 +129,7 @@ async fn an_immediate_comes_after_its_bytes(provider: Provider) {
             })
         );
         assert_eq!(&grant.seal().await[..], &data[..]);
-        posted.await.unwrap();
+        completion.await.unwrap();
     }
 }
 
@@ -137,12 +143,12 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
     let send = async {
         for (i, bytes) in lengths.iter().enumerate() {
             // Await only occasionally, to keep many sends in flight.
-            let posted = client
+            let completion = client
                 .post_send(pattern(i as u64, *bytes).into())
                 .await
                 .unwrap();
             if i % 50 == 0 {
-                posted.await.unwrap();
+                completion.await.unwrap();
             }
         }
     };
@@ -163,8 +169,8 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
     for round in 0..u64::from(rounds(100)) {
         let grant = new_grant(&server, &fabric.server, 100_000).await;
         let data = pattern(round, 100_000);
-        let source = frozen(&fabric.client, &data);
-        let posted = client
+        let source = frozen_buffer(&fabric.client, &data);
+        let completion = client
             .post_write_then_send(source, grant.remote(), Bytes::from_static(b"placed"))
             .await
             .unwrap();
@@ -173,7 +179,7 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
             Ok(Received::Message(Bytes::from_static(b"placed")))
         );
         assert_eq!(&grant.seal().await[..], &data[..]);
-        posted.await.unwrap();
+        completion.await.unwrap();
     }
 }
 
@@ -181,27 +187,37 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
 async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let one_way = |from: Connection,
-                   local: tenfour_rdma::Domain,
-                   to: Connection,
-                   remote: tenfour_rdma::Domain| async move {
+    let run_one_direction = |initiator: Connection,
+                             local_domain: tenfour_rdma::Domain,
+                             responder: Connection,
+                             remote_domain: tenfour_rdma::Domain| async move {
         let mut writes = Vec::new();
         let mut reads = Vec::new();
         let mut grants = Vec::new();
         for i in 0..32u64 {
-            let grant = new_grant(&to, &remote, 5000).await;
-            let source = frozen(&local, &pattern(i, 5000));
+            let grant = new_grant(&responder, &remote_domain, 5000).await;
+            let source = frozen_buffer(&local_domain, &pattern(i, 5000));
             writes.push(
-                from.post_write(source, grant.remote(), Some(i as u32))
+                initiator
+                    .post_write(source, grant.remote(), Some(i as u32))
                     .await
                     .unwrap(),
             );
-            let readable = to
-                .grant_read(frozen(&remote, &pattern(i + 100, 3000)), 0..3000, LONG_TTL)
+            let read_grant = responder
+                .grant_read(
+                    frozen_buffer(&remote_domain, &pattern(i + 100, 3000)),
+                    0..3000,
+                    LONG_TTL,
+                )
                 .unwrap();
-            let into = local.pool().lease(3000).await.unwrap();
-            reads.push(from.post_read(into, readable.remote()).await.unwrap());
-            grants.push((grant, readable));
+            let read_buffer = local_domain.pool().lease(3000).await.unwrap();
+            reads.push(
+                initiator
+                    .post_read(read_buffer, read_grant.remote())
+                    .await
+                    .unwrap(),
+            );
+            grants.push((grant, read_grant));
         }
         for (i, read) in reads.into_iter().enumerate() {
             assert_eq!(&read.await.unwrap()[..], pattern(i as u64 + 100, 3000));
@@ -209,7 +225,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         for (i, write) in writes.into_iter().enumerate() {
             write.await.unwrap();
             assert_eq!(
-                to.recv().await,
+                responder.recv().await,
                 Ok(Received::Immediate {
                     value: i as u32,
                     bytes: 5000
@@ -221,32 +237,32 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         }
     };
     tokio::join!(
-        one_way(
+        run_one_direction(
             client.clone(),
             fabric.client.clone(),
             server.clone(),
             fabric.server.clone()
         ),
-        one_way(server, fabric.server.clone(), client, fabric.client.clone()),
+        run_one_direction(server, fabric.server.clone(), client, fabric.client.clone()),
     );
 }
 
-async fn far_more_than_the_send_queue_is_posted_in_order(provider: Provider) {
+async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let grant = new_grant(&server, &fabric.server, 64).await;
-    let source = frozen(&fabric.client, &[1; 64]);
+    let source = frozen_buffer(&fabric.client, &[1; 64]);
     let send = async {
-        let mut last = None;
+        let mut last_completion = None;
         for value in 0..rounds(5000) {
-            last = Some(
+            last_completion = Some(
                 client
                     .post_write(source.clone(), grant.remote(), Some(value))
                     .await
                     .unwrap(),
             );
         }
-        last.unwrap().await.unwrap();
+        last_completion.unwrap().await.unwrap();
     };
     let receive = async {
         for value in 0..rounds(5000) {
@@ -259,22 +275,24 @@ async fn far_more_than_the_send_queue_is_posted_in_order(provider: Provider) {
     tokio::join!(send, receive);
 }
 
-async fn a_mebibyte_travels_both_ways(provider: Provider) {
+async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pattern(9, 1 << 20);
-    let source = frozen(&fabric.client, &data);
+    let source = frozen_buffer(&fabric.client, &data);
     for _ in 0..rounds(20) {
         let grant = new_grant(&server, &fabric.server, 1 << 20).await;
         client
             .write(source.clone(), grant.remote(), None)
             .await
             .unwrap();
-        let written = grant.seal().await.into_buffer().freeze();
-        assert!(written[..] == data[..]);
-        let readable = server.grant_read(written, 0..1 << 20, LONG_TTL).unwrap();
-        let into = fabric.client.pool().lease(1 << 20).await.unwrap();
-        let received = client.read(into, readable.remote()).await.unwrap();
+        let written_buffer = grant.seal().await.into_buffer().freeze();
+        assert!(written_buffer[..] == data[..]);
+        let read_grant = server
+            .grant_read(written_buffer, 0..1 << 20, LONG_TTL)
+            .unwrap();
+        let read_buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
+        let received = client.read(read_buffer, read_grant.remote()).await.unwrap();
         assert!(received[..] == data[..]);
     }
 }
@@ -287,7 +305,7 @@ async fn empty_operations_need_no_grant(provider: Provider) {
         bytes: 0,
         key: 0,
     };
-    let empty = frozen(&fabric.client, &[]);
+    let empty = frozen_buffer(&fabric.client, &[]);
     client.write(empty, empty_remote, Some(77)).await.unwrap();
     assert_eq!(
         server.recv().await,
@@ -306,7 +324,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
     for _ in 0..40 {
         ends.push(fabric.connect().await);
     }
-    let work = ends.iter().enumerate().map(|(i, (client, server))| {
+    let transfers = ends.iter().enumerate().map(|(i, (client, server))| {
         let fabric = &fabric;
         async move {
             for round in 0..u64::from(rounds(20)) {
@@ -314,7 +332,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
                 let data = pattern(i as u64 * 1000 + round, 4096);
                 client
                     .write(
-                        frozen(&fabric.client, &data),
+                        frozen_buffer(&fabric.client, &data),
                         grant.remote(),
                         Some(i as u32),
                     )
@@ -331,7 +349,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
             }
         }
     });
-    let tasks: Vec<_> = work.collect();
+    let tasks: Vec<_> = transfers.collect();
     for task in tasks {
         task.await;
     }
@@ -343,19 +361,19 @@ async fn many_connections_share_a_domain(provider: Provider) {
     .await;
 }
 
-async fn one_frozen_buffer_fans_out_to_fourteen(provider: Provider) {
+async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let mut ends = Vec::new();
     for _ in 0..14 {
         ends.push(fabric.connect().await);
     }
     let data = pattern(3, 14 * 4096);
-    let whole = frozen(&fabric.client, &data);
-    let (mut grants, mut posted) = (Vec::new(), Vec::new());
+    let stripe = frozen_buffer(&fabric.client, &data);
+    let (mut grants, mut completions) = (Vec::new(), Vec::new());
     for (i, (client, server)) in ends.iter().enumerate() {
         let grant = new_grant(server, &fabric.server, 4096).await;
-        let shard = whole.slice(i * 4096..(i + 1) * 4096).unwrap();
-        posted.push(
+        let shard = stripe.slice(i * 4096..(i + 1) * 4096).unwrap();
+        completions.push(
             client
                 .post_write(shard, grant.remote(), Some(i as u32))
                 .await
@@ -363,30 +381,34 @@ async fn one_frozen_buffer_fans_out_to_fourteen(provider: Provider) {
         );
         grants.push(grant);
     }
-    for ((i, grant), posted) in grants.into_iter().enumerate().zip(posted) {
-        posted.await.unwrap();
+    for ((i, grant), write_completion) in grants.into_iter().enumerate().zip(completions) {
+        write_completion.await.unwrap();
         assert_eq!(&grant.seal().await[..], &data[i * 4096..(i + 1) * 4096]);
     }
     assert!(
-        whole.try_unfreeze().is_ok(),
+        stripe.try_unfreeze().is_ok(),
         "every operation should have released its slice"
     );
 }
 
-async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
+async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pattern(4, 1 << 20);
     for round in 0..rounds(20) {
         let grant = new_grant(&server, &fabric.server, 1 << 20).await;
-        let posted = client
-            .post_write(frozen(&fabric.client, &data), grant.remote(), Some(round))
+        let completion = client
+            .post_write(
+                frozen_buffer(&fabric.client, &data),
+                grant.remote(),
+                Some(round),
+            )
             .await
             .unwrap();
-        drop(posted);
+        drop(completion);
         // Overwrite free memory, to detect an operation that released its buffer too early.
-        if let Some(mut free) = fabric.client.pool().try_lease(1 << 20) {
-            free.fill(0xdd);
+        if let Some(mut free_buffer) = fabric.client.pool().try_lease(1 << 20) {
+            free_buffer.fill(0xdd);
         }
         assert_eq!(
             server.recv().await,
@@ -397,11 +419,16 @@ async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
         );
         assert!(grant.seal().await[..] == data[..]);
 
-        let readable = server
-            .grant_read(frozen(&fabric.server, &data), 0..1 << 20, LONG_TTL)
+        let read_grant = server
+            .grant_read(frozen_buffer(&fabric.server, &data), 0..1 << 20, LONG_TTL)
             .unwrap();
-        let into = fabric.client.pool().lease(1 << 20).await.unwrap();
-        drop(client.post_read(into, readable.remote()).await.unwrap());
+        let read_buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
+        drop(
+            client
+                .post_read(read_buffer, read_grant.remote())
+                .await
+                .unwrap(),
+        );
         client
             .send(Bytes::from_static(b"after the read"))
             .await
@@ -420,21 +447,29 @@ async fn dropped_completion_returns_its_memory(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let grant = new_grant(&server, &fabric.server, 4096).await;
-    let held = client
-        .post_write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None)
+    let retained_completion = client
+        .post_write(
+            frozen_buffer(&fabric.client, &[1; 4096]),
+            grant.remote(),
+            None,
+        )
         .await
         .unwrap();
-    let dropped = client
-        .post_write(frozen(&fabric.client, &[2; 4096]), grant.remote(), None)
+    let dropped_completion = client
+        .post_write(
+            frozen_buffer(&fabric.client, &[2; 4096]),
+            grant.remote(),
+            None,
+        )
         .await
         .unwrap();
-    drop(dropped);
+    drop(dropped_completion);
     let pool = fabric.client.pool().clone();
     common::eventually("the memory returns", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
-    assert_eq!(soon(held).await, Ok(()));
+    assert_eq!(with_step_timeout(retained_completion).await, Ok(()));
     assert_eq!(&grant.seal().await[..], &[2; 4096]);
 }
 
@@ -444,22 +479,30 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     let mut grant = new_grant(&server, &fabric.server, 4096).await;
     for round in 0..rounds(50) as u8 {
         client
-            .write(frozen(&fabric.client, &[round; 4096]), grant.remote(), None)
+            .write(
+                frozen_buffer(&fabric.client, &[round; 4096]),
+                grant.remote(),
+                None,
+            )
             .await
             .unwrap();
-        let stale = grant.remote();
+        let stale_remote = grant.remote();
         let mut buffer = grant.seal().await.into_buffer();
         assert_eq!(&buffer[..], &[round; 4096]);
         buffer[0] = 0xff;
         grant = server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
-        assert_ne!(stale.key, grant.remote().key, "keys must not be reused");
+        assert_ne!(
+            stale_remote.key,
+            grant.remote().key,
+            "keys must not be reused"
+        );
     }
-    let stale = grant.remote();
+    let stale_remote = grant.remote();
     drop(grant.seal().await);
-    let rejected = client
-        .write(frozen(&fabric.client, &[0; 1]), stale, None)
+    let result = client
+        .write(frozen_buffer(&fabric.client, &[0; 1]), stale_remote, None)
         .await;
-    assert_eq!(rejected, Err(OperationError::RemoteAccess));
+    assert_eq!(result, Err(OperationError::RemoteAccess));
 }
 
 /// Writes twenty times the pool's capacity (less on slow machines), without awaiting completions or
@@ -469,8 +512,8 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let grant = new_grant(&server, &fabric.server, 1 << 20).await;
     let started = std::time::Instant::now();
-    let last = rounds(320);
-    for round in 1..=last {
+    let round_count = rounds(320);
+    for round in 1..=round_count {
         let mut buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
         buffer.fill(round as u8);
         drop(
@@ -483,7 +526,13 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let seconds = started.elapsed().as_secs();
     assert!(seconds < 5 * u64::from(slowness()), "took {seconds} s");
     client.send(Bytes::from_static(b"done")).await.unwrap();
-    assert!(grant.seal().await.iter().all(|byte| *byte == last as u8));
+    assert!(
+        grant
+            .seal()
+            .await
+            .iter()
+            .all(|byte| *byte == round_count as u8)
+    );
 }
 
 /// Deliberately not a multiple of the page size.
@@ -492,7 +541,7 @@ const ODD_BYTES: usize = 100_003;
 async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (pool, free) = (
+    let (pool, free_bytes_before) = (
         fabric.server.pool().clone(),
         fabric.server.pool().free_bytes(),
     );
@@ -504,7 +553,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
             .unwrap();
         let data = pattern(round, ODD_BYTES - 2000);
         client
-            .write(frozen(&fabric.client, &data), grant.remote(), None)
+            .write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
             .await
             .unwrap();
         buffer = grant.seal().await.into_buffer();
@@ -516,19 +565,23 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
                 .all(|byte| *byte == 0xee)
         );
     }
-    assert_eq!(pool.free_bytes(), free, "no pool memory should be used");
+    assert_eq!(
+        pool.free_bytes(),
+        free_bytes_before,
+        "no pool memory should be used"
+    );
     let data = pattern(2, ODD_BYTES - 2000);
     let source = buffer.freeze();
     assert_eq!(server.can_send(&source), provider != Provider::Shm);
     match server.grant_read(source.clone(), 1000..ODD_BYTES - 1000, LONG_TTL) {
         Ok(grant) => {
-            let into = fabric.client.pool().lease(data.len()).await.unwrap();
+            let read_buffer = fabric.client.pool().lease(data.len()).await.unwrap();
             assert_eq!(
-                &client.read(into, grant.remote()).await.unwrap()[..],
+                &client.read(read_buffer, grant.remote()).await.unwrap()[..],
                 &data[..]
             );
         }
-        Err(rejected) => assert_eq!((rejected, provider), (GrantError::NotShared, Provider::Shm)),
+        Err(error) => assert_eq!((error, provider), (GrantError::NotShared, Provider::Shm)),
     }
     let counters = pool.host_counters();
     let transfers = if provider == Provider::Verbs { 4 } else { 0 };
@@ -550,30 +603,32 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
     let part = source.slice(1..ODD_BYTES - 1).unwrap();
     let grant = new_grant(&server, &fabric.server, ODD_BYTES).await;
-    let written = client.write(part, grant.remote(), None).await;
+    let write_result = client.write(part, grant.remote(), None).await;
     if provider == Provider::Shm {
         assert_eq!(
-            written,
+            write_result,
             Err(OperationError::LocalProtection),
             "shm should not post from caller-owned memory"
         );
     } else {
-        written.unwrap();
+        write_result.unwrap();
         assert_eq!(
             &grant.seal().await[..ODD_BYTES - 2],
             &data[1..ODD_BYTES - 1]
         );
     }
     let grant = server
-        .grant_read(frozen(&fabric.server, &data), 0..ODD_BYTES, LONG_TTL)
+        .grant_read(frozen_buffer(&fabric.server, &data), 0..ODD_BYTES, LONG_TTL)
         .unwrap();
-    let into = pool.adopt_bytes(vec![0; ODD_BYTES + 5].into_boxed_slice());
-    let address = into.as_ptr();
-    let into = client.read(into, grant.remote()).await.unwrap();
+    let read_buffer = pool.adopt_bytes(vec![0; ODD_BYTES + 5].into_boxed_slice());
+    let address = read_buffer.as_ptr();
+    let read_buffer = client.read(read_buffer, grant.remote()).await.unwrap();
     assert!(
-        into.as_ptr() == address && into[..ODD_BYTES] == data[..] && into[ODD_BYTES..] == [0; 5]
+        read_buffer.as_ptr() == address
+            && read_buffer[..ODD_BYTES] == data[..]
+            && read_buffer[ODD_BYTES..] == [0; 5]
     );
-    drop((source, into));
+    drop((source, read_buffer));
     common::eventually("the memory is let go", || {
         pool.host_counters().held_bytes == 0
     })
@@ -583,32 +638,32 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pool = fabric.server.pool().clone();
-    let held = |bytes: usize| pool.host_counters().held_bytes == bytes as u64;
+    let holds_exactly = |bytes: usize| pool.host_counters().held_bytes == bytes as u64;
     for round in 0..rounds(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; ODD_BYTES].into_boxed_slice());
         let grant = server.grant_write(buffer, 0..ODD_BYTES, LONG_TTL).unwrap();
-        assert!(held(ODD_BYTES));
-        let source = frozen(&fabric.client, &pattern(7, ODD_BYTES));
-        let posted = client
+        assert!(holds_exactly(ODD_BYTES));
+        let source = frozen_buffer(&fabric.client, &pattern(7, ODD_BYTES));
+        let completion = client
             .post_write(source, grant.remote(), None)
             .await
             .unwrap();
         if round % 2 == 0 {
-            posted.await.unwrap();
-            assert!(held(ODD_BYTES));
+            completion.await.unwrap();
+            assert!(holds_exactly(ODD_BYTES));
         }
         // Whether the WRITE completed or was cut off, the memory is released once nothing can
         // access it.
         drop(grant);
-        common::eventually("the memory is let go", || held(0)).await;
+        common::eventually("the memory is let go", || holds_exactly(0)).await;
     }
     // A rejected grant returns its buffer immediately.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
-    let rejected = server.grant_write(buffer, 5..11, LONG_TTL).unwrap_err();
+    let rejection = server.grant_write(buffer, 5..11, LONG_TTL).unwrap_err();
     assert_eq!(
-        (rejected.error, &rejected.buffer[..]),
+        (rejection.error, &rejection.buffer[..]),
         (GrantError::OutOfRange, &[4; 10][..])
     );
 }

@@ -2,7 +2,7 @@
 //! both ends.
 
 use crate::common::{
-    Fabric, LONG_TTL, endpoint, eventually, frozen, open, pattern, rounds, scaled, tunables,
+    Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, rounds, scaled, tunables,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -29,7 +29,7 @@ on_every_provider!(
     connections_leak_nothing,
 );
 
-const GRANTED: std::ops::Range<usize> = 4096..8192;
+const GRANTED_RANGE: std::ops::Range<usize> = 4096..8192;
 
 /// Both ends of one connection.
 struct ConnectedPair {
@@ -63,11 +63,11 @@ impl ConnectedPair {
             );
             assert!(end.recv().await.is_err());
         }
-        let rejected =
+        let result =
             self.server
                 .grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG_TTL);
         assert_eq!(
-            rejected.err().map(|rejected| rejected.error),
+            result.err().map(|rejected| rejected.error),
             Some(GrantError::Disconnected)
         );
     }
@@ -109,70 +109,70 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
     ];
     for (label, mutate) in mutations {
         // WRITE
-        let victim = ConnectedPair::new(&mut fabric).await;
+        let pair = ConnectedPair::new(&mut fabric).await;
         let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
-        let frozen_victim = buffer.freeze();
-        let readable = victim
+        let read_only_buffer = buffer.freeze();
+        let read_grant = pair
             .server
-            .grant_read(frozen_victim.clone(), GRANTED, LONG_TTL)
+            .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_TTL)
             .unwrap();
         let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
-        let writable = victim
+        let write_grant = pair
             .server
-            .grant_write(buffer, GRANTED, LONG_TTL)
+            .grant_write(buffer, GRANTED_RANGE, LONG_TTL)
             .unwrap();
         let to = if label == "the wrong right" {
-            readable.remote()
+            read_grant.remote()
         } else {
-            mutate(writable.remote())
+            mutate(write_grant.remote())
         };
-        let source = frozen(&fabric.client, &vec![1; to.bytes as usize]);
-        let rejected = victim.client.write(source, to, Some(1)).await;
+        let source = frozen_buffer(&fabric.client, &vec![1; to.bytes as usize]);
+        let result = pair.client.write(source, to, Some(1)).await;
         assert_eq!(
-            rejected,
+            result,
             Err(OperationError::RemoteAccess),
             "WRITE with {label}"
         );
-        victim.assert_failed(&fabric).await;
+        pair.assert_failed(&fabric).await;
         assert_eq!(
-            victim.server.recv().await.err(),
-            victim.server.error(),
+            pair.server.recv().await.err(),
+            pair.server.error(),
             "a rejected WRITE should deliver no immediate"
         );
-        let untouched = writable.seal().await.into_buffer();
+        let untouched_buffer = write_grant.seal().await.into_buffer();
         assert!(
-            untouched
+            untouched_buffer
                 .iter()
-                .chain(&frozen_victim[..])
+                .chain(&read_only_buffer[..])
                 .all(|byte| *byte == 0xee),
             "WRITE with {label}"
         );
 
         // READ
-        let victim = ConnectedPair::new(&mut fabric).await;
-        let readable = victim
+        let pair = ConnectedPair::new(&mut fabric).await;
+        let read_grant = pair
             .server
-            .grant_read(frozen_victim.clone(), GRANTED, LONG_TTL)
+            .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_TTL)
             .unwrap();
-        let writable = victim
+        let write_grant = pair
             .server
-            .grant_write(untouched, GRANTED, LONG_TTL)
+            .grant_write(untouched_buffer, GRANTED_RANGE, LONG_TTL)
             .unwrap();
-        let from = if label == "the wrong right" {
-            writable.remote()
+        let remote = if label == "the wrong right" {
+            write_grant.remote()
         } else {
-            mutate(readable.remote())
+            mutate(read_grant.remote())
         };
-        let into = fabric.client.pool().lease(3 * 4096).await.unwrap();
-        let rejected = victim.client.read(into, from).await;
+        let read_buffer = fabric.client.pool().lease(3 * 4096).await.unwrap();
+        let result = pair.client.read(read_buffer, remote).await;
         assert_eq!(
-            rejected.err(),
+            result.err(),
             Some(OperationError::RemoteAccess),
             "READ with {label}"
         );
-        victim.assert_failed(&fabric).await;
+        pair.assert_failed(&fabric).await;
     }
     for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
         eventually("all memory returns", || {
@@ -208,21 +208,21 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
         }),
     ];
     for (label, mutate) in mutations {
-        let victim = ConnectedPair::new(&mut fabric).await;
+        let pair = ConnectedPair::new(&mut fabric).await;
         let buffer = pool.adopt_bytes(vec![0xee; 3 * 4096].into_boxed_slice());
-        let grant = victim
+        let grant = pair
             .server
-            .grant_write(buffer, GRANTED, LONG_TTL)
+            .grant_write(buffer, GRANTED_RANGE, LONG_TTL)
             .unwrap();
-        let to = mutate(grant.remote());
-        let source = frozen(&fabric.client, &vec![1; to.bytes as usize]);
-        let rejected = victim.client.write(source, to, None).await;
+        let remote = mutate(grant.remote());
+        let source = frozen_buffer(&fabric.client, &vec![1; remote.bytes as usize]);
+        let result = pair.client.write(source, remote, None).await;
         assert_eq!(
-            rejected,
+            result,
             Err(OperationError::RemoteAccess),
             "WRITE with {label}"
         );
-        victim.assert_failed(&fabric).await;
+        pair.assert_failed(&fabric).await;
         assert!(
             grant
                 .seal()
@@ -234,117 +234,119 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
         );
     }
     // A READ of a write grant, and a WRITE after the grant has ended.
-    let victim = ConnectedPair::new(&mut fabric).await;
+    let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
-    let grant = victim
-        .server
-        .grant_write(buffer, 0..4096, LONG_TTL)
-        .unwrap();
-    let into = fabric.client.pool().lease(4096).await.unwrap();
-    let rejected = victim.client.read(into, grant.remote()).await;
+    let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+    let read_buffer = fabric.client.pool().lease(4096).await.unwrap();
+    let result = pair.client.read(read_buffer, grant.remote()).await;
     assert_eq!(
-        rejected.err(),
+        result.err(),
         Some(OperationError::RemoteAccess),
         "READ of a write grant"
     );
-    victim.assert_failed(&fabric).await;
+    pair.assert_failed(&fabric).await;
     let buffer = grant.seal().await.into_buffer();
-    let victim = ConnectedPair::new(&mut fabric).await;
-    let grant = victim
-        .server
-        .grant_write(buffer, 0..4096, LONG_TTL)
-        .unwrap();
-    let to = grant.remote();
+    let pair = ConnectedPair::new(&mut fabric).await;
+    let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+    let remote = grant.remote();
     let buffer = grant.seal().await.into_buffer();
-    let rejected = victim
+    let result = pair
         .client
-        .write(frozen(&fabric.client, &[1]), to, None)
+        .write(frozen_buffer(&fabric.client, &[1]), remote, None)
         .await;
     assert_eq!(
-        rejected,
+        result,
         Err(OperationError::RemoteAccess),
         "WRITE to a sealed grant"
     );
-    victim.assert_failed(&fabric).await;
+    pair.assert_failed(&fabric).await;
     assert!(buffer.iter().all(|byte| *byte == 0xee));
 }
 
 async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    for end in ["dropped", "sealed", "expired"] {
-        let victim = ConnectedPair::new(&mut fabric).await;
-        let expires = if end == "expired" {
+    for end_reason in ["dropped", "sealed", "expired"] {
+        let pair = ConnectedPair::new(&mut fabric).await;
+        let ttl = if end_reason == "expired" {
             Duration::from_millis(1)
         } else {
             LONG_TTL
         };
         let buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
-        let grant = victim.server.grant_write(buffer, GRANTED, expires).unwrap();
+        let grant = pair.server.grant_write(buffer, GRANTED_RANGE, ttl).unwrap();
         let to = grant.remote();
-        let mut kept = None;
-        match end {
+        let mut expired_grant = None;
+        match end_reason {
             "dropped" => drop(grant),
             "sealed" => drop(grant.seal().await),
             _ => {
                 tokio::time::sleep(scaled(Duration::from_millis(20))).await;
-                kept = Some(grant);
+                expired_grant = Some(grant);
             }
         }
-        let rejected = victim
+        let result = pair
             .client
-            .write(frozen(&fabric.client, &[1; 10]), to, None)
+            .write(frozen_buffer(&fabric.client, &[1; 10]), to, None)
             .await;
         assert_eq!(
-            rejected,
+            result,
             Err(OperationError::RemoteAccess),
-            "WRITE to a grant that was {end}"
+            "WRITE to a grant that was {end_reason}"
         );
-        victim.assert_failed(&fabric).await;
-        drop(kept);
+        pair.assert_failed(&fabric).await;
+        drop(expired_grant);
 
-        let victim = ConnectedPair::new(&mut fabric).await;
-        let source = frozen(&fabric.server, &[1; 3 * 4096]);
-        let grant = victim.server.grant_read(source, GRANTED, expires).unwrap();
-        let from = grant.remote();
-        let mut kept = None;
-        match end {
+        let pair = ConnectedPair::new(&mut fabric).await;
+        let source = frozen_buffer(&fabric.server, &[1; 3 * 4096]);
+        let grant = pair.server.grant_read(source, GRANTED_RANGE, ttl).unwrap();
+        let remote = grant.remote();
+        let mut expired_grant = None;
+        match end_reason {
             "dropped" => drop(grant),
             "sealed" => grant.revoke(),
             _ => {
                 tokio::time::sleep(scaled(Duration::from_millis(20))).await;
-                kept = Some(grant);
+                expired_grant = Some(grant);
             }
         }
-        let into = fabric.client.pool().lease(4096).await.unwrap();
-        let rejected = victim.client.read(into, from).await;
+        let read_buffer = fabric.client.pool().lease(4096).await.unwrap();
+        let result = pair.client.read(read_buffer, remote).await;
         assert_eq!(
-            rejected.err(),
+            result.err(),
             Some(OperationError::RemoteAccess),
-            "READ of a grant that was {end}"
+            "READ of a grant that was {end_reason}"
         );
-        victim.assert_failed(&fabric).await;
-        drop(kept);
+        pair.assert_failed(&fabric).await;
+        drop(expired_grant);
     }
 }
 
 async fn key_is_invalid_on_another_connection(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let (owner, other) = (
+    let (owner, other_pair) = (
         ConnectedPair::new(&mut fabric).await,
         ConnectedPair::new(&mut fabric).await,
     );
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
     let grant = owner.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
-    let rejected = other
+    let result = other_pair
         .client
-        .write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None)
+        .write(
+            frozen_buffer(&fabric.client, &[1; 4096]),
+            grant.remote(),
+            None,
+        )
         .await;
-    assert_eq!(rejected, Err(OperationError::RemoteAccess));
-    other.assert_failed(&fabric).await;
+    assert_eq!(result, Err(OperationError::RemoteAccess));
+    other_pair.assert_failed(&fabric).await;
     // The connection that owns the grant is unaffected.
     owner
         .client
-        .write(frozen(&fabric.client, &[7; 4096]), grant.remote(), None)
+        .write(
+            frozen_buffer(&fabric.client, &[7; 4096]),
+            grant.remote(),
+            None,
+        )
         .await
         .unwrap();
     assert_eq!(&grant.seal().await[..], &[7; 4096]);
@@ -352,8 +354,8 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
 
 async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let source = frozen(&fabric.client, &[1; 64]);
-    let mut accepted = 0;
+    let source = frozen_buffer(&fabric.client, &[1; 64]);
+    let mut accepted_count = 0;
     // A device checks only 32 bits of a key, and its connections take longer to set up.
     let (tries, mask) = if provider == Provider::Verbs {
         (500, u64::from(u32::MAX))
@@ -362,39 +364,36 @@ async fn random_keys_are_rejected(provider: Provider) {
     };
     for _ in 0..tries {
         let (client, server) = fabric.connect().await;
-        let local = fabric.server.pool().lease(4096).await.unwrap();
-        let local = server.grant_write(local, 0..4096, LONG_TTL).unwrap();
-        let to = Remote {
-            address: local.remote().address,
+        let buffer = fabric.server.pool().lease(4096).await.unwrap();
+        let grant = server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+        let remote = Remote {
+            address: grant.remote().address,
             bytes: 64,
             key: rand::random::<u64>() & mask,
         };
-        accepted += u32::from(
-            client.write(source.clone(), to, None).await != Err(OperationError::RemoteAccess),
+        accepted_count += u32::from(
+            client.write(source.clone(), remote, None).await != Err(OperationError::RemoteAccess),
         );
     }
-    assert_eq!(accepted, 0);
+    assert_eq!(accepted_count, 0);
 }
 
 async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let victim = ConnectedPair::new(&mut fabric).await;
+    let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
-    let grant = victim
-        .server
-        .grant_write(buffer, 0..4096, LONG_TTL)
-        .unwrap();
-    let source = frozen(&fabric.client, &[3; 4096]);
-    let mut posted = Vec::new();
+    let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+    let source = frozen_buffer(&fabric.client, &[3; 4096]);
+    let mut completions = Vec::new();
     for i in 0..40u32 {
-        let mut to = grant.remote();
-        to.key ^= u64::from(i == 20);
-        match victim.client.post_write(source.clone(), to, None).await {
-            Ok(completion) => posted.push(completion),
+        let mut remote = grant.remote();
+        remote.key ^= u64::from(i == 20);
+        match pair.client.post_write(source.clone(), remote, None).await {
+            Ok(completion) => completions.push(completion),
             Err(error) => assert!(i > 20 && error == OperationError::Flushed),
         }
     }
-    for (i, completion) in posted.into_iter().enumerate() {
+    for (i, completion) in completions.into_iter().enumerate() {
         let expected = match i {
             0..20 => Ok(()),
             20 => Err(OperationError::RemoteAccess),
@@ -402,27 +401,27 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         };
         assert_eq!(completion.await, expected, "operation {i}");
     }
-    victim.assert_failed(&fabric).await;
+    pair.assert_failed(&fabric).await;
     // A chain whose first operation fails reports the error once.
-    let victim = ConnectedPair::new(&mut fabric).await;
-    let invalid = Remote {
+    let pair = ConnectedPair::new(&mut fabric).await;
+    let invalid_remote = Remote {
         key: 1,
         ..grant.remote()
     };
     let message = Bytes::from_static(b"never");
-    let chain = victim
+    let chain = pair
         .client
-        .post_write_then_send(source.clone(), invalid, message)
+        .post_write_then_send(source.clone(), invalid_remote, message)
         .await
         .unwrap();
     assert_eq!(chain.await, Err(OperationError::RemoteAccess));
-    victim.assert_failed(&fabric).await;
-    drop(victim);
+    pair.assert_failed(&fabric).await;
+    drop(pair);
     let mut source = source;
     for _ in 0..1000 {
         match source.try_unfreeze() {
             Ok(_) => return,
-            Err(shared) => source = shared,
+            Err(still_shared) => source = still_shared,
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -433,19 +432,19 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
 /// must see only its own bytes.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let source = frozen(&fabric.client, &[0xbb; 256 << 10]);
+    let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
     let expected = vec![0xaa; 15 << 20];
     for round in 0..u64::from(rounds(60)) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(256 << 10).await.unwrap();
         let grant = server.grant_write(buffer, 0..256 << 10, LONG_TTL).unwrap();
-        let to = grant.remote();
-        let mut posted = Vec::new();
+        let remote = grant.remote();
+        let mut completions = Vec::new();
         for _ in 0..8 {
-            posted.push(client.post_write(source.clone(), to, None).await);
+            completions.push(client.post_write(source.clone(), remote, None).await);
         }
         let write_burst = tokio::spawn(async move {
-            for completion in posted.into_iter().flatten() {
+            for completion in completions.into_iter().flatten() {
                 // Writes are rejected or flushed once the grant is dropped.
                 let _ = completion.await;
             }
@@ -454,10 +453,10 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
         if round % 2 == 0 {
             drop(grant);
         } else {
-            let sealed = grant.seal().await;
-            let before = sealed.to_vec();
+            let sealed_grant = grant.seal().await;
+            let snapshot = sealed_grant.to_vec();
             tokio::time::sleep(Duration::from_micros(200)).await;
-            assert!(sealed[..] == before[..], "sealed bytes changed");
+            assert!(sealed_grant[..] == snapshot[..], "sealed bytes changed");
         }
         let mut reused_buffer = fabric.server.pool().lease(15 << 20).await.unwrap();
         reused_buffer.copy_from_slice(&expected);
@@ -481,33 +480,37 @@ async fn local_errors_post_nothing(provider: Provider) {
             LONG_TTL,
         )
         .unwrap();
-    let longer = frozen(&fabric.client, &[0; 101]);
+    let oversized_source = frozen_buffer(&fabric.client, &[0; 101]);
     assert_eq!(
-        client.write(longer, grant.remote(), None).await,
+        client.write(oversized_source, grant.remote(), None).await,
         Err(OperationError::LocalProtection)
     );
-    let foreign = frozen(&fabric.server, &[0; 10]);
+    let foreign_source = frozen_buffer(&fabric.server, &[0; 10]);
     assert_eq!(
-        client.write(foreign.clone(), grant.remote(), None).await,
+        client
+            .write(foreign_source.clone(), grant.remote(), None)
+            .await,
         Err(OperationError::LocalProtection)
     );
-    let short = fabric.client.pool().try_lease(99).unwrap();
+    let short_buffer = fabric.client.pool().try_lease(99).unwrap();
     assert_eq!(
-        client.read(short, grant.remote()).await.err(),
+        client.read(short_buffer, grant.remote()).await.err(),
         Some(OperationError::LocalProtection)
     );
     let foreign_buffer = fabric.client.pool().try_lease(10).unwrap();
-    let rejected = server
+    let rejection = server
         .grant_write(foreign_buffer, 0..10, LONG_TTL)
         .err()
         .unwrap();
-    assert_eq!(rejected.error, GrantError::OtherDomain);
+    assert_eq!(rejection.error, GrantError::OtherDomain);
     assert!(
-        client.grant_write(rejected.buffer, 0..10, LONG_TTL).is_ok(),
+        client
+            .grant_write(rejection.buffer, 0..10, LONG_TTL)
+            .is_ok(),
         "the rejected buffer should be usable again"
     );
     assert_eq!(
-        client.grant_read(foreign, 0..10, LONG_TTL).err(),
+        client.grant_read(foreign_source, 0..10, LONG_TTL).err(),
         Some(GrantError::OtherDomain)
     );
     client.send(Bytes::from_static(b"alive")).await.unwrap();
@@ -516,9 +519,9 @@ async fn local_errors_post_nothing(provider: Provider) {
 
 async fn stalled_receiver_reports_not_ready(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let source = frozen(&fabric.client, &[5; 100]);
-    let mut sent = 0u32;
-    for behind_a_write in [true, false] {
+    let source = frozen_buffer(&fabric.client, &[5; 100]);
+    let mut sent_count = 0u32;
+    for is_behind_write in [true, false] {
         let (client, server) = fabric.connect().await;
         let grant = server
             .grant_write(
@@ -527,7 +530,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
                 LONG_TTL,
             )
             .unwrap();
-        let send = async |message: Bytes| match behind_a_write {
+        let send = async |message: Bytes| match is_behind_write {
             true => {
                 client
                     .post_write_then_send(source.clone(), grant.remote(), message)
@@ -536,13 +539,13 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
             }
             false => client.send(message).await,
         };
-        sent = 0;
+        sent_count = 0;
         let error = loop {
-            match send(sent.to_le_bytes().to_vec().into()).await {
-                Ok(()) => sent += 1,
+            match send(sent_count.to_le_bytes().to_vec().into()).await {
+                Ok(()) => sent_count += 1,
                 Err(error) => break error,
             }
-            assert!(sent < 10_000, "the receive queue should be bounded");
+            assert!(sent_count < 10_000, "the receive queue should be bounded");
         };
         assert_eq!(error, OperationError::ReceiverNotReady);
         // Whichever end times out notifies the other with a message.
@@ -552,7 +555,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
             Some(ConnectionError::Rejected(OperationError::ReceiverNotReady))
         );
         // Messages that arrived before the failure can still be received.
-        for i in 0..sent {
+        for i in 0..sent_count {
             assert_eq!(
                 server.recv().await,
                 Ok(Received::Message(i.to_le_bytes().to_vec().into()))
@@ -563,9 +566,9 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
 
     // A receiver that is merely slow causes no error.
     let (client, server) = fabric.connect().await;
-    let late = async {
+    let slow_receive = async {
         tokio::time::sleep(scaled(Duration::from_millis(25))).await;
-        for i in 0..sent + 50 {
+        for i in 0..sent_count + 50 {
             assert_eq!(
                 server.recv().await,
                 Ok(Received::Message(i.to_le_bytes().to_vec().into()))
@@ -573,11 +576,11 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
         }
     };
     let send = async {
-        for i in 0..sent + 50 {
+        for i in 0..sent_count + 50 {
             client.send(i.to_le_bytes().to_vec().into()).await.unwrap();
         }
     };
-    tokio::join!(late, send);
+    tokio::join!(slow_receive, send);
 }
 
 async fn close_flushes_and_notifies_peer(provider: Provider) {
@@ -587,13 +590,13 @@ async fn close_flushes_and_notifies_peer(provider: Provider) {
         .send(Bytes::from_static(b"last words"))
         .await
         .unwrap();
-    let waiting = tokio::spawn({
+    let recv_task = tokio::spawn({
         let client = client.clone();
         async move { client.recv().await }
     });
     tokio::time::sleep(Duration::from_millis(5)).await;
     client.close().await;
-    assert_eq!(waiting.await.unwrap(), Err(ConnectionError::Closed));
+    assert_eq!(recv_task.await.unwrap(), Err(ConnectionError::Closed));
     assert_eq!(client.error(), Some(ConnectionError::Closed));
     server.closed().await;
     assert_eq!(
@@ -624,15 +627,15 @@ async fn other_cluster_is_rejected(provider: Provider) {
     let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
     let server_endpoint = fabric.listener.local_endpoint();
     for _ in 0..3 {
-        let rejected = other_cluster
+        let error = other_cluster
             .connect(&server_endpoint, ConnectOptions::default())
             .await
             .unwrap_err();
         assert!(
-            matches!(rejected, ConnectError::Handshake(HandshakeError::WrongKey)),
-            "{rejected}"
+            matches!(error, ConnectError::Handshake(HandshakeError::WrongKey)),
+            "{error}"
         );
-        assert!(!rejected.is_retryable());
+        assert!(!error.is_retryable());
     }
     // The other cluster's attempts never reach `accept`, so the next connection is ours.
     let (client, _server) = fabric.connect().await;
@@ -646,55 +649,58 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         private_data: vec![1; 56],
         ..Default::default()
     };
-    let rejecting = async {
+    let reject_task = async {
         let incoming = fabric.listener.accept().await.unwrap();
         assert_eq!(incoming.private_data(), [1; 56]);
         incoming.reject().await;
     };
-    let (rejected, ()) = tokio::join!(fabric.client.connect(&server_endpoint, options), rejecting);
-    assert!(matches!(rejected, Err(ConnectError::Rejected)));
+    let (result, ()) = tokio::join!(
+        fabric.client.connect(&server_endpoint, options),
+        reject_task
+    );
+    assert!(matches!(result, Err(ConnectError::Rejected)));
 
     let options = ConnectOptions {
         private_data: vec![1; 57],
         ..Default::default()
     };
-    let rejected = fabric.client.connect(&server_endpoint, options).await;
-    assert!(matches!(rejected, Err(ConnectError::PrivateDataTooLong)));
+    let result = fabric.client.connect(&server_endpoint, options).await;
+    assert!(matches!(result, Err(ConnectError::PrivateDataTooLong)));
 
     // The listener does not accept the connection.
     let options = ConnectOptions {
-        deadline: Duration::from_millis(50),
+        timeout: Duration::from_millis(50),
         ..Default::default()
     };
-    let rejected = fabric.client.connect(&server_endpoint, options).await;
-    assert!(matches!(rejected, Err(ConnectError::Timeout)));
+    let result = fabric.client.connect(&server_endpoint, options).await;
+    assert!(matches!(result, Err(ConnectError::Timeout)));
     // The timed-out request may still be in the accept queue; discard it.
-    if let Ok(late) =
+    if let Ok(stale_request) =
         tokio::time::timeout(scaled(Duration::from_secs(1)), fabric.listener.accept()).await
     {
-        drop(late.unwrap().accept(Vec::new()).await);
+        drop(stale_request.unwrap().accept(Vec::new()).await);
     }
 
-    let other = match provider {
+    let other_provider = match provider {
         Provider::Shm => Provider::Tcp,
         Provider::Tcp | Provider::Verbs => Provider::Shm,
     };
-    let elsewhere = endpoint(other, &fabric.dir);
-    let rejected = fabric
+    let other_endpoint = endpoint(other_provider, &fabric.dir);
+    let result = fabric
         .client
-        .connect(&elsewhere, ConnectOptions::default())
+        .connect(&other_endpoint, ConnectOptions::default())
         .await;
-    assert!(matches!(rejected, Err(ConnectError::WrongProvider { .. })));
+    assert!(matches!(result, Err(ConnectError::WrongProvider { .. })));
     assert!(matches!(
-        fabric.server.listen(&elsewhere).await,
+        fabric.server.listen(&other_endpoint).await,
         Err(ListenError::WrongProvider { .. })
     ));
 
     // An endpoint is in use while its listener exists, and free after it is dropped.
-    let second = fabric.server.listen(&server_endpoint).await;
+    let second_listen = fabric.server.listen(&server_endpoint).await;
     assert!(
-        matches!(second, Err(ListenError::InUse { .. })),
-        "{second:?}"
+        matches!(second_listen, Err(ListenError::InUse { .. })),
+        "{second_listen:?}"
     );
     let Fabric {
         listener,
@@ -715,45 +721,45 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         }
     }
     drop(new_listener.expect("the endpoint should be free again"));
-    let mut rejected = client
+    let mut result = client
         .connect(&server_endpoint, ConnectOptions::default())
         .await;
     for _ in 0..100 {
-        if matches!(rejected, Err(ConnectError::Io(_))) {
+        if matches!(result, Err(ConnectError::Io(_))) {
             break;
         }
-        rejected = client
+        result = client
             .connect(&server_endpoint, ConnectOptions::default())
             .await;
     }
-    assert!(matches!(rejected, Err(ConnectError::Io(_))), "{rejected:?}");
+    assert!(matches!(result, Err(ConnectError::Io(_))), "{result:?}");
 }
 
 async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let server_endpoint = fabric.listener.local_endpoint();
-    let mut silent: Vec<Box<dyn std::any::Any>> = Vec::new();
+    let mut idle_peers: Vec<Box<dyn std::any::Any>> = Vec::new();
     for _ in 0..20 {
         match &server_endpoint {
             tenfour_rdma::Endpoint::Shm(path) => {
-                silent.push(Box::new(
+                idle_peers.push(Box::new(
                     std::os::unix::net::UnixStream::connect(path).unwrap(),
                 ));
             }
             tenfour_rdma::Endpoint::Tcp(address) => {
-                silent.push(Box::new(std::net::TcpStream::connect(address).unwrap()));
+                idle_peers.push(Box::new(std::net::TcpStream::connect(address).unwrap()));
             }
             // The connection manager allows no silent connection, so use peers with the wrong key
             // instead.
             _ => {
                 let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
                 let server_endpoint = server_endpoint.clone();
-                let connecting = async move {
+                let connect_task = async move {
                     other_cluster
                         .connect(&server_endpoint, ConnectOptions::default())
                         .await
                 };
-                silent.push(Box::new(tokio::spawn(connecting)));
+                idle_peers.push(Box::new(tokio::spawn(connect_task)));
             }
         }
     }
@@ -764,7 +770,7 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
         .send(Bytes::from_static(b"not kept waiting"))
         .await
         .unwrap();
-    drop(silent);
+    drop(idle_peers);
 }
 
 /// Checks pool memory only. File descriptors and mappings are counted in `processes.rs`.
@@ -775,12 +781,12 @@ async fn connections_leak_nothing(provider: Provider) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(10_000).await.unwrap();
         let grant = server.grant_write(buffer, 0..10_000, LONG_TTL).unwrap();
-        let posted = client
-            .post_write(frozen(&fabric.client, &data), grant.remote(), None)
+        let completions = client
+            .post_write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
             .await
             .unwrap();
         match i % 4 {
-            0 => posted.await.unwrap(),
+            0 => completions.await.unwrap(),
             1 => drop(client),
             2 => drop(server),
             _ => drop(grant),

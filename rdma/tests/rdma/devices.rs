@@ -2,13 +2,15 @@
 //! removal under a listener.
 
 mod verbs {
-    use crate::common::{Fabric, LONG_TTL, frozen, open, pattern, soon, tunables};
+    use crate::common::{
+        Fabric, LONG_TTL, frozen_buffer, open, pattern, tunables, with_step_timeout,
+    };
     use std::process::Command;
     use std::time::Duration;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
 
     /// Counts the file descriptors of completion channels, plus that of the one open device.
-    fn channels() -> usize {
+    fn count_completion_channels() -> usize {
         let files = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let links = files.filter_map(|file| std::fs::read_link(file.path()).ok());
         links
@@ -19,35 +21,39 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn completion_channels_are_created_on_demand() {
-        soon(async {
-            let first = open(
+        with_step_timeout(async {
+            let first_domain = open(
                 Provider::Verbs,
                 &ClusterKey::generate(),
                 "first",
                 tunables(),
             );
-            let before = channels();
+            let channels_before = count_completion_channels();
             let mut fabric = Fabric::new(Provider::Verbs).await;
             assert_eq!(
-                channels(),
-                before,
+                count_completion_channels(),
+                channels_before,
                 "no channel should exist without a connection"
             );
             let ends = fabric.connect().await;
-            assert_eq!(channels(), before + 2, "each end should have one channel");
-            drop((first, ends));
+            assert_eq!(
+                count_completion_channels(),
+                channels_before + 2,
+                "each end should have one channel"
+            );
+            drop((first_domain, ends));
         })
         .await;
     }
 
-    fn sh(line: &str) {
+    fn sh(command: &str) {
         assert!(
             Command::new("sh")
-                .args(["-ec", line])
+                .args(["-ec", command])
                 .status()
                 .unwrap()
                 .success(),
-            "{line}"
+            "{command}"
         );
     }
 
@@ -66,12 +72,12 @@ mod verbs {
             ["server", "client"].map(|name| open(Provider::Verbs, &key, name, tunables()));
         let addresses = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
         let addresses =
-            addresses.map(|place| ListenEndpoint::from(place.parse::<Endpoint>().unwrap()));
+            addresses.map(|address| ListenEndpoint::from(address.parse::<Endpoint>().unwrap()));
         let mut listeners = server.listen_all(&addresses).await.unwrap();
-        let source = frozen(&client, &pattern(1, 100_000));
+        let source = frozen_buffer(&client, &pattern(1, 100_000));
         for listener in &mut listeners {
-            let at = listener.local_endpoint();
-            let accepted = async {
+            let endpoint = listener.local_endpoint();
+            let accept_task = async {
                 listener
                     .accept()
                     .await
@@ -80,34 +86,41 @@ mod verbs {
                     .await
                     .unwrap()
             };
-            let (local, remote) = soon(async {
-                tokio::join!(client.connect(&at, ConnectOptions::default()), accepted)
+            let (local, remote) = with_step_timeout(async {
+                tokio::join!(
+                    client.connect(&endpoint, ConnectOptions::default()),
+                    accept_task
+                )
             })
             .await;
             let buffer = remote.pool().lease(source.len()).await.unwrap();
             let grant = remote
                 .grant_write(buffer, 0..source.len(), LONG_TTL)
                 .unwrap();
-            soon(local.unwrap().write(source.clone(), grant.remote(), None))
+            with_step_timeout(local.unwrap().write(source.clone(), grant.remote(), None))
                 .await
                 .unwrap();
             assert_eq!(&grant.seal().await[..], &source[..]);
         }
-        let at: Vec<String> = listeners
+        let endpoints: Vec<String> = listeners
             .iter()
             .map(|listener| listener.local_endpoint().to_string())
             .collect();
-        let first = |rotation| client.candidate_endpoints(&at, rotation)[0].to_string();
-        assert_eq!([first(0), first(1)], [at[0].clone(), at[1].clone()]);
+        let first_candidate =
+            |rotation| client.candidate_endpoints(&endpoints, rotation)[0].to_string();
+        assert_eq!(
+            [first_candidate(0), first_candidate(1)],
+            [endpoints[0].clone(), endpoints[1].clone()]
+        );
         sh("ip link set rxe-net98 down");
         // Port states are polled once a second.
-        soon(async {
-            while first(1) != at[0] {
+        with_step_timeout(async {
+            while first_candidate(1) != endpoints[0] {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         })
         .await;
-        assert_eq!(first(0), at[0]);
+        assert_eq!(first_candidate(0), endpoints[0]);
         // In the background, since this completes only after the process exits.
         sh("ip link del rxe-net98 &");
     }
@@ -115,26 +128,26 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn a_listener_outlives_its_device() {
-        const ADD: &str = "rdma link add rxe99 type rxe netdev rxe-net99";
+        const ADD_DEVICE_COMMAND: &str = "rdma link add rxe99 type rxe netdev rxe-net99";
         sh(
             "ip link add rxe-net99 type dummy; ip link set rxe-net99 mtu 4500; ip addr add \
              10.99.0.1/24 dev rxe-net99",
         );
         sh("ip link set rxe-net99 up");
-        sh(ADD);
+        sh(ADD_DEVICE_COMMAND);
         let key = ClusterKey::generate();
         let server = open(Provider::Verbs, &key, "server", tunables());
         let mut listener = server
             .listen(&"verbs:10.99.0.1:0".parse().unwrap())
             .await
             .unwrap();
-        let at = listener.local_endpoint();
+        let endpoint = listener.local_endpoint();
         // Blocks until the device is no longer open anywhere.
-        let removed = tokio::task::spawn_blocking(|| sh("rdma link del rxe99"));
-        soon(removed).await.unwrap();
-        sh(ADD);
+        let removal_task = tokio::task::spawn_blocking(|| sh("rdma link del rxe99"));
+        with_step_timeout(removal_task).await.unwrap();
+        sh(ADD_DEVICE_COMMAND);
         let client = open(Provider::Verbs, &key, "client", tunables());
-        let accepted = async {
+        let accept_task = async {
             listener
                 .accept()
                 .await
@@ -143,17 +156,20 @@ mod verbs {
                 .await
                 .unwrap()
         };
-        let connecting = async {
+        let connect_task = async {
             loop {
-                match client.connect(&at, ConnectOptions::default()).await {
+                match client.connect(&endpoint, ConnectOptions::default()).await {
                     Ok(connection) => return connection,
                     Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                 }
             }
         };
-        let (local, remote) = soon(async { tokio::join!(connecting, accepted) }).await;
-        soon(local.send(b"hello".as_slice().into())).await.unwrap();
-        soon(remote.recv()).await.unwrap();
+        let (local, remote) =
+            with_step_timeout(async { tokio::join!(connect_task, accept_task) }).await;
+        with_step_timeout(local.send(b"hello".as_slice().into()))
+            .await
+            .unwrap();
+        with_step_timeout(remote.recv()).await.unwrap();
         // In the background, since this completes only after the process exits.
         sh("ip link del rxe-net99 &");
     }

@@ -1,7 +1,7 @@
 //! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection
 //! reacts to tampering.
 
-use crate::common::{self, LONG_TTL, POOL_BYTES, frozen, pattern, soon};
+use crate::common::{self, LONG_TTL, POOL_BYTES, frozen_buffer, pattern, with_step_timeout};
 use crate::recorder::Recorder;
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -57,18 +57,21 @@ impl DomainPair {
     }
 
     /// Connects to `address`, and returns the client's end and the server's end.
-    async fn connect(&mut self, via: SocketAddr) -> Result<(Connection, Connection), ConnectError> {
-        let (client, via) = (self.client.clone(), Endpoint::Tcp(via));
-        let connecting =
-            tokio::spawn(async move { client.connect(&via, ConnectOptions::default()).await });
+    async fn connect(
+        &mut self,
+        address: SocketAddr,
+    ) -> Result<(Connection, Connection), ConnectError> {
+        let (client, endpoint) = (self.client.clone(), Endpoint::Tcp(address));
+        let connect_task =
+            tokio::spawn(async move { client.connect(&endpoint, ConnectOptions::default()).await });
         tokio::select! {
             // A rejected client never reaches `accept`.
             incoming = self.listener.accept() => {
                 let server = incoming.unwrap().accept(Vec::new()).await;
-                Ok((connecting.await.unwrap()?, server?))
+                Ok((connect_task.await.unwrap()?, server?))
             }
-            () = async { while !connecting.is_finished() { tokio::time::sleep(SHORT_DELAY).await } } => {
-                connecting.await.unwrap().map(|_| panic!("connected without being accepted"))
+            () = async { while !connect_task.is_finished() { tokio::time::sleep(SHORT_DELAY).await } } => {
+                connect_task.await.unwrap().map(|_| panic!("connected without being accepted"))
             }
         }
     }
@@ -79,38 +82,54 @@ async fn exercise_all_operations(
     domains: &DomainPair,
     client: &Connection,
     server: &Connection,
-    text: &[u8],
+    payload: &[u8],
 ) {
-    let buffer = domains.server.pool().lease(text.len()).await.unwrap();
-    let grant = server.grant_write(buffer, 0..text.len(), LONG_TTL).unwrap();
+    let buffer = domains.server.pool().lease(payload.len()).await.unwrap();
+    let grant = server
+        .grant_write(buffer, 0..payload.len(), LONG_TTL)
+        .unwrap();
     client
-        .write(frozen(&domains.client, text), grant.remote(), Some(1))
+        .write(
+            frozen_buffer(&domains.client, payload),
+            grant.remote(),
+            Some(1),
+        )
         .await
         .unwrap();
     assert!(matches!(
         server.recv().await,
         Ok(Received::Immediate { value: 1, .. })
     ));
-    assert_eq!(&grant.seal().await[..], text);
+    assert_eq!(&grant.seal().await[..], payload);
     let grant = client
-        .grant_read(frozen(&domains.client, text), 0..text.len(), LONG_TTL)
+        .grant_read(
+            frozen_buffer(&domains.client, payload),
+            0..payload.len(),
+            LONG_TTL,
+        )
         .unwrap();
-    let into = domains.server.pool().lease(text.len()).await.unwrap();
-    assert_eq!(&server.read(into, grant.remote()).await.unwrap()[..], text);
-    for (from, to) in [(client, server), (server, client)] {
-        from.send(Bytes::copy_from_slice(&text[..10_000]))
+    let read_buffer = domains.server.pool().lease(payload.len()).await.unwrap();
+    assert_eq!(
+        &server.read(read_buffer, grant.remote()).await.unwrap()[..],
+        payload
+    );
+    for (sender, receiver) in [(client, server), (server, client)] {
+        sender
+            .send(Bytes::copy_from_slice(&payload[..10_000]))
             .await
             .unwrap();
         assert_eq!(
-            to.recv().await,
-            Ok(Received::Message(Bytes::copy_from_slice(&text[..10_000])))
+            receiver.recv().await,
+            Ok(Received::Message(Bytes::copy_from_slice(
+                &payload[..10_000]
+            )))
         );
     }
 }
 
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
-    let text = pattern(77, 300_000);
+    let payload = pattern(77, 300_000);
     // It is enough for one end to want encryption. On the wire, `never` looks like a version
     // without encryption support.
     for (client, server, is_encrypted) in [
@@ -122,21 +141,23 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         (Auto, Never, false),
     ] {
         let mut domains = DomainPair::new(client, server).await;
-        let recorder = Recorder::in_front_of(domains.address()).await;
-        let (client_end, server_end) = soon(domains.connect(recorder.address)).await.unwrap();
-        soon(exercise_all_operations(
+        let recorder = Recorder::start(domains.address()).await;
+        let (client_end, server_end) = with_step_timeout(domains.connect(recorder.address))
+            .await
+            .unwrap();
+        with_step_timeout(exercise_all_operations(
             &domains,
             &client_end,
             &server_end,
-            &text,
+            &payload,
         ))
         .await;
         assert_eq!(client_end.channel_binding(), server_end.channel_binding());
         assert_eq!(client_end.channel_binding().is_some(), is_encrypted);
-        let leaked = recorder.count_leaked_chunks(&text);
+        let leaked_chunks = recorder.count_leaked_chunks(&payload);
         assert_eq!(
-            leaked,
-            if is_encrypted { 0 } else { text.len() / 8 },
+            leaked_chunks,
+            if is_encrypted { 0 } else { payload.len() / 8 },
             "{client} to {server}"
         );
     }
@@ -146,11 +167,13 @@ async fn encrypted_traffic_leaks_no_plaintext() {
 async fn always_mode_rejects_plaintext_peers_with_reason() {
     for (client, server) in [(Always, Never), (Never, Always)] {
         let mut domains = DomainPair::new(client, server).await;
-        let at = domains.address();
-        let rejected = soon(domains.connect(at)).await.unwrap_err();
-        let message = rejected.to_string();
+        let address = domains.address();
+        let error = with_step_timeout(domains.connect(address))
+            .await
+            .unwrap_err();
+        let message = error.to_string();
         assert!(
-            message.contains("supports only plain text") && !rejected.is_retryable(),
+            message.contains("supports only plain text") && !error.is_retryable(),
             "{message}"
         );
     }
@@ -170,12 +193,12 @@ enum Attack {
 
 /// Starts a proxy that applies `attack` to the client's third record, and forwards everything else
 /// unchanged.
-async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
+async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = listener.local_addr().unwrap();
+    let proxy_address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         let (client_end, _) = listener.accept().await.unwrap();
-        let server_end = TcpStream::connect(to).await.unwrap();
+        let server_end = TcpStream::connect(upstream).await.unwrap();
         let ((mut client_in, mut client_out), (mut server_in, mut server_out)) =
             (client_end.into_split(), server_end.into_split());
         tokio::spawn(async move { tokio::io::copy(&mut server_in, &mut client_out).await });
@@ -197,7 +220,7 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
         }
         let mut delayed_record = Vec::new();
         // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
-        for number in -4.. {
+        for record_number in -4.. {
             let mut record = vec![0; 5];
             if client_in.read_exact(&mut record).await.is_err() {
                 return;
@@ -205,7 +228,7 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
             let bytes = usize::from(u16::from_be_bytes([record[3], record[4]]));
             record.resize(5 + bytes, 0);
             client_in.read_exact(&mut record[5..]).await.unwrap();
-            let output = match (number, attack) {
+            let output = match (record_number, attack) {
                 (2, Attack::Modify) => {
                     record[5 + bytes / 2] ^= 1;
                     record
@@ -223,12 +246,12 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
             }
         }
     });
-    at
+    proxy_address
 }
 
 #[tokio::test]
 async fn tampered_record_closes_connection_without_writing() {
-    let text = pattern(78, 100_000);
+    let payload = pattern(78, 100_000);
     for attack in [
         Attack::None,
         Attack::Modify,
@@ -237,33 +260,41 @@ async fn tampered_record_closes_connection_without_writing() {
         Attack::Reorder,
     ] {
         let mut domains = DomainPair::new(Always, Auto).await;
-        let at = attacker(domains.address(), attack).await;
-        let (client, server) = soon(domains.connect(at)).await.unwrap();
-        let mut buffer = domains.server.pool().lease(text.len()).await.unwrap();
+        let proxy_address = start_tampering_proxy(domains.address(), attack).await;
+        let (client, server) = with_step_timeout(domains.connect(proxy_address))
+            .await
+            .unwrap();
+        let mut buffer = domains.server.pool().lease(payload.len()).await.unwrap();
         buffer.fill(0);
-        let grant = server.grant_write(buffer, 0..text.len(), LONG_TTL).unwrap();
-        let written =
-            soon(client.write(frozen(&domains.client, &text), grant.remote(), Some(1))).await;
+        let grant = server
+            .grant_write(buffer, 0..payload.len(), LONG_TTL)
+            .unwrap();
+        let write_result = with_step_timeout(client.write(
+            frozen_buffer(&domains.client, &payload),
+            grant.remote(),
+            Some(1),
+        ))
+        .await;
         assert_eq!(
-            written.is_ok(),
+            write_result.is_ok(),
             attack == Attack::None,
-            "{attack:?}: {written:?}"
+            "{attack:?}: {write_result:?}"
         );
         if attack != Attack::None {
-            soon(server.closed()).await;
+            with_step_timeout(server.closed()).await;
             assert!(
                 server.recv().await.is_err(),
                 "{attack:?}: an incomplete write must not be announced"
             );
         }
         let sealed = grant.seal().await;
-        let landed = sealed
+        let landed_bytes = sealed
             .iter()
-            .zip(&text)
-            .take_while(|(landed, sent)| landed == sent)
+            .zip(&payload)
+            .take_while(|(landed_byte, sent_byte)| landed_byte == sent_byte)
             .count();
         assert!(
-            sealed[landed..].iter().all(|byte| *byte == 0),
+            sealed[landed_bytes..].iter().all(|byte| *byte == 0),
             "{attack:?}: only a prefix of the sent data may land"
         );
     }
@@ -272,14 +303,16 @@ async fn tampered_record_closes_connection_without_writing() {
 #[tokio::test]
 async fn downgrade_without_the_key_fails() {
     let mut domains = DomainPair::new(Always, Auto).await;
-    let at = attacker(domains.address(), Attack::Downgrade).await;
-    let at = Endpoint::Tcp(at);
-    let connecting = domains.client.connect(&at, ConnectOptions::default());
-    let rejected = tokio::select! {
-        connected = soon(connecting) => connected.unwrap_err(),
+    let proxy_address = start_tampering_proxy(domains.address(), Attack::Downgrade).await;
+    let proxy_endpoint = Endpoint::Tcp(proxy_address);
+    let connect_task = domains
+        .client
+        .connect(&proxy_endpoint, ConnectOptions::default());
+    let error = tokio::select! {
+        result = with_step_timeout(connect_task) => result.unwrap_err(),
         incoming = domains.listener.accept() => panic!("{incoming:?} was accepted despite the downgrade"),
     };
-    assert!(!matches!(rejected, ConnectError::Rejected), "{rejected}");
+    assert!(!matches!(error, ConnectError::Rejected), "{error}");
 }
 
 /// With direct memory access, the receiver decrypts the written data when it seals the grant.
@@ -295,51 +328,53 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         .listen(&common::endpoint(provider, &dir))
         .await
         .unwrap();
-    let at = listener.local_endpoint();
-    let accepting = async { listener.accept().await.unwrap().accept(Vec::new()).await };
-    let (client_end, server_end) =
-        tokio::join!(client.connect(&at, ConnectOptions::default()), accepting);
+    let endpoint = listener.local_endpoint();
+    let accept_task = async { listener.accept().await.unwrap().accept(Vec::new()).await };
+    let (client_end, server_end) = tokio::join!(
+        client.connect(&endpoint, ConnectOptions::default()),
+        accept_task
+    );
     let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
     assert!(
         client_end.channel_binding().is_some()
             && client_end.channel_binding() == server_end.channel_binding()
     );
 
-    let text = pattern(79, 3 << 20);
-    let mut buffer = server.pool().lease(text.len() + 100).await.unwrap();
+    let payload = pattern(79, 3 << 20);
+    let mut buffer = server.pool().lease(payload.len() + 100).await.unwrap();
     buffer.fill(7);
     let grant = server_end
-        .grant_write(buffer, 100..text.len() + 100, LONG_TTL)
+        .grant_write(buffer, 100..payload.len() + 100, LONG_TTL)
         .unwrap();
-    let (first, rest) = text.split_at(1 << 20);
-    let subrange = |begin: usize, bytes: &[u8]| {
+    let (first, rest) = payload.split_at(1 << 20);
+    let subrange = |offset: usize, bytes: &[u8]| {
         grant
             .remote()
-            .sub(begin as u32, bytes.len() as u32)
+            .subrange(offset as u32, bytes.len() as u32)
             .unwrap()
     };
     client_end
-        .write(frozen(&client, first), subrange(0, first), None)
+        .write(frozen_buffer(&client, first), subrange(0, first), None)
         .await
         .unwrap();
-    let written = client_end
+    let write = client_end
         .post_write_then_send(
-            frozen(&client, rest),
+            frozen_buffer(&client, rest),
             subrange(first.len(), rest),
             "all".into(),
         )
         .await;
     assert_eq!(server_end.recv().await, Ok(Received::Message("all".into())));
-    written.unwrap().await.unwrap();
+    write.unwrap().await.unwrap();
     let sealed = grant.seal().await;
-    assert!(sealed[..] == text);
+    assert!(sealed[..] == payload);
     assert!(sealed.into_buffer()[..100] == [7; 100]);
 
     let slot = client_end
         .grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG_TTL)
         .unwrap();
     server_end
-        .write(frozen(&server, b"slot"), slot.remote(), Some(5))
+        .write(frozen_buffer(&server, b"slot"), slot.remote(), Some(5))
         .await
         .unwrap();
     assert_eq!(
@@ -347,29 +382,33 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         Ok(Received::Immediate { value: 5, bytes: 4 })
     );
     assert_eq!(slot.seal().await[..4], *b"slot");
-    let longest = Bytes::from(pattern(80, tenfour_rdma::MESSAGE_BYTES_MAX));
-    client_end.send(longest.clone()).await.unwrap();
-    assert_eq!(server_end.recv().await, Ok(Received::Message(longest)));
+    let longest_message = Bytes::from(pattern(80, tenfour_rdma::MESSAGE_BYTES_MAX));
+    client_end.send(longest_message.clone()).await.unwrap();
+    assert_eq!(
+        server_end.recv().await,
+        Ok(Received::Message(longest_message))
+    );
 
     // Shared buffers cannot be encrypted in place, and read grants would expose plain text.
-    let shared = frozen(&client, b"shared");
+    let shared_buffer = frozen_buffer(&client, b"shared");
     assert!(
-        !client_end.can_send(&shared.clone()) && client_end.can_send(&frozen(&client, b"alone"))
+        !client_end.can_send(&shared_buffer.clone())
+            && client_end.can_send(&frozen_buffer(&client, b"alone"))
     );
     assert!(matches!(
-        client_end.grant_read(shared, 0..6, LONG_TTL),
+        client_end.grant_read(shared_buffer, 0..6, LONG_TTL),
         Err(GrantError::NotShared)
     ));
 }
 
 #[tokio::test]
-async fn payloads_over_shared_memory() {
-    soon(sealing_a_grant_decrypts_its_payload(Provider::Shm)).await;
+async fn payloads_are_encrypted_over_shared_memory() {
+    with_step_timeout(sealing_a_grant_decrypts_its_payload(Provider::Shm)).await;
 }
 
 #[cfg(feature = "verbs")]
 #[tokio::test]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn payloads_over_a_device() {
-    soon(sealing_a_grant_decrypts_its_payload(Provider::Verbs)).await;
+async fn payloads_are_encrypted_over_verbs() {
+    with_step_timeout(sealing_a_grant_decrypts_its_payload(Provider::Verbs)).await;
 }

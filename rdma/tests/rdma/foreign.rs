@@ -2,13 +2,13 @@
 // Without the verbs feature, the values dropped here hold no resources.
 #![allow(clippy::drop_non_drop)]
 
-use crate::common::{eventually, pattern, slowness, soon};
+use crate::common::{eventually, pattern, slowness, with_step_timeout};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 use tenfour_rdma::{
-    Admits, ForeignConfig, ForeignDomain, ForeignError, ForeignPair, Frozen, OpenError,
-    OperationError, Provider, RemoteAddress, Tunables,
+    ForeignConfig, ForeignDomain, ForeignError, ForeignPair, Frozen, OpenError, OperationError,
+    PeerAccess, Provider, RemoteAddress, Tunables,
 };
 
 const POOL_BYTES: usize = 8 << 20;
@@ -30,7 +30,7 @@ fn open(name: &str) -> ForeignDomain {
 
 #[test]
 fn missing_device_is_reported() {
-    let Err(reason) = Provider::Verbs.available() else {
+    let Err(reason) = Provider::Verbs.check_available() else {
         return;
     };
     let tunables = Tunables::default();
@@ -48,18 +48,23 @@ fn missing_device_is_reported() {
 
 /// Connects two queue pairs, and returns both ends.
 async fn connect(
-    (ours, our_access): (&ForeignDomain, Admits),
-    (peer, their_access): (&ForeignDomain, Admits),
+    (local_domain, local_access): (&ForeignDomain, PeerAccess),
+    (peer_domain, peer_access): (&ForeignDomain, PeerAccess),
 ) -> (ForeignPair, ForeignPair) {
-    let a = ours.queue_pair(our_access, None).unwrap();
-    let b = peer.queue_pair(their_access, Some(&a.local().gid)).unwrap();
-    let (to_b, to_a) = tokio::join!(a.connect(b.local()), b.connect(a.local()));
-    to_b.unwrap();
-    to_a.unwrap();
-    (a, b)
+    let local_pair = local_domain.create_queue_pair(local_access, None).unwrap();
+    let peer_pair = peer_domain
+        .create_queue_pair(peer_access, Some(&local_pair.local_address().gid))
+        .unwrap();
+    let (local_result, peer_result) = tokio::join!(
+        local_pair.connect(peer_pair.local_address()),
+        peer_pair.connect(local_pair.local_address())
+    );
+    local_result.unwrap();
+    peer_result.unwrap();
+    (local_pair, peer_pair)
 }
 
-fn frozen(domain: &ForeignDomain, bytes: &[u8]) -> Frozen {
+fn frozen_buffer(domain: &ForeignDomain, bytes: &[u8]) -> Frozen {
     let mut buffer = domain.pool().try_lease(bytes.len()).unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
@@ -69,20 +74,27 @@ async fn read(
     pair: &ForeignPair,
     domain: &ForeignDomain,
     bytes: usize,
-    from: RemoteAddress,
+    remote: RemoteAddress,
 ) -> Result<Vec<u8>, OperationError> {
-    let into = domain.pool().try_lease(bytes).unwrap();
-    let buffer = pair.post_read(into, bytes, from).await?.done().await?;
+    let read_buffer = domain.pool().try_lease(bytes).unwrap();
+    let buffer = pair
+        .post_read(read_buffer, bytes, remote)
+        .await?
+        .wait()
+        .await?;
     Ok(buffer[..bytes].to_vec())
 }
 
 async fn write(
     pair: &ForeignPair,
     bytes: Frozen,
-    to: RemoteAddress,
+    remote: RemoteAddress,
     immediate: Option<u32>,
 ) -> Result<(), OperationError> {
-    pair.post_write(bytes, to, immediate).await?.done().await
+    pair.post_write(bytes, remote, immediate)
+        .await?
+        .wait()
+        .await
 }
 
 async fn assert_no_memory_held(domains: [&ForeignDomain; 2]) {
@@ -100,7 +112,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn device_is_found_by_address() {
-        let at = |address: &str| {
+        let open_at = |address: &str| {
             let tunables = Tunables::default();
             let address = Some(address.parse().unwrap());
             ForeignDomain::open(ForeignConfig {
@@ -110,16 +122,16 @@ mod verbs {
                 tunables,
             })
         };
-        let pair = at("10.77.0.3")
+        let pair = open_at("10.77.0.3")
             .unwrap()
-            .queue_pair(Admits::None, None)
+            .create_queue_pair(PeerAccess::None, None)
             .unwrap();
         assert_eq!(
-            pair.local().gid[10..],
+            pair.local_address().gid[10..],
             [0xff, 0xff, 10, 77, 0, 3],
             "the source GID should match the address"
         );
-        let error = at("192.0.2.1").unwrap_err().to_string();
+        let error = open_at("192.0.2.1").unwrap_err().to_string();
         assert!(
             error.contains("no active RDMA device has the address 192.0.2.1"),
             "{error}"
@@ -129,50 +141,68 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn reads_writes_and_immediates_work() {
-        soon(async {
+        with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let (server_pair, peer) = connect(
+                (&server, PeerAccess::None),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
             for size in [1, 4096, 300_000] {
                 let bytes = pattern(size as u64, size);
-                let exposed = peer.expose_to_read(frozen(&client, &bytes)).unwrap();
+                let exposed_memory = peer
+                    .expose_for_read(frozen_buffer(&client, &bytes))
+                    .unwrap();
                 assert!(
-                    read(&ours, &server, size, exposed.place()).await.unwrap() == bytes,
+                    read(&server_pair, &server, size, exposed_memory.remote_address())
+                        .await
+                        .unwrap()
+                        == bytes,
                     "{size}"
                 );
-                drop(exposed);
-                let exposed = peer
-                    .expose_to_write(client.pool().try_lease(size).unwrap())
+                drop(exposed_memory);
+                let exposed_memory = peer
+                    .expose_for_write(client.pool().try_lease(size).unwrap())
                     .unwrap();
-                write(&ours, frozen(&server, &bytes), exposed.place(), None)
-                    .await
-                    .unwrap();
-                assert!(exposed.end().unwrap()[..] == bytes, "{size}");
+                write(
+                    &server_pair,
+                    frozen_buffer(&server, &bytes),
+                    exposed_memory.remote_address(),
+                    None,
+                )
+                .await
+                .unwrap();
+                assert!(exposed_memory.revoke().unwrap()[..] == bytes, "{size}");
             }
             // The peer writes, and signals completion with immediate data.
-            let (write_only, peer) =
-                connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-            let exposed = write_only
-                .expose_to_write(server.pool().try_lease(5000).unwrap())
+            let (write_only_pair, peer) = connect(
+                (&server, PeerAccess::WriteOnly),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
+            let exposed_memory = write_only_pair
+                .expose_for_write(server.pool().try_lease(5000).unwrap())
                 .unwrap();
-            write_only.post_receive().unwrap();
+            write_only_pair.post_receive().unwrap();
             let bytes = pattern(7, 5000);
             write(
                 &peer,
-                frozen(&client, &bytes),
-                exposed.place(),
+                frozen_buffer(&client, &bytes),
+                exposed_memory.remote_address(),
                 Some(0xdead_beef),
             )
             .await
             .unwrap();
-            let arrival = write_only.arrival().await.unwrap();
+            let arrival = write_only_pair.next_arrival().await.unwrap();
             assert_eq!((arrival.value, arrival.bytes), (0xdead_beef, 5000));
-            let remote_address = exposed.place();
-            assert!(exposed.end().unwrap()[..] == bytes);
+            let remote_address = exposed_memory.remote_address();
+            assert!(exposed_memory.revoke().unwrap()[..] == bytes);
             // The memory is no longer accessible, although the connection is still up.
-            assert!(!write_only.is_broken());
-            let late = write(&peer, frozen(&client, &bytes), remote_address, None).await;
-            assert_eq!(late, Err(OperationError::RemoteAccess));
-            drop((ours, write_only, peer));
+            assert!(!write_only_pair.is_broken());
+            let late_write =
+                write(&peer, frozen_buffer(&client, &bytes), remote_address, None).await;
+            assert_eq!(late_write, Err(OperationError::RemoteAccess));
+            drop((server_pair, write_only_pair, peer));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;
@@ -181,22 +211,28 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn unexposed_memory_is_inaccessible() {
-        soon(async {
+        with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
             let bytes = pattern(3, 4096);
             for case in 0..50 {
-                let (write_only, peer) =
-                    connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-                let (other, _others) =
-                    connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-                let exposed = write_only
-                    .expose_to_write(server.pool().try_lease(4096).unwrap())
+                let (write_only_pair, peer) = connect(
+                    (&server, PeerAccess::WriteOnly),
+                    (&client, PeerAccess::ReadWrite),
+                )
+                .await;
+                let (other_pair, _other_peer) = connect(
+                    (&server, PeerAccess::WriteOnly),
+                    (&client, PeerAccess::ReadWrite),
+                )
+                .await;
+                let exposed_memory = write_only_pair
+                    .expose_for_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
-                let other_exposed = other
-                    .expose_to_write(server.pool().try_lease(4096).unwrap())
+                let other_exposed_memory = other_pair
+                    .expose_for_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
-                let RemoteAddress { address, key } = exposed.place();
-                let to = match case {
+                let RemoteAddress { address, key } = exposed_memory.remote_address();
+                let remote = match case {
                     0 => RemoteAddress {
                         address: address + 1,
                         key,
@@ -205,51 +241,68 @@ mod verbs {
                         address: address - 1,
                         key,
                     },
-                    2 => other_exposed.place(),
+                    2 => other_exposed_memory.remote_address(),
                     _ => RemoteAddress {
                         address,
                         key: rand::random::<u32>(),
                     },
                 };
-                if to == exposed.place() {
+                if remote == exposed_memory.remote_address() {
                     continue;
                 }
-                let rejected = write(&peer, frozen(&client, &bytes), to, None).await;
+                let result = write(&peer, frozen_buffer(&client, &bytes), remote, None).await;
                 assert_eq!(
-                    rejected,
+                    result,
                     Err(OperationError::RemoteAccess),
-                    "{case}: {to:?}"
+                    "{case}: {remote:?}"
                 );
                 assert!(
-                    exposed.end().unwrap().iter().all(|byte| *byte == 0) || case > 2,
+                    exposed_memory
+                        .revoke()
+                        .unwrap()
+                        .iter()
+                        .all(|byte| *byte == 0)
+                        || case > 2,
                     "{case}"
                 );
-                assert!(other_exposed.end().is_some());
+                assert!(other_exposed_memory.revoke().is_some());
             }
-            // Write access does not imply read access, and `Admits::None` allows neither.
-            let (write_only, peer) =
-                connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
-            let exposed = write_only
-                .expose_to_write(server.pool().try_lease(4096).unwrap())
+            // Write access does not imply read access, and `PeerAccess::None` allows neither.
+            let (write_only_pair, peer) = connect(
+                (&server, PeerAccess::WriteOnly),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
+            let exposed_memory = write_only_pair
+                .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
-            let rejected = read(&peer, &client, 4096, exposed.place()).await;
+            let result = read(&peer, &client, 4096, exposed_memory.remote_address()).await;
             // The queue pair rejects the READ before checking the key.
             let is_rejected = matches!(
-                rejected,
+                result,
                 Err(OperationError::RemoteOperation | OperationError::RemoteAccess)
             );
-            assert!(is_rejected, "{rejected:?}");
-            drop(exposed);
-            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
-            let exposed = ours
-                .expose_to_write(server.pool().try_lease(4096).unwrap())
+            assert!(is_rejected, "{result:?}");
+            drop(exposed_memory);
+            let (server_pair, peer) = connect(
+                (&server, PeerAccess::None),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
+            let exposed_memory = server_pair
+                .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
             assert!(
-                write(&peer, frozen(&client, &bytes), exposed.place(), None)
-                    .await
-                    .is_err()
+                write(
+                    &peer,
+                    frozen_buffer(&client, &bytes),
+                    exposed_memory.remote_address(),
+                    None
+                )
+                .await
+                .is_err()
             );
-            drop(exposed);
+            drop(exposed_memory);
             assert_no_memory_held([&server, &client]).await;
         })
         .await;
@@ -258,16 +311,21 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn memory_is_held_until_completion_or_failure() {
-        soon(async {
+        with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
-            let exposed = peer
-                .expose_to_read(frozen(&client, &pattern(1, 1 << 20)))
+            let (server_pair, peer) = connect(
+                (&server, PeerAccess::None),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
+            let exposed_memory = peer
+                .expose_for_read(frozen_buffer(&client, &pattern(1, 1 << 20)))
                 .unwrap();
             // Drop the completion without waiting for it.
-            let into = server.pool().try_lease(1 << 20).unwrap();
+            let read_buffer = server.pool().try_lease(1 << 20).unwrap();
             drop(
-                ours.post_read(into, 1 << 20, exposed.place())
+                server_pair
+                    .post_read(read_buffer, 1 << 20, exposed_memory.remote_address())
                     .await
                     .unwrap(),
             );
@@ -275,12 +333,12 @@ mod verbs {
                 server.pool().free_bytes() == POOL_BYTES
             })
             .await;
-            assert!(!ours.is_broken());
+            assert!(!server_pair.is_broken());
             // The peer closes its queue pair without notice.
-            let remote_address = exposed.place();
-            drop(exposed);
+            let remote_address = exposed_memory.remote_address();
+            drop(exposed_memory);
             peer.close();
-            let lost = read(&ours, &server, 4096, remote_address).await;
+            let lost = read(&server_pair, &server, 4096, remote_address).await;
             assert!(
                 matches!(
                     lost,
@@ -288,32 +346,41 @@ mod verbs {
                 ),
                 "{lost:?}"
             );
-            assert!(ours.is_broken());
+            assert!(server_pair.is_broken());
             assert_eq!(
-                read(&ours, &server, 1, remote_address).await,
+                read(&server_pair, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            assert!(ours.arrival().await.is_err() && ours.post_receive().is_err());
+            assert!(
+                server_pair.next_arrival().await.is_err() && server_pair.post_receive().is_err()
+            );
             // Operations that are rejected before they are posted.
-            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
+            let (server_pair, peer) = connect(
+                (&server, PeerAccess::None),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
             assert!(matches!(
-                ours.connect(peer.local()).await,
-                Err(ForeignError::State)
+                server_pair.connect(peer.local_address()).await,
+                Err(ForeignError::InvalidState)
             ));
-            let foreign = client.pool().try_lease(10).unwrap();
+            let foreign_buffer = client.pool().try_lease(10).unwrap();
             assert!(matches!(
-                ours.expose_to_write(foreign),
+                server_pair.expose_for_write(foreign_buffer),
                 Err(ForeignError::OtherDomain)
             ));
-            let short = server.pool().try_lease(10).unwrap();
-            let rejected = ours.post_read(short, 11, remote_address).await.map(drop);
-            assert_eq!(rejected, Err(OperationError::LocalProtection));
-            let unconnected = server.queue_pair(Admits::None, None).unwrap();
+            let short_buffer = server.pool().try_lease(10).unwrap();
+            let result = server_pair
+                .post_read(short_buffer, 11, remote_address)
+                .await
+                .map(drop);
+            assert_eq!(result, Err(OperationError::LocalProtection));
+            let unconnected_pair = server.create_queue_pair(PeerAccess::None, None).unwrap();
             assert_eq!(
-                read(&unconnected, &server, 1, remote_address).await,
+                read(&unconnected_pair, &server, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
-            drop((ours, peer, unconnected));
+            drop((server_pair, peer, unconnected_pair));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;
@@ -323,20 +390,26 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn write_cancelled_while_posting_never_lands() {
-        soon(async {
+        with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, peer) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
-            let exposed = peer
-                .expose_to_write(client.pool().try_lease(1 << 20).unwrap())
+            let (server_pair, peer) = connect(
+                (&server, PeerAccess::None),
+                (&client, PeerAccess::ReadWrite),
+            )
+            .await;
+            let exposed_memory = peer
+                .expose_for_write(client.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
-            let bytes = frozen(&server, &pattern(1, 1 << 20));
-            let mut posting = Box::pin(ours.post_write(bytes, exposed.place(), None));
+            let bytes = frozen_buffer(&server, &pattern(1, 1 << 20));
+            let mut post_future =
+                Box::pin(server_pair.post_write(bytes, exposed_memory.remote_address(), None));
             let is_started =
-                poll_fn(|context| Poll::Ready(posting.as_mut().poll(context).is_pending())).await;
-            assert!(is_started && !ours.is_broken());
-            drop(posting);
-            assert!(ours.is_broken());
-            drop((exposed, ours, peer));
+                poll_fn(|context| Poll::Ready(post_future.as_mut().poll(context).is_pending()))
+                    .await;
+            assert!(is_started && !server_pair.is_broken());
+            drop(post_future);
+            assert!(server_pair.is_broken());
+            drop((exposed_memory, server_pair, peer));
             assert_no_memory_held([&server, &client]).await;
         })
         .await;

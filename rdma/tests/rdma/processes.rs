@@ -3,7 +3,8 @@
 //! The peer is this test binary, started again with `TENFOUR_FABRIC_PEER` set.
 
 use crate::common::{
-    self, LONG_TTL, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon,
+    self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, rounds, scaled,
+    with_step_timeout,
 };
 use bytes::Bytes;
 use std::process::{Child, Command, Stdio};
@@ -14,7 +15,7 @@ use tenfour_rdma::{
     OperationError, Provider, Received, Remote, Tunables,
 };
 
-const PEER: &str = "TENFOUR_FABRIC_PEER";
+const PEER_ENV_VAR: &str = "TENFOUR_FABRIC_PEER";
 const KEY: [u8; 32] = [42; 32];
 
 struct Parent {
@@ -37,11 +38,14 @@ impl Parent {
                 "--nocapture",
                 "--test-threads=1",
             ])
-            .env(PEER, format!("{role} {}", listener.local_endpoint()))
+            .env(
+                PEER_ENV_VAR,
+                format!("{role} {}", listener.local_endpoint()),
+            )
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        let incoming = soon(listener.accept()).await.unwrap();
+        let incoming = with_step_timeout(listener.accept()).await.unwrap();
         let connection = incoming.accept(Vec::new()).await.unwrap();
         (
             Self {
@@ -79,24 +83,24 @@ impl Drop for Parent {
 /// is set.
 #[test]
 fn peer() {
-    let Ok(task) = std::env::var(PEER) else {
+    let Ok(peer_spec) = std::env::var(PEER_ENV_VAR) else {
         return;
     };
-    let (role, at) = task.split_once(' ').unwrap();
-    let at: Endpoint = at.parse().unwrap();
+    let (role, address) = peer_spec.split_once(' ').unwrap();
+    let endpoint: Endpoint = address.parse().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     runtime.block_on(async {
         let domain = open(
-            at.provider(),
+            endpoint.provider(),
             &ClusterKey::from_bytes(KEY),
             "peer",
             common::tunables(),
         );
         let connection = domain
-            .connect(&at, ConnectOptions::default())
+            .connect(&endpoint, ConnectOptions::default())
             .await
             .unwrap();
         match role {
@@ -108,14 +112,14 @@ fn peer() {
     });
 }
 
-fn encode(remote: Remote) -> Bytes {
+fn encode_remote(remote: Remote) -> Bytes {
     let mut bytes = remote.address.to_le_bytes().to_vec();
     bytes.extend_from_slice(&remote.key.to_le_bytes());
     bytes.extend_from_slice(&remote.bytes.to_le_bytes());
     bytes.into()
 }
 
-fn decode(bytes: &[u8]) -> Remote {
+fn decode_remote(bytes: &[u8]) -> Remote {
     Remote {
         address: u64::from_le_bytes(bytes[..8].try_into().unwrap()),
         key: u64::from_le_bytes(bytes[8..16].try_into().unwrap()),
@@ -125,15 +129,21 @@ fn decode(bytes: &[u8]) -> Remote {
 
 /// Grants 1 MiB for writing and a page for reading, sends both grants, and waits to be killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
-    let writable = domain.pool().lease(1 << 20).await.unwrap();
-    let writable = connection
-        .grant_write(writable, 0..1 << 20, LONG_TTL)
+    let buffer = domain.pool().lease(1 << 20).await.unwrap();
+    let write_grant = connection
+        .grant_write(buffer, 0..1 << 20, LONG_TTL)
         .unwrap();
-    let readable = connection
-        .grant_read(frozen(domain, &pattern(8, 4096)), 0..4096, LONG_TTL)
+    let read_grant = connection
+        .grant_read(frozen_buffer(domain, &pattern(8, 4096)), 0..4096, LONG_TTL)
         .unwrap();
-    connection.send(encode(writable.remote())).await.unwrap();
-    connection.send(encode(readable.remote())).await.unwrap();
+    connection
+        .send(encode_remote(write_grant.remote()))
+        .await
+        .unwrap();
+    connection
+        .send(encode_remote(read_grant.remote()))
+        .await
+        .unwrap();
     connection.closed().await;
 }
 
@@ -142,16 +152,16 @@ async fn run_writing_peer(domain: &Domain, connection: &Connection) {
     let Ok(Received::Message(message)) = connection.recv().await else {
         return;
     };
-    let source = frozen(domain, &[0xbb; 1 << 20]);
+    let source = frozen_buffer(domain, &[0xbb; 1 << 20]);
     while connection
-        .write(source.clone(), decode(&message), Some(1))
+        .write(source.clone(), decode_remote(&message), Some(1))
         .await
         .is_ok()
     {}
 }
 
-async fn message(connection: &Connection) -> Bytes {
-    match soon(connection.recv()).await.unwrap() {
+async fn recv_message(connection: &Connection) -> Bytes {
+    match with_step_timeout(connection.recv()).await.unwrap() {
         Received::Message(message) => message,
         other @ Received::Immediate { .. } => panic!("{other:?}"),
     }
@@ -159,13 +169,16 @@ async fn message(connection: &Connection) -> Bytes {
 
 async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     let (mut parent, connection) = Parent::new(provider, "grants", common::tunables()).await;
-    let to = decode(&message(&connection).await);
-    let from = decode(&message(&connection).await);
-    let source = frozen(&parent.domain, &pattern(1, 1 << 20));
-    connection.write(source.clone(), to, None).await.unwrap();
-    let into = parent.domain.pool().lease(4096).await.unwrap();
+    let write_remote = decode_remote(&recv_message(&connection).await);
+    let read_remote = decode_remote(&recv_message(&connection).await);
+    let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
+    connection
+        .write(source.clone(), write_remote, None)
+        .await
+        .unwrap();
+    let read_buffer = parent.domain.pool().lease(4096).await.unwrap();
     assert_eq!(
-        &connection.read(into, from).await.unwrap()[..],
+        &connection.read(read_buffer, read_remote).await.unwrap()[..],
         pattern(8, 4096)
     );
 
@@ -173,30 +186,34 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     let write_burst = tokio::spawn({
         let connection = connection.clone();
         async move {
-            let mut last = Ok(());
-            while last.is_ok() {
-                let mut posted = Vec::new();
+            let mut last_result = Ok(());
+            while last_result.is_ok() {
+                let mut post_results = Vec::new();
                 for _ in 0..16 {
-                    posted.push(connection.post_write(source.clone(), to, None).await);
+                    post_results.push(
+                        connection
+                            .post_write(source.clone(), write_remote, None)
+                            .await,
+                    );
                 }
-                for posted in posted {
-                    last = match posted {
+                for post_result in post_results {
+                    last_result = match post_result {
                         Ok(completion) => completion.await,
                         Err(error) => Err(error),
                     };
                 }
             }
-            last
+            last_result
         }
     });
     tokio::time::sleep(scaled(Duration::from_millis(30))).await;
     parent.signal(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
-    let last = soon(write_burst).await.unwrap();
+    let last_result = with_step_timeout(write_burst).await.unwrap();
     // The kernel may release the killed process's memory before its queue pair, which then rejects
     // incoming writes.
     let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
-    let error = last.unwrap_err();
+    let error = last_result.unwrap_err();
     assert!(
         matches!(
             error,
@@ -204,7 +221,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
         ) || Some(error) == rejection,
         "{error:?}"
     );
-    soon(connection.closed()).await;
+    with_step_timeout(connection.closed()).await;
     assert!(
         killed_at.elapsed() < scaled(Duration::from_secs(2)),
         "noticed after {:?}",
@@ -234,20 +251,23 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     let grant = connection
         .grant_write(buffer, 0..1 << 20, LONG_TTL)
         .unwrap();
-    connection.send(encode(grant.remote())).await.unwrap();
+    connection
+        .send(encode_remote(grant.remote()))
+        .await
+        .unwrap();
     for _ in 0..5 {
-        soon(connection.recv()).await.unwrap();
+        with_step_timeout(connection.recv()).await.unwrap();
     }
     parent.signal(rustix::process::Signal::KILL);
     // Once the peer's death is detected, new grants are rejected, but the existing one can still be
     // sealed.
     loop {
-        if let Err(error) = soon(connection.recv()).await {
+        if let Err(error) = with_step_timeout(connection.recv()).await {
             assert_eq!(error, ConnectionError::PeerGone);
             break;
         }
     }
-    let sealed = soon(grant.seal()).await;
+    let sealed = with_step_timeout(grant.seal()).await;
     assert!(sealed.iter().all(|byte| *byte == 0xbb));
     drop(sealed);
     parent.wait_for_memory_release().await;
@@ -265,19 +285,28 @@ async fn a_paused_peer_times_out(provider: Provider) {
         return a_paused_peer_is_served_by_its_device().await;
     }
     let (parent, connection) = Parent::new(provider, "grants", short_timeouts()).await;
-    let to = decode(&message(&connection).await);
+    let write_remote = decode_remote(&recv_message(&connection).await);
     parent.signal(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let source: Frozen = frozen(&parent.domain, &pattern(1, 1 << 20));
-    let first = connection
-        .post_write(source.clone(), to, None)
+    let source: Frozen = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
+    let first_write = connection
+        .post_write(source.clone(), write_remote, None)
         .await
         .unwrap();
-    let second = connection.post_write(source, to, None).await.unwrap();
+    let second_write = connection
+        .post_write(source, write_remote, None)
+        .await
+        .unwrap();
     // The socket may have buffered the whole first write. It still times out, waiting for the
     // acknowledgement.
-    assert_eq!(soon(first).await, Err(OperationError::RetryExceeded));
-    assert_eq!(soon(second).await, Err(OperationError::Flushed));
+    assert_eq!(
+        with_step_timeout(first_write).await,
+        Err(OperationError::RetryExceeded)
+    );
+    assert_eq!(
+        with_step_timeout(second_write).await,
+        Err(OperationError::Flushed)
+    );
     let pool = parent.domain.pool();
     if provider == Provider::Shm {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -296,12 +325,14 @@ async fn a_paused_peer_times_out(provider: Provider) {
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn a_paused_peer_is_served_by_its_device() {
     let (parent, connection) = Parent::new(Provider::Verbs, "grants", common::tunables()).await;
-    let to = decode(&message(&connection).await);
+    let write_remote = decode_remote(&recv_message(&connection).await);
     parent.signal(rustix::process::Signal::STOP);
-    let source = frozen(&parent.domain, &pattern(1, 1 << 20));
-    connection.write(source, to, None).await.unwrap();
+    let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
+    connection.write(source, write_remote, None).await.unwrap();
     let error = loop {
-        if let Err(error) = soon(connection.send(Bytes::from_static(b"anyone there?"))).await {
+        if let Err(error) =
+            with_step_timeout(connection.send(Bytes::from_static(b"anyone there?"))).await
+        {
             break error;
         }
     };
@@ -312,8 +343,8 @@ async fn a_paused_peer_is_served_by_its_device() {
 
 /// File descriptors and mappings are released with their connections.
 async fn dead_peers_leak_nothing(provider: Provider) {
-    let files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
-    let maps = || {
+    let count_open_files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+    let count_mappings = || {
         std::fs::read_to_string("/proc/self/maps")
             .unwrap()
             .matches("tenfour-connection")
@@ -321,15 +352,18 @@ async fn dead_peers_leak_nothing(provider: Provider) {
     };
     let mut fabric = common::Fabric::new(provider).await;
     drop(fabric.connect().await);
-    let baseline = files();
+    let baseline_open_files = count_open_files();
     for _ in 0..rounds(1000) {
         let (client, server) = fabric.connect().await;
         client.send(Bytes::from_static(b"hello")).await.unwrap();
         drop(server);
     }
     // Allow for connections that are still closing, and for those of other tests.
-    eventually("files are closed", || files() < baseline + 100).await;
-    eventually("control blocks are unmapped", || maps() < 100).await;
+    eventually("files are closed", || {
+        count_open_files() < baseline_open_files + 100
+    })
+    .await;
+    eventually("control blocks are unmapped", || count_mappings() < 100).await;
 }
 
 on_every_provider!(

@@ -16,7 +16,7 @@ pub struct Recorder {
 
 impl Recorder {
     /// Starts a proxy that forwards to `upstream`.
-    pub async fn in_front_of(to: SocketAddr) -> Self {
+    pub async fn start(upstream: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let recorder = Self {
             address: listener.local_addr().unwrap(),
@@ -25,7 +25,7 @@ impl Recorder {
         let captured = recorder.captured.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let server = TcpStream::connect(to).await.unwrap();
+                let server = TcpStream::connect(upstream).await.unwrap();
                 let ((client_in, client_out), (server_in, server_out)) =
                     (client.into_split(), server.into_split());
                 tokio::spawn(forward(client_in, server_out, captured.clone()));
@@ -36,13 +36,13 @@ impl Recorder {
     }
 
     /// Counts the distinct 8-byte chunks of `payload` that appear unencrypted in the capture.
-    pub fn count_leaked_chunks(&self, text: &[u8]) -> usize {
+    pub fn count_leaked_chunks(&self, payload: &[u8]) -> usize {
         let captured = self.captured.lock().unwrap();
         assert!(
-            captured.len() > text.len(),
+            captured.len() > payload.len(),
             "the payload should have passed through this recorder"
         );
-        let chunks: HashSet<&[u8]> = text.chunks_exact(8).collect();
+        let chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
         // Filter by a 3-byte prefix, so that most windows need no hashing.
         let prefix = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut prefixes = vec![false; 1 << 24];
@@ -57,17 +57,17 @@ impl Recorder {
 }
 
 async fn forward(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     captured: Arc<Mutex<Vec<u8>>>,
 ) -> io::Result<()> {
-    let mut bytes = vec![0; 64 << 10];
+    let mut buf = vec![0; 64 << 10];
     loop {
-        let count = from.read(&mut bytes).await?;
+        let count = reader.read(&mut buf).await?;
         if count == 0 {
-            return to.shutdown().await;
+            return writer.shutdown().await;
         }
-        captured.lock().unwrap().extend_from_slice(&bytes[..count]);
-        to.write_all(&bytes[..count]).await?;
+        captured.lock().unwrap().extend_from_slice(&buf[..count]);
+        writer.write_all(&buf[..count]).await?;
     }
 }

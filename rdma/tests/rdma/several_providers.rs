@@ -1,6 +1,8 @@
 //! Tests of a domain with several providers, whose connections share one pool.
 
-use crate::common::{self, LONG_TTL, POOL_BYTES, endpoint, frozen, pattern, soon, tunables};
+use crate::common::{
+    self, LONG_TTL, POOL_BYTES, endpoint, frozen_buffer, pattern, tunables, with_step_timeout,
+};
 use tenfour_rdma::{
     AdvertisedEndpoint, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig,
     Endpoint, ListenEndpoint, ListenError, Listener, OpenError, Provider,
@@ -20,19 +22,22 @@ fn open_domain(providers: &[Provider], key: &ClusterKey) -> Domain {
 async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Connection, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let mut listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
-    let at = listener.local_endpoint();
-    let accepted = async {
+    let server_endpoint = listener.local_endpoint();
+    let accept_task = async {
         let incoming = listener.accept().await.unwrap();
         assert_eq!(incoming.provider(), provider);
         incoming.accept(Vec::new()).await.unwrap()
     };
-    let (client, server) = tokio::join!(client.connect(&at, ConnectOptions::default()), accepted);
+    let (client, server) = tokio::join!(
+        client.connect(&server_endpoint, ConnectOptions::default()),
+        accept_task
+    );
     (client.unwrap(), server)
 }
 
 #[tokio::test]
 async fn one_pool_serves_connections_of_every_provider() {
-    one_pool_serves(&SHM_AND_TCP).await;
+    assert_one_pool_serves(&SHM_AND_TCP).await;
 }
 
 #[cfg(feature = "verbs")]
@@ -41,19 +46,19 @@ mod verbs {
 
     #[tokio::test]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn one_pool_serves_a_device_too() {
-        one_pool_serves(&[Provider::Shm, Provider::Tcp, Provider::Verbs]).await;
+    async fn one_pool_serves_verbs_connections_too() {
+        assert_one_pool_serves(&[Provider::Shm, Provider::Tcp, Provider::Verbs]).await;
     }
 }
 
 /// Writes the same frozen buffer over every provider, into memory from one pool.
-async fn one_pool_serves(providers: &[Provider]) {
-    soon(async {
+async fn assert_one_pool_serves(providers: &[Provider]) {
+    with_step_timeout(async {
         let key = ClusterKey::generate();
         let (client, server) = (open_domain(providers, &key), open_domain(providers, &key));
-        let free = (client.pool().free_bytes(), server.pool().free_bytes());
+        let free_bytes_before = (client.pool().free_bytes(), server.pool().free_bytes());
         let data = pattern(7, 100_000);
-        let source = frozen(&client, &data);
+        let source = frozen_buffer(&client, &data);
         let mut connections = Vec::new();
         for provider in providers.iter().copied() {
             let (client_end, server_end) = connect(&client, &server, provider).await;
@@ -76,20 +81,21 @@ async fn one_pool_serves(providers: &[Provider]) {
             connections.push((client_end, server_end));
         }
         // A grant is invalid on another connection, although both share the pool.
-        let [(_, shm), (tcp, _), ..] = &connections[..] else {
+        let [(_, shm_server_end), (tcp_client_end, _), ..] = &connections[..] else {
             panic!("two connections")
         };
-        let grant = shm
+        let grant = shm_server_end
             .grant_write(server.pool().lease(4096).await.unwrap(), 0..4096, LONG_TTL)
             .unwrap();
         assert!(
-            tcp.write(frozen(&client, &[1; 8]), grant.remote(), None)
+            tcp_client_end
+                .write(frozen_buffer(&client, &[1; 8]), grant.remote(), None)
                 .await
                 .is_err()
         );
         drop((source, grant, connections));
         common::eventually("all memory is back", || {
-            (client.pool().free_bytes(), server.pool().free_bytes()) == free
+            (client.pool().free_bytes(), server.pool().free_bytes()) == free_bytes_before
         })
         .await;
     })
@@ -100,7 +106,7 @@ async fn one_pool_serves(providers: &[Provider]) {
 /// has not enabled.
 #[tokio::test]
 async fn disabled_provider_is_rejected() {
-    soon(async {
+    with_step_timeout(async {
         let key = ClusterKey::generate();
         let (multi_provider, tcp_only) = (
             open_domain(&SHM_AND_TCP, &key),
@@ -110,24 +116,29 @@ async fn disabled_provider_is_rejected() {
         assert_eq!(multi_provider.providers(), SHM_AND_TCP);
         connect(&tcp_only, &multi_provider, Provider::Tcp).await;
         let dir = tempfile::tempdir().unwrap();
-        let at = endpoint(Provider::Shm, &dir);
-        let _listener = multi_provider.listen(&at).await.unwrap();
-        let rejected = tcp_only.connect(&at, ConnectOptions::default()).await;
+        let shm_endpoint = endpoint(Provider::Shm, &dir);
+        let _listener = multi_provider.listen(&shm_endpoint).await.unwrap();
+        let result = tcp_only
+            .connect(&shm_endpoint, ConnectOptions::default())
+            .await;
         assert!(matches!(
-            rejected,
+            result,
             Err(ConnectError::WrongProvider {
                 endpoint: Provider::Shm
             })
         ));
-        let rejected = tcp_only.listen(&at).await;
+        let result = tcp_only.listen(&shm_endpoint).await;
         assert!(matches!(
-            rejected,
+            result,
             Err(ListenError::WrongProvider {
                 endpoint: Provider::Shm
             })
         ));
-        let none = DomainConfig::with_providers(Vec::new(), "none", key, POOL_BYTES);
-        assert!(matches!(Domain::open(none), Err(OpenError::NoProvider)));
+        let empty_config = DomainConfig::with_providers(Vec::new(), "none", key, POOL_BYTES);
+        assert!(matches!(
+            Domain::open(empty_config),
+            Err(OpenError::NoProvider)
+        ));
     })
     .await;
 }
@@ -136,7 +147,7 @@ async fn disabled_provider_is_rejected() {
 /// fallbacks.
 #[tokio::test]
 async fn peers_rotate_over_endpoints_of_one_provider() {
-    soon(async {
+    with_step_timeout(async {
         let key = ClusterKey::generate();
         let (client, server) = (
             open_domain(&SHM_AND_TCP, &key),
@@ -148,37 +159,38 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
         let endpoints = [socket("a"), socket("b"), tcp("127.0.0.2"), tcp("127.0.0.3")]
             .map(ListenEndpoint::from);
         let mut listeners = server.listen_all(&endpoints).await.unwrap();
-        let at: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();
-        let advertised: Vec<String> = at
+        let bound_endpoints: Vec<Endpoint> =
+            listeners.iter().map(Listener::local_endpoint).collect();
+        let advertised_endpoints: Vec<String> = bound_endpoints
             .iter()
-            .map(|at| AdvertisedEndpoint::local(at.clone()).to_string())
+            .map(|endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string())
             .collect();
-        let [a, b, c, d] = [0, 1, 2, 3].map(|index| at[index].clone());
+        let [shm_a, shm_b, tcp_a, tcp_b] = [0, 1, 2, 3].map(|index| bound_endpoints[index].clone());
         assert_eq!(
-            client.candidate_endpoints(&advertised, 8),
-            [&a, &b, &c, &d].map(Clone::clone)
+            client.candidate_endpoints(&advertised_endpoints, 8),
+            [&shm_a, &shm_b, &tcp_a, &tcp_b].map(Clone::clone)
         );
         assert_eq!(
-            client.candidate_endpoints(&advertised, 9),
-            [&b, &a, &d, &c].map(Clone::clone)
+            client.candidate_endpoints(&advertised_endpoints, 9),
+            [&shm_b, &shm_a, &tcp_b, &tcp_a].map(Clone::clone)
         );
         let tcp_only = open_domain(&[Provider::Tcp], &key);
         assert_eq!(
-            tcp_only.candidate_endpoints(&advertised, 1),
-            [&d, &c].map(Clone::clone)
+            tcp_only.candidate_endpoints(&advertised_endpoints, 1),
+            [&tcp_b, &tcp_a].map(Clone::clone)
         );
         for index in [3, 1] {
             let mut listener = listeners.remove(index);
-            let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await };
+            let accept_task = async { listener.accept().await.unwrap().accept(Vec::new()).await };
             let (client_end, server_end) = tokio::join!(
-                client.connect(&at[index], ConnectOptions::default()),
-                accepted
+                client.connect(&bound_endpoints[index], ConnectOptions::default()),
+                accept_task
             );
             let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
             drop(listener);
             assert!(
                 client
-                    .connect(&at[index], ConnectOptions::default())
+                    .connect(&bound_endpoints[index], ConnectOptions::default())
                     .await
                     .is_err(),
                 "the listener should be gone"
@@ -198,7 +210,7 @@ async fn idle_unauthenticated_peers_cannot_lock_out_others() {
     common::slowness();
     // Keeps the idle peers from being disconnected by a timeout.
     TimeScale::try_from(1000.0).unwrap().set_for_process();
-    soon(async {
+    with_step_timeout(async {
         let key = ClusterKey::generate();
         let (client, server) = (
             open_domain(&SHM_AND_TCP, &key),
@@ -208,17 +220,19 @@ async fn idle_unauthenticated_peers_cannot_lock_out_others() {
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
             .unwrap();
-        let at = listener.local_endpoint();
-        let Endpoint::Tcp(address) = at else {
-            panic!("{at}")
+        let server_endpoint = listener.local_endpoint();
+        let Endpoint::Tcp(address) = server_endpoint else {
+            panic!("{server_endpoint}")
         };
-        let mut silent = Vec::new();
+        let mut idle_peers = Vec::new();
         for _ in 0..300 {
-            silent.push(tokio::net::TcpStream::connect(address).await.unwrap());
+            idle_peers.push(tokio::net::TcpStream::connect(address).await.unwrap());
         }
-        let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await };
-        let (client_end, server_end) =
-            tokio::join!(client.connect(&at, ConnectOptions::default()), accepted);
+        let accept_task = async { listener.accept().await.unwrap().accept(Vec::new()).await };
+        let (client_end, server_end) = tokio::join!(
+            client.connect(&server_endpoint, ConnectOptions::default()),
+            accept_task
+        );
         assert!(client_end.is_ok() && server_end.is_ok());
     })
     .await;

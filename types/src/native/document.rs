@@ -44,15 +44,15 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Asserts that each vector matches the document.
 pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
-    let is_wrong = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
-    let wrong: Vec<String> = vectors
+    let is_mismatch = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
+    let mismatches: Vec<String> = vectors
         .iter()
-        .filter(is_wrong)
+        .filter(is_mismatch)
         .map(|(name, bytes)| format!("{name}  {}", hex(bytes)))
         .collect();
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "docs/PROTOCOL.md should contain\n{}",
-        wrong.join("\n")
+        mismatches.join("\n")
     );
 }

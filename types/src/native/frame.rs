@@ -91,8 +91,8 @@ impl Sealer {
     /// Returns the header for the next message. The sequence number is not consumed until
     /// [`Sealer::advance`], so an unsent message leaves no gap.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
-        let bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
-        let signed_bytes = FrameHeader::signed_bytes(bytes, self.sequence);
+        let message_len = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
+        let signed_bytes = FrameHeader::signed_bytes(message_len, self.sequence);
         let mut header = [0; HEADER_BYTES];
         header[..SIGNED_BYTES].copy_from_slice(&signed_bytes);
         header[SIGNED_BYTES..].copy_from_slice(mac(&self.key, &signed_bytes, message).as_bytes());
@@ -120,9 +120,9 @@ impl Opener {
     /// Verifies the frame at the start of `bytes`, and returns its message and the bytes after it.
     /// A rejected frame does not advance the sequence, but the caller should close the connection.
     pub fn open<'a>(&mut self, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
-        let opened = open(&self.key, self.sequence, bytes)?;
+        let message_and_rest = open(&self.key, self.sequence, bytes)?;
         self.sequence += 1;
-        Ok(opened)
+        Ok(message_and_rest)
     }
 }
 
@@ -130,12 +130,12 @@ impl Opener {
 /// bytes after it.
 pub fn open<'a>(
     key: &[u8; 32],
-    expected: u64,
+    expected_sequence: u64,
     bytes: &'a [u8],
 ) -> Result<(&'a [u8], &'a [u8]), FrameError> {
     let header = FrameHeader::decode(bytes)?;
     let rest = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;
-    let (message, after) = rest
+    let (message, trailing) = rest
         .split_at_checked(header.message_bytes as usize)
         .ok_or(FrameError::Malformed)?;
     let expected_mac = mac(
@@ -146,11 +146,11 @@ pub fn open<'a>(
     if expected_mac != blake3::Hash::from_bytes(header.mac) {
         return Err(FrameError::Mac);
     }
-    if header.sequence != expected {
+    if header.sequence != expected_sequence {
         return Err(FrameError::Sequence {
             found: header.sequence,
-            expected,
+            expected: expected_sequence,
         });
     }
-    Ok((message, after))
+    Ok((message, trailing))
 }

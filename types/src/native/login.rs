@@ -84,7 +84,7 @@ impl Greeting {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const NAME: &str = "greeting";
         let mut fields = FieldReader(bytes);
-        let mut read = || {
+        let mut read_fields = || {
             Some((
                 fields.take::<3>()?,
                 fields.u8()?,
@@ -92,7 +92,7 @@ impl Greeting {
                 fields.0.is_empty(),
             ))
         };
-        match read() {
+        match read_fields() {
             Some((MAGIC, VERSION, nonce, true)) => Ok(Self {
                 version: VERSION,
                 nonce,
@@ -172,8 +172,8 @@ pub fn day_number(date: &str) -> Option<i64> {
     if date.len() != 8 || !date.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let number = |range: std::ops::Range<usize>| date.get(range)?.parse::<i64>().ok();
-    let (year, month, day) = (number(0..4)?, number(4..6)?, number(6..8)?);
+    let parse_field = |range: std::ops::Range<usize>| date.get(range)?.parse::<i64>().ok();
+    let (year, month, day) = (parse_field(0..4)?, parse_field(4..6)?, parse_field(6..8)?);
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
@@ -189,9 +189,9 @@ pub fn day_number(date: &str) -> Option<i64> {
 
 /// Converts days since the Unix epoch to `YYYYMMDD` (`civil_from_days`).
 pub fn format_date(day_number: i64) -> String {
-    let shifted = day_number + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let day_of_era = shifted.rem_euclid(146_097);
+    let shifted_days = day_number + 719_468;
+    let era = shifted_days.div_euclid(146_097);
+    let day_of_era = shifted_days.rem_euclid(146_097);
     let year_of_era =
         (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
@@ -276,9 +276,11 @@ impl Secrets {
             .update(&client.encode())
             .update(&gateway.encode())
             .update(&[transport.code]);
-        for name in [credential_scope.0, credential_scope.1, credential_scope.2] {
-            let length = u16::try_from(name.len()).unwrap_or(u16::MAX);
-            hasher.update(&length.to_le_bytes()).update(name.as_bytes());
+        for field in [credential_scope.0, credential_scope.1, credential_scope.2] {
+            let length = u16::try_from(field.len()).unwrap_or(u16::MAX);
+            hasher
+                .update(&length.to_le_bytes())
+                .update(field.as_bytes());
         }
         if let Some(binding) = &transport.binding {
             hasher.update(binding);

@@ -69,7 +69,7 @@ pub const PARTS_PER_MESSAGE_MAX: usize = 128;
 /// Maximum number of listing messages that the gateway may send before the client asks for more.
 pub const LIST_WINDOW_MAX: u32 = 16;
 /// Time for the client to log in after connecting, milliseconds.
-pub const LOGIN_DEADLINE_MS: u64 = 5000;
+pub const LOGIN_TIMEOUT_MS: u64 = 5000;
 /// Maximum session lifetime, milliseconds, since a signing key is valid for one day.
 pub const SESSION_MS_MAX: u64 = 24 * 3600 * 1000;
 /// Longest access key and region in a login, bytes.

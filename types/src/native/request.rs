@@ -115,7 +115,7 @@ pub enum Operation {
         read: Read,
         /// The destination, filled from its start. `None` if no bytes are expected, as for an empty
         /// object.
-        into: Option<Remote>,
+        destination: Option<Remote>,
     },
     /// Stores an object.
     Put {
@@ -131,7 +131,7 @@ pub enum Operation {
         prefix: String,
         /// Empty for no delimiter.
         delimiter: String,
-        from: From,
+        start: From,
         /// Maximum number of keys and common prefixes.
         limit: u64,
         /// Number of listing messages that the gateway may send before it needs more credit.

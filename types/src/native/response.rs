@@ -66,7 +66,7 @@ pub struct Welcome {
     /// Maximum number of outstanding requests.
     pub requests_max: u32,
     /// The provider of this connection: `shm`, `tcp` or `verbs`.
-    pub carrier: String,
+    pub transport: String,
 }
 
 /// Gateway memory to which a client may WRITE one request, with `index` as the immediate data.
@@ -108,7 +108,7 @@ pub enum Response {
         /// Number of keys and common prefixes sent.
         entries: u64,
         /// Continuation token, if the listing is truncated.
-        next: Option<String>,
+        continuation_token: Option<String>,
     },
     /// A multipart upload was created.
     UploadCreated {

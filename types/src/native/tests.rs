@@ -40,7 +40,7 @@ fn reads() -> impl Strategy<Value = Read> {
         any::<u64>().prop_map(Range::Last),
         any::<u32>().prop_map(Range::Part),
     ];
-    let tag = || {
+    let etag_match = || {
         proptest::option::of(prop_oneof![
             Just(Tag::Any),
             vec(etags(), 0..3).prop_map(Tag::OneOf)
@@ -52,8 +52,8 @@ fn reads() -> impl Strategy<Value = Read> {
     ]);
     (
         range,
-        tag(),
-        tag(),
+        etag_match(),
+        etag_match(),
         any::<Option<i64>>(),
         any::<Option<i64>>(),
         if_range,
@@ -116,15 +116,17 @@ fn parts() -> impl Strategy<Value = Vec<NamedPart>> {
 }
 
 fn operations() -> impl Strategy<Value = Operation> {
-    let from = prop_oneof![
+    let start = prop_oneof![
         Just(From::Start),
         ".{0,20}".prop_map(From::After),
         ".{0,20}".prop_map(From::Token)
     ];
     prop_oneof![
         reads().prop_map(Operation::Head),
-        (reads(), proptest::option::of(remotes()))
-            .prop_map(|(read, into)| Operation::Get { read, into }),
+        (reads(), proptest::option::of(remotes())).prop_map(|(read, into)| Operation::Get {
+            read,
+            destination: into
+        }),
         (headers(), preconditions(), contents()).prop_map(|(headers, precondition, content)| {
             Operation::Put {
                 headers,
@@ -133,11 +135,11 @@ fn operations() -> impl Strategy<Value = Operation> {
             }
         }),
         preconditions().prop_map(|precondition| Operation::Delete { precondition }),
-        (".{0,9}", ".{0,3}", from, any::<u64>(), any::<u32>()).prop_map(
+        (".{0,9}", ".{0,3}", start, any::<u64>(), any::<u32>()).prop_map(
             |(prefix, delimiter, from, limit, window)| Operation::List {
                 prefix,
                 delimiter,
-                from,
+                start: from,
                 limit,
                 window
             }
@@ -176,13 +178,13 @@ fn operations() -> impl Strategy<Value = Operation> {
     ]
 }
 
-fn to_gateway() -> impl Strategy<Value = ToGateway> {
-    let credential_scope = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
+fn client_messages() -> impl Strategy<Value = ToGateway> {
+    let bucket_key_owner = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
     let customer_key = proptest::option::of(any::<u8>());
     prop_oneof![
         (
             any::<u32>(),
-            credential_scope.boxed(),
+            bucket_key_owner.boxed(),
             operations().boxed(),
             customer_key
         )
@@ -211,7 +213,7 @@ fn to_gateway() -> impl Strategy<Value = ToGateway> {
     ]
 }
 
-fn to_client() -> impl Strategy<Value = ToClient> {
+fn gateway_messages() -> impl Strategy<Value = ToClient> {
     let error = (".{0,20}", ".{0,40}").prop_map(|(code, message)| Refusal {
         code,
         message,
@@ -250,8 +252,12 @@ fn to_client() -> impl Strategy<Value = ToClient> {
         (etags(), vec(checksums(), 0..3))
             .prop_map(|(etag, checksums)| Response::Stored { etag, checksums }),
         Just(Response::Deleted),
-        (any::<u64>(), proptest::option::of(".{0,20}"))
-            .prop_map(|(entries, next)| Response::Listed { entries, next }),
+        (any::<u64>(), proptest::option::of(".{0,20}")).prop_map(|(entries, next)| {
+            Response::Listed {
+                entries,
+                continuation_token: next,
+            }
+        }),
         ".{0,30}".prop_map(|upload| Response::UploadCreated { upload }),
         (etags(), proptest::option::of(checksums()))
             .prop_map(|(etag, checksum)| Response::Completed { etag, checksum }),
@@ -268,7 +274,7 @@ fn to_client() -> impl Strategy<Value = ToClient> {
                 ToClient::Welcome(Welcome {
                     slots,
                     requests_max,
-                    carrier: transport,
+                    transport,
                 })
             }
         ),
@@ -294,29 +300,29 @@ fn to_client() -> impl Strategy<Value = ToClient> {
     ]
 }
 
-fn framed(key: [u8; 32], number: u64, message: &[u8]) -> Vec<u8> {
+fn build_frame(key: [u8; 32], sequence: u64, message: &[u8]) -> Vec<u8> {
     let mut sealer = Sealer::new(key);
-    (0..number).for_each(|_| sealer.advance());
+    (0..sequence).for_each(|_| sealer.advance());
     [&sealer.header(message).unwrap()[..], message].concat()
 }
 
 proptest! {
     #[test]
-    fn messages_survive(there in to_gateway(), back in to_client()) {
+    fn messages_round_trip(there in client_messages(), back in gateway_messages()) {
         prop_assert_eq!(request::decode(&there.to_bytes()).unwrap(), there);
         prop_assert_eq!(response::decode(&back.to_bytes()).unwrap(), back);
     }
 
     #[test]
-    fn a_cut_message_is_none(there in to_gateway(), back in to_client(), at in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_rejected(there in client_messages(), back in gateway_messages(), cut_index in any::<proptest::sample::Index>()) {
         let bytes = there.to_bytes();
-        prop_assert!(request::decode(&bytes[..at.index(bytes.len())]).is_err());
+        prop_assert!(request::decode(&bytes[..cut_index.index(bytes.len())]).is_err());
         let bytes = back.to_bytes();
-        prop_assert!(response::decode(&bytes[..at.index(bytes.len())]).is_err());
+        prop_assert!(response::decode(&bytes[..cut_index.index(bytes.len())]).is_err());
     }
 
     #[test]
-    fn nonsense_never_panics(bytes in vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
         let _ = request::decode(&bytes);
         let _ = response::decode(&bytes);
         let _ = Login::from_bytes(&bytes);
@@ -327,27 +333,27 @@ proptest! {
     }
 
     #[test]
-    fn a_frame_opens_once_in_its_order_and_whole(
-        key in any::<[u8; 32]>(), message in vec(any::<u8>(), 0..200), after in vec(any::<u8>(), 0..50), number in 0u64..9,
-        flip in any::<proptest::sample::Index>(), bit in 0u32..8,
+    fn frame_opens_only_if_intact_and_in_sequence(
+        key in any::<[u8; 32]>(), message in vec(any::<u8>(), 0..200), trailing in vec(any::<u8>(), 0..50), sequence in 0u64..9,
+        flip_index in any::<proptest::sample::Index>(), bit in 0u32..8,
     ) {
-        let mut bytes = framed(key, number, &message);
-        bytes.extend_from_slice(&after);
-        prop_assert_eq!(frame::open(&key, number, &bytes), Ok((&message[..], &after[..])));
+        let mut bytes = build_frame(key, sequence, &message);
+        bytes.extend_from_slice(&trailing);
+        prop_assert_eq!(frame::open(&key, sequence, &bytes), Ok((&message[..], &trailing[..])));
         prop_assert_eq!(
-            frame::open(&key, number + 1, &bytes),
-            Err(FrameError::Sequence { found: number, expected: number + 1 })
+            frame::open(&key, sequence + 1, &bytes),
+            Err(FrameError::Sequence { found: sequence, expected: sequence + 1 })
         );
-        let other = [key[0] ^ 1; 32];
-        prop_assert!(frame::open(&other, number, &bytes).is_err());
-        let covered = HEADER_BYTES + message.len();
-        prop_assert!(frame::open(&key, number, &bytes[..covered - 1]).is_err());
-        bytes[flip.index(covered)] ^= 1 << bit;
-        prop_assert!(frame::open(&key, number, &bytes).is_err());
+        let wrong_key = [key[0] ^ 1; 32];
+        prop_assert!(frame::open(&wrong_key, sequence, &bytes).is_err());
+        let authenticated_len = HEADER_BYTES + message.len();
+        prop_assert!(frame::open(&key, sequence, &bytes[..authenticated_len - 1]).is_err());
+        bytes[flip_index.index(authenticated_len)] ^= 1 << bit;
+        prop_assert!(frame::open(&key, sequence, &bytes).is_err());
     }
 
     #[test]
-    fn days_and_dates_are_one_another(day in -700_000i64..2_000_000) {
+    fn day_numbers_and_dates_round_trip(day in -700_000i64..2_000_000) {
         prop_assert_eq!(day_number(&format_date(day)), Some(day));
     }
 }
@@ -356,7 +362,7 @@ proptest! {
 fn opener_accepts_each_frame_once() {
     let mut opener = Opener::new([7; 32]);
     let frames: Vec<Vec<u8>> = (0..3)
-        .map(|number| framed([7; 32], number, b"hello"))
+        .map(|sequence| build_frame([7; 32], sequence, b"hello"))
         .collect();
     assert!(opener.open(&frames[0]).is_ok());
     assert_eq!(
@@ -377,7 +383,7 @@ fn opener_accepts_each_frame_once() {
     );
     assert!(opener.open(&frames[1]).is_ok());
     assert!(
-        opener.open(&framed([8; 32], 2, b"hello")).is_err(),
+        opener.open(&build_frame([8; 32], 2, b"hello")).is_err(),
         "a reflected frame must fail with the other direction's key"
     );
 }
@@ -395,7 +401,7 @@ fn dates_match_the_calendar() {
             (Some(day), date.to_owned())
         );
     }
-    for bad in [
+    for invalid_date in [
         "",
         "2026112",
         "20261301",
@@ -403,7 +409,7 @@ fn dates_match_the_calendar() {
         "2026-1-1",
         "202611281",
     ] {
-        assert_eq!(day_number(bad), None, "{bad}");
+        assert_eq!(day_number(invalid_date), None, "{invalid_date}");
     }
 }
 
@@ -459,7 +465,7 @@ fn proofs_match_only_for_identical_inputs() {
         !gateway_side.verify_client_proof(gateway_side.gateway_proof()),
         "a reflected proof must be rejected"
     );
-    for other in [
+    for mismatched_secrets in [
         derive("Secret", &client, &gateway, 1, credential_scope),
         derive("secret", &gateway, &client, 1, credential_scope),
         derive("secret", &client, &gateway, 2, credential_scope),
@@ -485,7 +491,7 @@ fn proofs_match_only_for_identical_inputs() {
             credential_scope,
         ),
     ] {
-        assert!(!gateway_side.verify_client_proof(other.client_proof()));
+        assert!(!gateway_side.verify_client_proof(mismatched_secrets.client_proof()));
     }
     assert_eq!(Greeting::decode(&client.encode()), Ok(client));
     assert_eq!(
@@ -521,11 +527,11 @@ fn login_is_bound_to_its_encrypted_connection() {
         proof(true, Some([2; 32])),
     ];
     assert!(
-        (1..4).all(|at| !proofs[..at].contains(&proofs[at])),
+        (1..4).all(|i| !proofs[..i].contains(&proofs[i])),
         "the proofs must all differ"
     );
-    let is_accepted = |requested, can_encrypt| {
-        TransportBinding::new("tcp", None, requested, &greeting(can_encrypt)).is_some()
+    let is_accepted = |wants_encryption, can_encrypt| {
+        TransportBinding::new("tcp", None, wants_encryption, &greeting(can_encrypt)).is_some()
     };
     assert_eq!(
         [

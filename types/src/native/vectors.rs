@@ -33,7 +33,7 @@ fn slot(index: u16) -> Slot {
     Slot { index, remote }
 }
 
-fn put() -> ToGateway {
+fn put_request() -> ToGateway {
     let content = Content {
         size: OBJECT.len() as u64,
         digest: *blake3::hash(OBJECT).as_bytes(),
@@ -50,7 +50,7 @@ fn put() -> ToGateway {
     request(1, operation)
 }
 
-fn get() -> ToGateway {
+fn get_request() -> ToGateway {
     let conditions = Conditions {
         matches: Some(Tag::OneOf(vec![ETag {
             md5: MD5,
@@ -65,12 +65,12 @@ fn get() -> ToGateway {
         conditions,
         if_range: None,
     };
-    let into = Some(Remote {
+    let destination = Some(Remote {
         address: (1 << 32) + 4096,
         bytes: 4,
         key: 0xfeed,
     });
-    request(2, Operation::Get { read, into })
+    request(2, Operation::Get { read, destination })
 }
 
 fn request(id: u32, operation: Operation) -> ToGateway {
@@ -86,7 +86,7 @@ fn request(id: u32, operation: Operation) -> ToGateway {
     }
 }
 
-fn stored() -> ToClient {
+fn stored_reply() -> ToClient {
     let checksum = Checksum {
         kind: ChecksumKind::Crc64Nvme,
         value: CRC64.to_vec(),
@@ -107,7 +107,7 @@ fn stored() -> ToClient {
     }
 }
 
-fn rejected() -> ToClient {
+fn error_reply() -> ToClient {
     let error = Refusal {
         code: "SlowDown".to_owned(),
         message: "Later.".to_owned(),
@@ -122,12 +122,12 @@ fn rejected() -> ToClient {
 }
 
 /// Seals consecutive messages of one direction.
-fn frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn seal_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut sealer = Sealer::new(key);
     let seal = |message: &Vec<u8>| {
-        let head = sealer.header(message).unwrap();
+        let header = sealer.header(message).unwrap();
         sealer.advance();
-        [&head[..], message].concat()
+        [&header[..], message].concat()
     };
     messages.iter().map(seal).collect()
 }
@@ -170,10 +170,10 @@ fn encrypted_login_matches_documented_vectors() {
     let (client, gateway) = (greeting(3), greeting(4));
     let digits = vector("binding");
     let binding =
-        std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap());
-    let carrier = TransportBinding::new("tcp", Some(binding), true, &gateway).unwrap();
+        std::array::from_fn(|i| u8::from_str_radix(&digits[2 * i..2 * i + 2], 16).unwrap());
+    let transport = TransportBinding::new("tcp", Some(binding), true, &gateway).unwrap();
     let key = SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
-    let secrets = Secrets::new(key, &client, &gateway, carrier, CREDENTIAL_SCOPE);
+    let secrets = Secrets::new(key, &client, &gateway, transport, CREDENTIAL_SCOPE);
     assert_documented(&[
         ("encrypted greeting", &client.encode()),
         ("encrypted proof", &secrets.client_proof()),
@@ -183,31 +183,31 @@ fn encrypted_login_matches_documented_vectors() {
 #[test]
 fn messages_and_frames_match_documented_vectors() {
     let keys = secrets().2.session_keys();
-    let (put, get) = (put().to_bytes(), get().to_bytes());
-    let to_gateway = frames(keys.to_gateway, &[put.clone(), get.clone()]);
-    let mut in_slot = to_gateway[0].clone();
-    in_slot.resize(slot_body_offset(put.len()), 0);
-    in_slot.extend_from_slice(OBJECT);
+    let (put_bytes, get_bytes) = (put_request().to_bytes(), get_request().to_bytes());
+    let client_frames = seal_frames(keys.to_gateway, &[put_bytes.clone(), get_bytes.clone()]);
+    let mut slot_bytes = client_frames[0].clone();
+    slot_bytes.resize(slot_body_offset(put_bytes.len()), 0);
+    slot_bytes.extend_from_slice(OBJECT);
     let welcome = ToClient::Welcome(Welcome {
         slots: vec![slot(0), slot(1)],
         requests_max: REQUESTS_MAX as u32,
-        carrier: "tcp".to_owned(),
+        transport: "tcp".to_owned(),
     });
-    let to_client = frames(
+    let gateway_frames = seal_frames(
         keys.to_client,
         &[
             welcome.to_bytes(),
-            stored().to_bytes(),
-            rejected().to_bytes(),
+            stored_reply().to_bytes(),
+            error_reply().to_bytes(),
         ],
     );
     assert_documented(&[
-        ("Put", &put),
-        ("bytes of the slot", &in_slot),
-        ("Get", &get),
-        ("frame of Get", &to_gateway[1]),
-        ("frame of Welcome", &to_client[0]),
-        ("frame of Stored", &to_client[1]),
-        ("frame of SlowDown", &to_client[2]),
+        ("Put", &put_bytes),
+        ("bytes of the slot", &slot_bytes),
+        ("Get", &get_bytes),
+        ("frame of Get", &client_frames[1]),
+        ("frame of Welcome", &gateway_frames[0]),
+        ("frame of Stored", &gateway_frames[1]),
+        ("frame of SlowDown", &gateway_frames[2]),
     ]);
 }

@@ -15,7 +15,7 @@ pub enum VersionSelector<'a> {
     None,
     /// The current version, and responses to writes report the version id. A listing returns all
     /// versions.
-    Report,
+    ReportVersions,
     /// The version with this id.
     Id(&'a str),
 }
@@ -25,7 +25,7 @@ impl<'a> VersionSelector<'a> {
     pub fn append_to(self, bucket: &str) -> String {
         match self {
             Self::None => bucket.to_owned(),
-            Self::Report => format!("{bucket}?{VERSIONS_QUERY}"),
+            Self::ReportVersions => format!("{bucket}?{VERSIONS_QUERY}"),
             Self::Id(id) => format!("{bucket}?{VERSION_ID_QUERY}{id}"),
         }
     }
@@ -33,13 +33,14 @@ impl<'a> VersionSelector<'a> {
     /// Splits a bucket field into the name and the selector. An unknown suffix stays in the name,
     /// which makes it invalid.
     pub fn split(bucket: &'a str) -> (&'a str, Self) {
-        let query = |(name, query): (&'a str, &'a str)| match query.strip_prefix(VERSION_ID_QUERY) {
-            Some(id) => Some((name, Self::Id(id))),
-            None => (query == VERSIONS_QUERY).then_some((name, Self::Report)),
-        };
+        let parse_query =
+            |(name, query): (&'a str, &'a str)| match query.strip_prefix(VERSION_ID_QUERY) {
+                Some(id) => Some((name, Self::Id(id))),
+                None => (query == VERSIONS_QUERY).then_some((name, Self::ReportVersions)),
+            };
         bucket
             .split_once('?')
-            .and_then(query)
+            .and_then(parse_query)
             .unwrap_or((bucket, Self::None))
     }
 }
@@ -50,15 +51,15 @@ mod tests {
 
     #[test]
     fn selector_round_trips() {
-        for versions in [
+        for selector in [
             VersionSelector::None,
-            VersionSelector::Report,
+            VersionSelector::ReportVersions,
             VersionSelector::Id("null"),
             VersionSelector::Id(""),
         ] {
             assert_eq!(
-                VersionSelector::split(&versions.append_to("photos")),
-                ("photos", versions)
+                VersionSelector::split(&selector.append_to("photos")),
+                ("photos", selector)
             );
         }
         assert_eq!(

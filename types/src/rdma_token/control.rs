@@ -74,7 +74,7 @@ pub struct Connect {
 impl Connect {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         Ok(Self {
-            queue_pair: rc_queue_pair(headers)?,
+            queue_pair: parse_rc_queue_pair(headers)?,
             psn: headers.required(PSN)?.parse()?,
         })
     }
@@ -176,18 +176,18 @@ impl Prepare {
         if !target.starts_with('/') {
             return Err(ControlError::Malformed(TARGET, "/BUCKET/KEY"));
         }
-        let bytes =
-            decimal(headers.required(SIZE)?).filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
+        let bytes = parse_decimal(headers.required(SIZE)?)
+            .filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
         let bytes = bytes.ok_or(ControlError::Malformed(
             SIZE,
             "a number from 1 to 2147483647",
         ))?;
-        let offset = headers.header(OFFSET).map_or(Some(0), decimal);
+        let offset = headers.header(OFFSET).map_or(Some(0), parse_decimal);
         let offset = offset.filter(|offset| offset.checked_add(bytes).is_some());
         Ok(Self {
-            queue_pair: rc_queue_pair(headers)?,
+            queue_pair: parse_rc_queue_pair(headers)?,
             psn: headers.required(PSN)?.parse()?,
-            cookie: cookie(headers)?,
+            cookie: parse_cookie(headers)?,
             op,
             target: target.to_owned(),
             bytes,
@@ -227,21 +227,21 @@ pub struct Ready {
 impl Ready {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
-        let number = |name, digits: usize, expected| match headers.header(name) {
+        let parse_header = |name, digits: usize, expected| match headers.header(name) {
             None => Ok(None),
             Some(text) => parse_hex(text, 1..=digits)
                 .map(Some)
                 .ok_or(ControlError::Malformed(name, expected)),
         };
-        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Ok(Self {
             session: headers.required(SESSION)?.parse()?,
-            cookie: cookie(headers)?,
-            queue_pair: number(QPN, 8, "1 to 8 hexadecimal digits")?
-                .map(narrow)
+            cookie: parse_cookie(headers)?,
+            queue_pair: parse_header(QPN, 8, "1 to 8 hexadecimal digits")?
+                .map(to_u32)
                 .filter(|queue_pair| *queue_pair != 0),
-            address: number(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
-            key: narrow(number(MR_RKEY, 8, "1 to 8 hexadecimal digits")?.unwrap_or(0)),
+            address: parse_header(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
+            key: to_u32(parse_header(MR_RKEY, 8, "1 to 8 hexadecimal digits")?.unwrap_or(0)),
         })
     }
 
@@ -262,7 +262,7 @@ impl Ready {
 }
 
 /// Parses the session header of a request that ends a session.
-pub fn session(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, ControlError> {
+pub fn parse_session(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, ControlError> {
     Ok(headers.required(SESSION)?.parse()?)
 }
 
@@ -275,10 +275,12 @@ pub fn check_hipobj_protocol(headers: &(impl HeaderLookup + ?Sized)) -> Result<(
     }
 }
 
-fn rc_queue_pair(headers: &(impl HeaderLookup + ?Sized)) -> Result<QueuePairToken, ControlError> {
+fn parse_rc_queue_pair(
+    headers: &(impl HeaderLookup + ?Sized),
+) -> Result<QueuePairToken, ControlError> {
     match headers.required(TOKEN)?.parse::<Token>()? {
         Token::QueuePair(queue_pair, _)
-            if queue_pair.transport == Transport::Rc || queue_pair.is_blank() =>
+            if queue_pair.transport == Transport::Rc || queue_pair.has_zero_gid() =>
         {
             Ok(queue_pair)
         }
@@ -290,13 +292,13 @@ fn rc_queue_pair(headers: &(impl HeaderLookup + ?Sized)) -> Result<QueuePairToke
     }
 }
 
-fn cookie(headers: &(impl HeaderLookup + ?Sized)) -> Result<u32, ControlError> {
+fn parse_cookie(headers: &(impl HeaderLookup + ?Sized)) -> Result<u32, ControlError> {
     let number =
         parse_hex(headers.required(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
     number.ok_or(ControlError::Malformed(COOKIE, "8 hexadecimal digits"))
 }
 
-fn decimal(text: &str) -> Option<u64> {
+fn parse_decimal(text: &str) -> Option<u64> {
     let is_number = !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
     is_number.then(|| text.parse().ok()).flatten()
 }

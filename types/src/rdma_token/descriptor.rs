@@ -27,7 +27,7 @@ pub struct DcDescriptor {
     /// The port's GID, if the GID flag is set.
     pub gid: Option<[u8; 16]>,
     /// The buffer address and length that older clients append.
-    pub appended: Option<(u64, u64)>,
+    pub appended_buffer: Option<(u64, u64)>,
 }
 
 impl DcDescriptor {
@@ -36,16 +36,18 @@ impl DcDescriptor {
     /// fields describe.
     pub fn buffer(&self) -> Option<(u64, u64)> {
         let registration = (self.address, u64::from(self.bytes));
-        let end = |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
-        let is_within_registration = |part: &(u64, u64)| {
-            part.0 >= registration.0
-                && end(*part).is_some_and(|last| Some(last) <= end(registration))
+        let last_address =
+            |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
+        let is_within_registration = |buffer: &(u64, u64)| {
+            buffer.0 >= registration.0
+                && last_address(*buffer)
+                    .is_some_and(|last| Some(last) <= last_address(registration))
         };
-        let part = self
-            .appended
+        let buffer = self
+            .appended_buffer
             .filter(is_within_registration)
             .unwrap_or(registration);
-        end(part).map(|_| part)
+        last_address(buffer).map(|_| buffer)
     }
 }
 
@@ -55,18 +57,18 @@ impl FromStr for DcDescriptor {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.strip_suffix(';').unwrap_or(text);
         let mut fields = text.split(':');
-        let mut number = |name, digits: usize, expected| {
+        let mut parse_field = |name, digits: usize, expected| {
             fields
                 .next()
                 .and_then(|field| parse_hex(field, digits..=digits))
                 .ok_or(TokenError::Field(name, expected))
         };
-        let address = number("address", 16, "16 hexadecimal digits")?;
-        let bytes = number("size", 8, "8 hexadecimal digits")?;
-        let key = number("rkey", 8, "8 hexadecimal digits")?;
-        let lid = number("LID", 4, "4 hexadecimal digits")?;
-        let target = number("DC target", 6, "6 hexadecimal digits")?;
-        let has_gid = match number("GID flag", 1, "0 or 1")? {
+        let address = parse_field("address", 16, "16 hexadecimal digits")?;
+        let bytes = parse_field("size", 8, "8 hexadecimal digits")?;
+        let key = parse_field("rkey", 8, "8 hexadecimal digits")?;
+        let lid = parse_field("LID", 4, "4 hexadecimal digits")?;
+        let target = parse_field("DC target", 6, "6 hexadecimal digits")?;
+        let has_gid = match parse_field("GID flag", 1, "0 or 1")? {
             0 => false,
             1 => true,
             _ => return Err(TokenError::Field("GID flag", "0 or 1")),
@@ -78,9 +80,9 @@ impl FromStr for DcDescriptor {
         let appended = match (fields.next(), fields.next(), fields.next()) {
             (None, ..) => None,
             (Some(address), Some(bytes), None) => {
-                let number = |text| parse_hex(text, 16..=16);
-                let pair = number(address).zip(number(bytes));
-                Some(pair.ok_or(TokenError::Field(
+                let parse_number = |text| parse_hex(text, 16..=16);
+                let address_and_size = parse_number(address).zip(parse_number(bytes));
+                Some(address_and_size.ok_or(TokenError::Field(
                     "appended buffer",
                     "two fields of 16 hexadecimal digits",
                 ))?)
@@ -92,8 +94,8 @@ impl FromStr for DcDescriptor {
                 ));
             }
         };
-        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        let (bytes, key, target) = (narrow(bytes), narrow(key), narrow(target));
+        let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        let (bytes, key, target) = (to_u32(bytes), to_u32(key), to_u32(target));
         let lid = u16::try_from(lid).unwrap_or(u16::MAX);
         Ok(Self {
             address,
@@ -102,7 +104,7 @@ impl FromStr for DcDescriptor {
             lid,
             target,
             gid: has_gid.then_some(gid),
-            appended,
+            appended_buffer: appended,
         })
     }
 }
@@ -116,7 +118,7 @@ impl fmt::Display for DcDescriptor {
             lid,
             target,
             gid,
-            appended,
+            appended_buffer: appended,
         } = self;
         let has_gid = u8::from(gid.is_some());
         write!(
@@ -149,17 +151,17 @@ impl FromStr for RcToken {
         let text = text.strip_prefix("rc:").unwrap_or(text);
         let mut fields = text.split(':');
         let session = fields.next().unwrap_or_default().parse()?;
-        let mut number = |name, digits: usize, expected| {
+        let mut parse_field = |name, digits: usize, expected| {
             fields
                 .next()
                 .and_then(|field| parse_hex(field, 1..=digits))
                 .ok_or(TokenError::Field(name, expected))
         };
-        let address = number("address", 16, "1 to 16 hexadecimal digits")?;
-        let bytes = number("size", 16, "1 to 16 hexadecimal digits")?;
-        let key = number("rkey", 8, "1 to 8 hexadecimal digits")?;
+        let address = parse_field("address", 16, "1 to 16 hexadecimal digits")?;
+        let bytes = parse_field("size", 16, "1 to 16 hexadecimal digits")?;
+        let key = parse_field("rkey", 8, "1 to 8 hexadecimal digits")?;
         if fields.next().is_some() {
-            return Err(TokenError::Form {
+            return Err(TokenError::UnknownFormat {
                 characters: text.len() + 3,
                 fields: text.split(':').count() + 1,
             });
@@ -232,7 +234,7 @@ impl QueuePairToken {
     }
 
     /// Whether the GID is all zeros, which some clients use to mean the server's own device.
-    pub fn is_blank(&self) -> bool {
+    pub fn has_zero_gid(&self) -> bool {
         self.gid == [0; 16]
     }
 

@@ -45,7 +45,7 @@ pub enum TokenError {
          cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or \
          hipObject's 88 digits"
     )]
-    Form {
+    UnknownFormat {
         characters: usize,
         /// Number of colon-separated fields.
         fields: usize,
@@ -72,19 +72,19 @@ impl FromStr for Token {
         if version.is_some_and(|version| version.parse::<u32>().is_ok()) {
             return Ok(Self::Fabric(text.to_owned()));
         }
-        let fields = text.split(':').count();
-        match (text.split(':').next().map(str::len), fields) {
+        let field_count = text.split(':').count();
+        match (text.split(':').next().map(str::len), field_count) {
             (Some(QueuePairToken::DIGITS), 1 | 3) => {
                 let (digits, buffer) = text
                     .split_once(':')
-                    .map_or((text, None), |(a, b)| (a, Some(b)));
+                    .map_or((text, None), |(head, tail)| (head, Some(tail)));
                 let buffer = buffer.map(parse_buffer).transpose()?;
                 Ok(Self::QueuePair(digits.parse()?, buffer))
             }
             (_, 7 | 9) => text.parse().map(Self::Dc),
-            _ => Err(TokenError::Form {
+            _ => Err(TokenError::UnknownFormat {
                 characters: text.len(),
-                fields,
+                fields: field_count,
             }),
         }
     }
@@ -109,16 +109,19 @@ fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
     let (address, bytes) = text
         .split_once(':')
         .ok_or(TokenError::Field("buffer", "ADDRESS:SIZE"))?;
-    let number = |name, text| {
+    let parse_field = |name, text| {
         parse_hex(text, 1..=16).ok_or(TokenError::Field(name, "1 to 16 hexadecimal digits"))
     };
-    Ok((number("address", address)?, number("size", bytes)?))
+    Ok((
+        parse_field("address", address)?,
+        parse_field("size", bytes)?,
+    ))
 }
 
 /// Parses a hexadecimal number whose length is within `digit_count`.
-pub(crate) fn parse_hex(text: &str, digits: std::ops::RangeInclusive<usize>) -> Option<u64> {
+pub(crate) fn parse_hex(text: &str, digit_count: std::ops::RangeInclusive<usize>) -> Option<u64> {
     let is_number =
-        digits.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        digit_count.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_number
         .then(|| u64::from_str_radix(text, 16).ok())
         .flatten()

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 const DC: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a000007";
 
-fn dc() -> impl Strategy<Value = DcDescriptor> {
+fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
     let gid = any::<Option<[u8; 16]>>();
     let appended = any::<Option<(u64, u64)>>();
     (
@@ -31,12 +31,12 @@ fn dc() -> impl Strategy<Value = DcDescriptor> {
                 lid,
                 target,
                 gid,
-                appended,
+                appended_buffer: appended,
             },
         )
 }
 
-fn rc() -> impl Strategy<Value = RcToken> {
+fn rc_tokens() -> impl Strategy<Value = RcToken> {
     (any::<[u8; 16]>(), any::<u64>(), 1..u64::MAX, any::<u32>())
         .prop_filter("inside the address space", |(_, address, bytes, _)| {
             address.checked_add(bytes - 1).is_some()
@@ -49,7 +49,7 @@ fn rc() -> impl Strategy<Value = RcToken> {
         })
 }
 
-fn pairs() -> impl Strategy<Value = QueuePairToken> {
+fn queue_pairs() -> impl Strategy<Value = QueuePairToken> {
     let port_address = (any::<[u8; 16]>(), any::<u8>(), any::<u16>());
     (
         any::<u32>(),
@@ -74,10 +74,10 @@ fn psns() -> impl Strategy<Value = Psn> {
 
 proptest! {
     #[test]
-    fn descriptors_survive(dc in dc(), rc in rc(), pair in pairs(), buffer in any::<Option<(u64, u64)>>()) {
-        let whole = dc.to_string();
-        prop_assert_eq!(whole.len(), if dc.appended.is_some() { 115 } else { 81 });
-        prop_assert_eq!((whole.clone() + ";").parse(), Ok(Token::Dc(dc)));
+    fn descriptors_round_trip(dc in dc_descriptors(), rc in rc_tokens(), pair in queue_pairs(), buffer in any::<Option<(u64, u64)>>()) {
+        let dc_text = dc.to_string();
+        prop_assert_eq!(dc_text.len(), if dc.appended_buffer.is_some() { 115 } else { 81 });
+        prop_assert_eq!((dc_text.clone() + ";").parse(), Ok(Token::Dc(dc)));
         for token in [Token::Dc(dc), Token::Rc(rc), Token::QueuePair(pair, buffer)] {
             let text = token.to_string();
             prop_assert_eq!(text.parse::<Token>(), Ok(token.clone()));
@@ -86,15 +86,15 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_read_without_harm(text in "[rc:0-9a-fA-F;é]{0,140}") {
+    fn parsing_arbitrary_text_never_panics(text in "[rc:0-9a-fA-F;é]{0,140}") {
         if let Ok(token) = text.parse::<Token>() {
             prop_assert_eq!(token.to_string().parse::<Token>(), Ok(token));
         }
     }
 
     #[test]
-    fn control_words_survive(
-        pair in pairs(),
+    fn control_messages_round_trip(
+        pair in queue_pairs(),
         psn in psns(),
         cookie in any::<u32>(),
         (session, number, address, key) in (any::<[u8; 16]>(), any::<u32>(), any::<u64>(), any::<u32>()),
@@ -125,16 +125,24 @@ fn parses_descriptors_of_public_clients() {
         (0x7f12_a400_0000, 1 << 20, 0x1a2b3)
     );
     assert_eq!(
-        (descriptor.lid, descriptor.target, descriptor.appended),
+        (
+            descriptor.lid,
+            descriptor.target,
+            descriptor.appended_buffer
+        ),
         (0, 0x12ab, None)
     );
     assert_eq!(
         descriptor.gid.map(|gid| gid[10..].to_vec()),
         Some(vec![0xff, 0xff, 10, 0, 0, 7])
     );
-    let longer = format!("{DC}:00007f12a4000000:0000000000100000");
-    assert_eq!(longer.len(), 115);
-    for text in [longer.clone(), longer + ";", format!("{DC};")] {
+    let dc_with_buffer = format!("{DC}:00007f12a4000000:0000000000100000");
+    assert_eq!(dc_with_buffer.len(), 115);
+    for text in [
+        dc_with_buffer.clone(),
+        dc_with_buffer + ";",
+        format!("{DC};"),
+    ] {
         assert!(matches!(text.parse(), Ok(Token::Dc(_))), "{text}");
     }
     let rc = "rc:000102030405060708090a0b0c0d0e0f:00007f12a4000000:00100000:0001a2b3";
@@ -142,7 +150,7 @@ fn parses_descriptors_of_public_clients() {
         matches!(rc.parse(), Ok(Token::Rc(token)) if token.bytes == 1 << 20 && token.session.0[15] == 15)
     );
     // transport, number, GID, rkey, address, length, port, LID; integers little-endian.
-    let pair = [
+    let queue_pair_text = [
         "01",
         "44330000",
         "00000000000000000000ffff0a000007",
@@ -153,9 +161,9 @@ fn parses_descriptors_of_public_clients() {
         "0000",
     ]
     .concat();
-    assert_eq!(pair.len(), QueuePairToken::DIGITS);
-    let Ok(Token::QueuePair(token, None)) = pair.parse() else {
-        panic!("{:?}", pair.parse::<Token>())
+    assert_eq!(queue_pair_text.len(), QueuePairToken::DIGITS);
+    let Ok(Token::QueuePair(token, None)) = queue_pair_text.parse() else {
+        panic!("{:?}", queue_pair_text.parse::<Token>())
     };
     assert_eq!(
         (token.transport, token.number, token.key),
@@ -166,27 +174,27 @@ fn parses_descriptors_of_public_clients() {
         (0x7f12_a400_0000, 1 << 20, 1)
     );
     assert!(matches!(
-        format!("{pair}:7f12a4000000:100000").parse(),
+        format!("{queue_pair_text}:7f12a4000000:100000").parse(),
         Ok(Token::QueuePair(_, Some((_, 0x10_0000))))
     ));
 }
 
 #[test]
 fn dc_descriptor_yields_request_buffer() {
-    let buffer = |appended: &str| {
+    let parse_buffer = |appended: &str| {
         let Ok(Token::Dc(descriptor)) = format!("{DC}{appended}").parse() else {
             panic!("{appended}")
         };
         descriptor.buffer()
     };
     let full_registration = Some((0x7f12_a400_0000, 1 << 20));
-    assert_eq!(buffer(""), full_registration);
+    assert_eq!(parse_buffer(""), full_registration);
     assert_eq!(
-        buffer(":00007f12a4000000:0000000000100000"),
+        parse_buffer(":00007f12a4000000:0000000000100000"),
         full_registration
     );
     assert_eq!(
-        buffer(":00007f12a4001000:0000000000002000"),
+        parse_buffer(":00007f12a4001000:0000000000002000"),
         Some((0x7f12_a400_1000, 0x2000))
     );
     // An appended buffer outside the registration is ignored.
@@ -194,22 +202,26 @@ fn dc_descriptor_yields_request_buffer() {
         ":0000000000001000:0000000000002000",
         ":00007f12a4001000:0000000000100000",
     ] {
-        assert_eq!(buffer(out_of_range), full_registration, "{out_of_range}");
+        assert_eq!(
+            parse_buffer(out_of_range),
+            full_registration,
+            "{out_of_range}"
+        );
     }
     assert_eq!(
-        buffer(":00007f12a4001000:0000000000000000"),
+        parse_buffer(":00007f12a4001000:0000000000000000"),
         full_registration
     );
     // An empty buffer, and one that ends beyond the address space.
-    for invalid in [
+    for invalid_text in [
         DC.replace(":00100000:", ":00000000:"),
         DC.replace("00007f12a4", "ffffffffff"),
     ] {
-        let invalid = invalid.replace("ffffffffff000000", "ffffffffffff0000");
-        let Ok(Token::Dc(descriptor)) = invalid.parse() else {
-            panic!("{invalid}")
+        let invalid_text = invalid_text.replace("ffffffffff000000", "ffffffffffff0000");
+        let Ok(Token::Dc(descriptor)) = invalid_text.parse() else {
+            panic!("{invalid_text}")
         };
-        assert_eq!(descriptor.buffer(), None, "{invalid}");
+        assert_eq!(descriptor.buffer(), None, "{invalid_text}");
     }
 }
 
@@ -320,15 +332,15 @@ fn invalid_control_requests_report_the_error() {
         parse_with_header(TOKEN, Some(DC)),
         Err(ControlError::NotReliable)
     );
-    let dc_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
+    let dc_queue_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
     assert_eq!(
-        parse_with_header(TOKEN, Some(&dc_pair)),
+        parse_with_header(TOKEN, Some(&dc_queue_pair)),
         Err(ControlError::NotReliable)
     );
     // An all-zero GID means the gateway's own device.
     assert!(
         parse_with_header(TOKEN, Some(&"0".repeat(88)))
-            .is_ok_and(|prepare| prepare.queue_pair.is_blank())
+            .is_ok_and(|prepare| prepare.queue_pair.has_zero_gid())
     );
     let reply = [(REPLY, "501".to_owned())];
     assert!(matches!(

@@ -49,14 +49,14 @@ impl OverviewCache {
         config: &Arc<Config>,
     ) -> OverviewResult {
         let called_at = Instant::now();
-        let mut cached = self.0.lock().await;
+        let mut cache = self.0.lock().await;
         // Requests that waited for a fetch share its result, even an error, because each attempt
         // may be slow.
-        if let Some(cached) = cached
+        if let Some(entry) = cache
             .as_ref()
-            .filter(|cached| cached.expires_at > called_at || cached.fetched_at > called_at)
+            .filter(|entry| entry.expires_at > called_at || entry.fetched_at > called_at)
         {
-            return cached.result.clone();
+            return entry.result.clone();
         }
         let (client, config, started) = (metadata.clone(), config.clone(), Instant::now());
         // The overview computes pending data movement, which is slow in large clusters, so keep it
@@ -78,7 +78,7 @@ impl OverviewCache {
         } else {
             fetched_at
         };
-        *cached = Some(CachedOverview {
+        *cache = Some(CachedOverview {
             result: overview_json.clone(),
             fetched_at,
             expires_at,
@@ -108,7 +108,7 @@ pub async fn usage(
     let after = parameters.get("after").map(BucketName::new).transpose();
     let after =
         after.map_err(|error| invalid_request(format!("Invalid value for 'after': {error}")))?;
-    let usage_page = usage::page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
+    let usage_page = usage::fetch_page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
         let message = "Bucket usage is still being counted, which happens once after an upgrade. Try again \
              in a few minutes.";
         ApiError::new("ServiceUnavailable", 503, message)
@@ -116,16 +116,18 @@ pub async fn usage(
     let next_marker = usage_page
         .last()
         .filter(|_| usage_page.len() == max_buckets)
-        .map(|last| last.bucket.name.to_string());
-    let bucket = |BucketUsageReport {
-                      bucket,
-                      used,
-                      quota,
-                  }: &BucketUsageReport| {
+        .map(|last_report| last_report.bucket.name.to_string());
+    let bucket_json = |BucketUsageReport {
+                           bucket,
+                           usage: used,
+                           quota,
+                       }: &BucketUsageReport| {
         json!({
             "name": bucket.name.to_string(), "owner": bucket.owner, "objects": used.objects, "bytes": used.bytes,
             "quota_objects": quota.objects, "quota_bytes": quota.bytes,
         })
     };
-    Ok(json!({ "buckets": usage_page.iter().map(bucket).collect::<Vec<_>>(), "next": next_marker }))
+    Ok(
+        json!({ "buckets": usage_page.iter().map(bucket_json).collect::<Vec<_>>(), "next": next_marker }),
+    )
 }

@@ -85,8 +85,8 @@ pub async fn handle(
     body: Incoming,
     request_context: RequestContext,
 ) -> HttpResponse {
-    let result = async {
-        let form = form::read_json(parts, body, &api.memory).await?;
+    let handle_request = async {
+        let form = form::read_json(parts, body, &api.memory_budget).await?;
         let body_bytes = form.bytes.clone();
         let call = api
             .authenticate_call(parts, form, SERVICE, request_context)
@@ -95,7 +95,7 @@ pub async fn handle(
         let route = Route::from_request(&parts.method, parts.uri.path())?;
         dispatch(api, &call, route, &body_bytes).await
     };
-    match result.await {
+    match handle_request.await {
         Ok(json) => response(StatusCode::OK, &json),
         Err(AdminError {
             error,
@@ -132,28 +132,34 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
         .identity(&config)
         .map_err(|_| signature::unknown_key_error())?;
     if let Some(action) = route.required_action() {
-        let context = caller::context(call, &directory(&config), &identity.principal);
+        let context = caller::condition_keys(call, &directory(&config), &identity.principal);
         caller::authorize(call, &identity, action, CLUSTER_ARN, &context)?;
     }
-    let handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
+    let admin_handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
         Route::Cluster => Value::clone(
             &*api
                 .admin
                 .overview_cache
-                .get_or_collect(handles()?.metadata, &config)
+                .get_or_collect(admin_handles()?.metadata, &config)
                 .await?,
         ),
-        Route::Usage => cluster::usage(handles()?.metadata, &config, &call.parameters).await?,
+        Route::Usage => {
+            cluster::usage(admin_handles()?.metadata, &config, &call.parameters).await?
+        }
         Route::NodeAction(node, node_action) => {
-            let outcome =
-                node_actions::run(handles()?.metadata, node, node_action, &parse_body(body)?)
-                    .await?;
+            let outcome = node_actions::run(
+                admin_handles()?.metadata,
+                node,
+                node_action,
+                &parse_body(body)?,
+            )
+            .await?;
             api.admin.overview_cache.invalidate().await;
             json!({ "told": outcome })
         }
-        Route::Traffic => process::traffic(api, &handles()?),
+        Route::Traffic => process::traffic_metrics(api, &admin_handles()?),
         Route::Audit => process::recent_requests(&api.admin.audit, &call.parameters)?,
         Route::Explain => explain_access(&config, parse_body(body)?)?,
     })
@@ -175,8 +181,8 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
         .map_err(|error| invalid_request(format!("Invalid request body: {error}.")))
 }
 
-fn invalid_request(text: impl Into<String>) -> ApiError {
-    ApiError::new("InvalidRequest", 400, text.into())
+fn invalid_request(message: impl Into<String>) -> ApiError {
+    ApiError::new("InvalidRequest", 400, message.into())
 }
 
 /// Parses the `limit` query parameter, which must be in `1..=max`.
@@ -201,7 +207,7 @@ fn parse_limit(
 
 fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
-    let context = caller::context(call, &directory(config), principal);
+    let context = caller::condition_keys(call, &directory(config), principal);
     let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];
     let allowed_actions = actions.into_iter().filter(|action| {
         caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed

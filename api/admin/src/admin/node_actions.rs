@@ -76,23 +76,24 @@ async fn execute(
 
 impl From<NodeActionError> for AdminError {
     fn from(error: NodeActionError) -> Self {
-        let conflict = |code: &'static str, text: String| ApiError::new(code, 409, text);
+        let conflict_error =
+            |code: &'static str, message: String| ApiError::new(code, 409, message);
         match error {
             NodeActionError::NeedsOverride {
                 reason,
                 flag: override_flag,
             } => Self {
-                error: conflict("Costly", reason),
-                override_field: Some(override_flag.field()),
+                error: conflict_error("Costly", reason),
+                override_field: Some(override_flag.api_field_name()),
             },
             NodeActionError::NotYet { reason, retry_hint } => {
-                conflict("NotYet", format!("{reason}: {retry_hint}")).into()
+                conflict_error("NotYet", format!("{reason}: {retry_hint}")).into()
             }
-            NodeActionError::Impossible(reason) => conflict("Impossible", reason).into(),
+            NodeActionError::Impossible(reason) => conflict_error("Impossible", reason).into(),
             NodeActionError::Rejected(rejection) => {
-                conflict("Refused", rejection.to_string()).into()
+                conflict_error("Refused", rejection.to_string()).into()
             }
-            NodeActionError::Unknown(error) => ApiError::from(error).into(),
+            NodeActionError::RequestFailed(error) => ApiError::from(error).into(),
         }
     }
 }

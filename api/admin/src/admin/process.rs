@@ -14,7 +14,7 @@ use tenfour_ops::counters::RequestLatency;
 const DEFAULT_REQUEST_LIMIT: usize = 200;
 
 /// Returns the gateway's counters and latencies since startup.
-pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
+pub fn traffic_metrics(api: &Api, handles: &AdminHandles<'_>) -> Value {
     let counters = handles
         .counters
         .snapshot()
@@ -22,11 +22,11 @@ pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
         .chain(api.backend.keys().master_key_metrics());
     let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit.counters()).collect();
     let metrics = handles.counters.requests.metrics();
-    let received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
-    let sent: u64 = metrics.flows.iter().map(|flow| flow.sent).sum();
+    let bytes_received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
+    let bytes_sent: u64 = metrics.flows.iter().map(|flow| flow.sent).sum();
     json!({
-        "gateway": handles.gateway, "uptime_seconds": api.admin.started_at.elapsed().as_secs_f64(), "counters": counters,
-        "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": received, "bytes_out": sent,
+        "gateway": handles.gateway_name, "uptime_seconds": api.admin.started_at.elapsed().as_secs_f64(), "counters": counters,
+        "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": bytes_received, "bytes_out": bytes_sent,
     })
 }
 
@@ -50,9 +50,9 @@ fn latency_json(
 pub fn recent_requests(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_requests = parse_limit(parameters, DEFAULT_REQUEST_LIMIT, RECENT_REQUESTS_MAX)?;
     let lines = audit.recent_requests(max_requests).ok_or_else(|| {
-        let text = "This gateway does not keep recent requests. Enable its console (`console` in \
+        let message = "This gateway does not keep recent requests. Enable its console (`console` in \
              gateway.toml) to keep them.";
-        ApiError::new("NotRemembered", 404, text)
+        ApiError::new("NotRemembered", 404, message)
     })?;
     let requests = lines
         .iter()

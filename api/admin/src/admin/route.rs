@@ -54,11 +54,11 @@ impl NodeAction {
 impl Route {
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
         let (expected_method, route) = Self::for_path(path).ok_or_else(|| {
-            let text = format!(
+            let message = format!(
                 "No such endpoint: {path}. See docs/operations/console.md for the endpoints of \
                  this API."
             );
-            ApiError::new("NotFound", 404, text)
+            ApiError::new("NotFound", 404, message)
         })?;
         if *method == expected_method {
             return Ok(route);

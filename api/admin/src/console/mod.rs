@@ -65,10 +65,10 @@ pub(crate) struct Console {
 
 impl Console {
     pub fn new(config: &ConsoleConfig, http: &HttpConfig, issuers: Issuers) -> Self {
-        let provider = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
+        let provider_json = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
         let bootstrap_json = json!({
             "region": http.region, "s3": { "port": config.s3_port, "tls": http.tls.is_some() },
-            "providers": config.sign_in.iter().map(provider).collect::<Vec<_>>(),
+            "providers": config.sign_in.iter().map(provider_json).collect::<Vec<_>>(),
         });
         Self {
             bootstrap_json: bootstrap_json.to_string(),
@@ -84,10 +84,10 @@ impl Console {
             return Some(redirect(PAGES_PREFIX));
         }
         let Some(rest) = path.strip_prefix(PAGES_PREFIX) else {
-            let text = "Scripts stored in buckets are not served on the console port. Load them from the \
+            let message = "Scripts stored in buckets are not served on the console port. Load them from the \
                  S3 port.\n";
             return is_script_request(&parts.headers)
-                .then(|| text_response(StatusCode::FORBIDDEN, text));
+                .then(|| text_response(StatusCode::FORBIDDEN, message));
         };
         if !matches!(parts.method, Method::GET | Method::HEAD) {
             let mut response = text_response(
@@ -223,17 +223,17 @@ mod tests {
                 });
             is_browser_at_root(&request.body(()).unwrap().into_parts().0)
         };
-        let browser = ("accept", "text/html,application/xhtml+xml,*/*;q=0.8");
-        assert!(redirects("/", &[browser]));
+        let browser_accept = ("accept", "text/html,application/xhtml+xml,*/*;q=0.8");
+        assert!(redirects("/", &[browser_accept]));
         assert!(
             !redirects("/", &[("accept", "*/*")])
                 && !redirects("/", &[])
-                && !redirects("/photos", &[browser])
+                && !redirects("/photos", &[browser_accept])
         );
         assert!(!redirects(
             "/",
-            &[browser, ("authorization", "AWS4-HMAC-SHA256 …")]
+            &[browser_accept, ("authorization", "AWS4-HMAC-SHA256 …")]
         ));
-        assert!(!redirects("/?X-Amz-Signature=ab", &[browser]));
+        assert!(!redirects("/?X-Amz-Signature=ab", &[browser_accept]));
     }
 }

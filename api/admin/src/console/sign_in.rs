@@ -40,7 +40,7 @@ pub struct SignInConfig {
 pub struct SignIn {
     providers: Vec<SignInConfig>,
     issuers: Issuers,
-    permits: Semaphore,
+    request_permits: Semaphore,
 }
 
 impl SignIn {
@@ -48,19 +48,19 @@ impl SignIn {
         Self {
             providers: providers.to_vec(),
             issuers,
-            permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            request_permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
         }
     }
 
     /// Redirects the browser to the provider named in the query.
     pub async fn start(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let start_attempt = async {
-            let query = query(parts);
+            let query = parse_query(parts);
             let name = query.get("provider").unwrap_or_default();
             let provider = self.providers.iter().find(|provider| provider.name == name);
             let provider = provider.ok_or_else(|| SignInError::unknown_provider(name))?;
             let _permit = self
-                .permits
+                .request_permits
                 .try_acquire()
                 .map_err(|_| SignInError::busy())?;
             let attempt = SignInAttempt::new();
@@ -89,8 +89,8 @@ impl SignIn {
     /// Handles the provider's callback, and passes the ID token to the page.
     pub async fn callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let finish_attempt = async {
-            let query = query(parts);
-            let (attempt, name) = attempt(parts).ok_or_else(SignInError::expired)?;
+            let query = parse_query(parts);
+            let (attempt, name) = attempt_from_cookie(parts).ok_or_else(SignInError::expired)?;
             let provider = self.providers.iter().find(|provider| provider.name == name);
             let provider = provider.ok_or_else(|| SignInError::unknown_provider(&name))?;
             if !attempt.matches_state(query.get("state").unwrap_or_default()) {
@@ -116,7 +116,7 @@ impl SignIn {
                 .filter(|code| !code.is_empty())
                 .ok_or_else(SignInError::expired)?;
             let _permit = self
-                .permits
+                .request_permits
                 .try_acquire()
                 .map_err(|_| SignInError::busy())?;
             let callback_url = redirect_uri(parts, is_tls);
@@ -142,7 +142,7 @@ impl SignIn {
     }
 }
 
-fn query(parts: &Parts) -> Query {
+fn parse_query(parts: &Parts) -> Query {
     Query::parse(parts.uri.query()).unwrap_or_default()
 }
 
@@ -168,7 +168,7 @@ fn redirect_uri(parts: &Parts, is_tls: bool) -> String {
 }
 
 /// Reads the sign-in attempt and its provider's name from the cookie.
-fn attempt(parts: &Parts) -> Option<(SignInAttempt, String)> {
+fn attempt_from_cookie(parts: &Parts) -> Option<(SignInAttempt, String)> {
     let cookies = parts
         .headers
         .get_all(COOKIE)
@@ -191,9 +191,9 @@ fn with_cookie(
     max_age_seconds: u64,
     is_tls: bool,
 ) -> HttpResponse {
-    let secure = if is_tls { "; Secure" } else { "" };
+    let secure_attribute = if is_tls { "; Secure" } else { "" };
     let cookie = format!(
-        "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={max_age_seconds}; HttpOnly; SameSite=Lax{secure}"
+        "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={max_age_seconds}; HttpOnly; SameSite=Lax{secure_attribute}"
     );
     if let Ok(cookie) = HeaderValue::from_str(&cookie) {
         response.headers_mut().insert(SET_COOKIE, cookie);

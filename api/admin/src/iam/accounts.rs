@@ -6,7 +6,7 @@ use crate::response::{ApiError, Xml};
 
 pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let directory = ctx.directory;
-    let versions = directory
+    let version_count = directory
         .customer_policies()
         .map(|policy| policy.versions.len())
         .sum();
@@ -15,7 +15,7 @@ pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         ("Groups", directory.groups().count()),
         ("Roles", directory.roles().count()),
         ("Policies", directory.customer_policies().count()),
-        ("PolicyVersionsInUse", versions),
+        ("PolicyVersionsInUse", version_count),
         ("Providers", directory.providers().count()),
         ("AccountAccessKeysPresent", directory.root_keys().count()),
         ("AccessKeysPerUserQuota", 2),
@@ -35,8 +35,8 @@ pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         ("ServerCertificates", 0),
         ("AccountSigningCertificatesPresent", 0),
     ];
-    let entries = counts.iter().fold(Xml::default(), |map, (name, count)| {
-        map.element(
+    let entries = counts.iter().fold(Xml::default(), |xml, (name, count)| {
+        xml.element(
             "entry",
             Xml::default()
                 .text("key", name)
@@ -63,16 +63,16 @@ pub(super) fn create_alias(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn delete_alias(ctx: &CallContext<'_>) -> ChangeResult {
     let alias = ctx.required("AccountAlias")?;
     if ctx.directory.alias() != Some(alias) {
-        let text = format!("The account alias {alias} cannot be found.");
-        return Err(ApiError::new("NoSuchEntity", 404, text));
+        let message = format!("The account alias {alias} cannot be found.");
+        return Err(ApiError::new("NoSuchEntity", 404, message));
     }
     Ok((ctx.directory.set_alias(None)?, Xml::default()))
 }
 
 /// Passwords are not supported, so there is never a password policy.
 pub(super) fn get_password_policy(_: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let text = "The Password Policy with domain name 000000000000 cannot be found.";
-    Err(ApiError::new("NoSuchEntity", 404, text))
+    let message = "The Password Policy with domain name 000000000000 cannot be found.";
+    Err(ApiError::new("NoSuchEntity", 404, message))
 }
 
 pub(super) fn list_saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> {

@@ -22,18 +22,18 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Runs an operation and commits its changes, if any. Returns once the changes are in effect on all
 /// gateways.
 pub async fn run(
-    service: &Api,
+    api: &Api,
     call: &Call,
     requester: &Requester,
     generated: &GeneratedValues,
     is_change: bool,
     operation: impl Fn(&CallContext<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
 ) -> Result<Xml, ApiError> {
-    let backend = service.backend();
+    let backend = api.backend();
     // Serialize changes, because concurrent changes would force each other to retry.
     let _guard = match is_change {
         true => Some(
-            timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock())
+            timeout(QUEUE_TIMEOUT.scaled(), api.change_lock.lock())
                 .await
                 .map_err(|_| throttling_error())?,
         ),
@@ -65,9 +65,9 @@ pub async fn run(
 }
 
 fn throttling_error() -> ApiError {
-    let text = "Too many concurrent changes to users, groups, roles and policies. Nothing was changed; \
+    let message = "Too many concurrent changes to users, groups, roles and policies. Nothing was changed; \
          try again.";
-    ApiError::new("Throttling", 400, text)
+    ApiError::new("Throttling", 400, message)
 }
 
 /// Submits a change. Returns false if a conflicting change was committed first.
@@ -84,9 +84,9 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             Err(OpError::Cluster(
                 ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets,
             )) => {
-                let text = "The limit for users, groups, roles and policies has been reached. Delete \
+                let message = "The limit for users, groups, roles and policies has been reached. Delete \
                      some that are no longer needed.";
-                return Err(ApiError::new("LimitExceeded", 409, text));
+                return Err(ApiError::new("LimitExceeded", 409, message));
             }
             Err(OpError::Cluster(rejection @ ClusterRejection::IdentityTooLarge)) => {
                 return Err(ApiError::new("LimitExceeded", 409, rejection.to_string()));
@@ -110,7 +110,7 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
     change
         .documents
         .iter()
-        .all(|(name, text)| documents.get(name) == text.as_ref())
+        .all(|(name, document)| documents.get(name) == document.as_ref())
         && change
             .put_users
             .iter()
@@ -133,7 +133,7 @@ fn to_identity_change(
         ..IdentityChange::default()
     };
     for (access_key, change) in changes.keys {
-        let existing = || config.users.get(&access_key).cloned();
+        let existing_user = || config.users.get(&access_key).cloned();
         let user = match change {
             KeyChange::Create(name) => Some(User {
                 access_key: access_key.clone(),
@@ -142,13 +142,13 @@ fn to_identity_change(
                 enabled: true,
                 root: false,
             }),
-            KeyChange::SetEnabled(enabled) => existing().map(|user| User { enabled, ..user }),
-            KeyChange::Rename(display_name) => existing().map(|user| User {
+            KeyChange::SetEnabled(enabled) => existing_user().map(|user| User { enabled, ..user }),
+            KeyChange::Rename(display_name) => existing_user().map(|user| User {
                 display_name,
                 ..user
             }),
             KeyChange::Remove => None,
-            KeyChange::Retire => existing().map(|user| User {
+            KeyChange::Retire => existing_user().map(|user| User {
                 enabled: false,
                 secret_key: generated.secret_key.clone(),
                 ..user

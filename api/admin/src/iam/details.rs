@@ -7,7 +7,7 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Group, ManagedPolicy, PolicySet, Role, User};
 
 /// Each `Filter` value, with the response list that holds its items.
-const KINDS: [(&str, &str); 5] = [
+const FILTER_KINDS: [(&str, &str); 5] = [
     ("User", "UserDetailList"),
     ("Group", "GroupDetailList"),
     ("Role", "RoleDetailList"),
@@ -24,19 +24,19 @@ enum Item<'a> {
 
 pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let filter = ctx.call.parameters.list("Filter");
-    if let Some(unknown) = filter
+    if let Some(unknown_kind) = filter
         .iter()
-        .find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested))
+        .find(|requested_kind| !FILTER_KINDS.iter().any(|(kind, _)| kind == *requested_kind))
     {
-        let valid_kinds = KINDS.map(|(kind, _)| kind).join(", ");
-        let text = format!(
-            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of \
+        let valid_kinds = FILTER_KINDS.map(|(kind, _)| kind).join(", ");
+        let message = format!(
+            "Value '{unknown_kind}' at 'filter' failed to satisfy constraint: must be one of \
              {valid_kinds}"
         );
-        return Err(ApiError::new("ValidationError", 400, text));
+        return Err(ApiError::new("ValidationError", 400, message));
     }
     let directory = ctx.directory;
-    let policy_kind = |policy_kind: &ManagedPolicy| if policy_kind.is_builtin { 4 } else { 3 };
+    let policy_kind_index = |policy: &ManagedPolicy| if policy.is_builtin { 4 } else { 3 };
     let users = directory
         .users()
         .map(|user| (0, user.arn(), Item::User(user)));
@@ -46,42 +46,43 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
     let roles = directory
         .roles()
         .map(|role| (2, role.arn(), Item::Role(role)));
-    let policies = directory.all_managed_policies().map(|valid_kinds| {
+    let policies = directory.all_managed_policies().map(|policy| {
         (
-            policy_kind(valid_kinds),
-            valid_kinds.arn(),
-            Item::Policy(valid_kinds),
+            policy_kind_index(policy),
+            policy.arn(),
+            Item::Policy(policy),
         )
     });
     let items = users.chain(groups).chain(roles).chain(policies);
-    let is_requested = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
+    let is_requested =
+        |kind_index: usize| filter.is_empty() || filter.contains(&FILTER_KINDS[kind_index].0);
     let items = items.filter(|(kind, ..)| is_requested(*kind));
     let items = items.map(|(kind, arn, item)| (format!("{kind}{arn}"), item));
     let (page, pagination_xml) = paginate(ctx, items)?;
     let mut lists = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {
-        let (list, xml) = match item {
-            Item::User(valid_kinds) => (0, user(ctx, valid_kinds)),
-            Item::Group(valid_kinds) => (1, group(valid_kinds)),
-            Item::Role(valid_kinds) => (2, role(valid_kinds)),
-            Item::Policy(valid_kinds) => (3, render_managed_policy(ctx, valid_kinds)),
+        let (list_index, xml) = match item {
+            Item::User(stored_user) => (0, render_user(ctx, stored_user)),
+            Item::Group(stored_group) => (1, render_group(stored_group)),
+            Item::Role(stored_role) => (2, render_role(stored_role)),
+            Item::Policy(policy) => (3, render_managed_policy(ctx, policy)),
         };
-        lists[list].push(xml);
+        lists[list_index].push(xml);
     }
-    let lists = KINDS
+    let lists_xml = FILTER_KINDS
         .iter()
         .zip(lists)
-        .fold(Xml::default(), |all, ((_, name), list)| {
-            all.members(name, list)
+        .fold(Xml::default(), |xml, ((_, name), list)| {
+            xml.members(name, list)
         });
-    Ok(lists.append(pagination_xml))
+    Ok(lists_xml.append(pagination_xml))
 }
 
 fn render_policy_set(policy_set: &PolicySet, inline_list_name: &str) -> Xml {
-    let inline_policies = policy_set.inline.iter().map(|(name, text)| {
+    let inline_policies = policy_set.inline.iter().map(|(name, document)| {
         Xml::default()
             .text("PolicyName", name)
-            .text("PolicyDocument", render::document(text))
+            .text("PolicyDocument", render::document(document))
     });
     Xml::default()
         .members(inline_list_name, inline_policies)
@@ -94,7 +95,7 @@ fn render_policy_set(policy_set: &PolicySet, inline_list_name: &str) -> Xml {
         )
 }
 
-fn user(ctx: &CallContext<'_>, user: &User) -> Xml {
+fn render_user(ctx: &CallContext<'_>, user: &User) -> Xml {
     let groups = ctx
         .directory
         .groups_of(user)
@@ -104,11 +105,11 @@ fn user(ctx: &CallContext<'_>, user: &User) -> Xml {
         .text_members("GroupList", groups)
 }
 
-fn group(group: &Group) -> Xml {
+fn render_group(group: &Group) -> Xml {
     render::group(group).append(render_policy_set(&group.rights, "GroupPolicyList"))
 }
 
-fn role(role: &Role) -> Xml {
+fn render_role(role: &Role) -> Xml {
     render::role_details(role)
         .append(render_policy_set(&role.rights, "RolePolicyList"))
         .members("InstanceProfileList", [])

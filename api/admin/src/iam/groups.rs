@@ -1,7 +1,7 @@
 //! IAM operations on groups and group membership.
 
 use super::ChangeResult;
-use super::page::page;
+use super::page::render_page;
 use super::render;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
@@ -23,7 +23,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .members(group)
         .map(|user| (user.entity.name.as_str(), user));
-    let members = page(ctx, "Users", members, render::user)?;
+    let members = render_page(ctx, "Users", members, render::user)?;
     Ok(Xml::default()
         .element("Group", render::group(group))
         .append(members))
@@ -35,7 +35,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .groups()
         .filter(|group| group.path().starts_with(prefix));
-    page(
+    render_page(
         ctx,
         "Groups",
         groups.map(|group| (group.entity.name.as_str(), group)),
@@ -49,7 +49,7 @@ pub(super) fn list_for_user(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .groups_of(user)
         .map(|group| (group.entity.name.as_str(), group));
-    page(ctx, "Groups", groups, render::group)
+    render_page(ctx, "Groups", groups, render::group)
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {

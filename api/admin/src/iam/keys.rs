@@ -1,7 +1,7 @@
 //! IAM operations on access keys.
 
 use super::ChangeResult;
-use super::page::page;
+use super::page::render_page;
 use super::render;
 use super::users;
 use super::view::CallContext;
@@ -12,11 +12,11 @@ use tenfour_ops::{Backend, key_usage};
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     if ctx.targets_root() {
-        let text = "Root has exactly one access key. Use `tenfour admin user rotate-secret` to change \
+        let message = "Root has exactly one access key. Use `tenfour admin user rotate-secret` to change \
              its secret.";
-        return Err(ApiError::new("LimitExceeded", 409, text));
+        return Err(ApiError::new("LimitExceeded", 409, message));
     }
-    let user = users::user(ctx)?;
+    let user = users::requested_user(ctx)?;
     let generated = ctx.generated;
     let changes = ctx.directory.create_key(
         &user.entity.name,
@@ -36,12 +36,12 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let render_keys = |user, keys: Vec<KeyView<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
-        page(ctx, "AccessKeyMetadata", keys, |key| render::key(user, key))
+        render_page(ctx, "AccessKeyMetadata", keys, |key| render::key(user, key))
     };
     if ctx.targets_root() {
         return render_keys(None, ctx.directory.root_keys().collect());
     }
-    let user = users::user(ctx)?;
+    let user = users::requested_user(ctx)?;
     render_keys(
         Some(&user.entity.name),
         ctx.directory.user_keys(user).collect(),
@@ -80,9 +80,9 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
 /// deleted, because that could not be undone.
 fn key_owner<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
     if ctx.targets_root() {
-        let text = "The root access key cannot be deactivated or deleted. Use `tenfour admin user \
+        let message = "The root access key cannot be deactivated or deleted. Use `tenfour admin user \
              rotate-secret` to revoke its secret.";
-        return Err(ApiError::new("AccessDenied", 403, text));
+        return Err(ApiError::new("AccessDenied", 403, message));
     }
     ctx.user_name()
 }
@@ -101,8 +101,8 @@ pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             .root_keys()
             .any(|root_key| root_key.access_key == key)
     {
-        let text = format!("The Access Key with id {key} cannot be found.");
-        return Err(ApiError::new("NoSuchEntity", 404, text));
+        let message = format!("The Access Key with id {key} cannot be found.");
+        return Err(ApiError::new("NoSuchEntity", 404, message));
     }
     Ok(Xml::default().optional_text("UserName", user))
 }

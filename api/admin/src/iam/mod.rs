@@ -25,7 +25,7 @@ use crate::response::{ApiError, Xml};
 use crate::signature::unknown_key_error;
 use crate::{Api, caller};
 use tenfour_access::session::SessionSubject;
-use view::{CallContext, GeneratedValues, Target};
+use view::{CallContext, GeneratedValues, ResourceKind};
 
 /// The implementation of an IAM operation.
 #[derive(Clone, Copy)]
@@ -40,7 +40,7 @@ enum Handler {
 type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
 /// Handles an IAM call.
-pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     // Reject user and federated sessions: they could keep access past their expiry by creating an
     // access key. AWS allows such calls only with MFA.
@@ -53,18 +53,18 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     let entry = table::OPERATIONS
         .iter()
         .find(|(name, ..)| *name == call.action);
-    let Some((_, target, handler)) = entry else {
-        let text = format!(
+    let Some((_, resource_kind, handler)) = entry else {
+        let message = format!(
             "Could not find operation {} for version 2010-05-08",
             call.action
         );
-        return Err(ApiError::new("InvalidAction", 400, text));
+        return Err(ApiError::new("InvalidAction", 400, message));
     };
     let generated = GeneratedValues::new();
     let operation = |ctx: &CallContext<'_>| {
-        authorize(ctx, *target, &ctx.resource_arn(*target))?;
+        authorize(ctx, *resource_kind, &ctx.resource_arn(*resource_kind))?;
         if let Some(new_arn) = ctx.renamed_arn() {
-            authorize(ctx, *target, &new_arn)?;
+            authorize(ctx, *resource_kind, &new_arn)?;
         }
         match handler {
             Handler::Read(read) => Ok((None, read(ctx)?)),
@@ -74,22 +74,26 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
         }
     };
     let is_change = matches!(handler, Handler::Change(_));
-    let response = change::run(service, call, requester, &generated, is_change, operation).await?;
+    let response = change::run(api, call, requester, &generated, is_change, operation).await?;
     if call.action == "GetAccessKeyLastUsed" {
-        return keys::with_last_use(service.backend(), call, response).await;
+        return keys::with_last_use(api.backend(), call, response).await;
     }
     Ok(response)
 }
 
 /// Authorizes the call against the caller's own policies. Root is allowed implicitly; other
 /// principals need an explicit allow.
-fn authorize(ctx: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
+fn authorize(
+    ctx: &CallContext<'_>,
+    resource_kind: ResourceKind,
+    resource: &str,
+) -> Result<(), ApiError> {
     let action = format!("iam:{}", ctx.call.action);
     caller::authorize(
         ctx.call,
         ctx.identity,
         &action,
         resource,
-        &ctx.condition_context(target),
+        &ctx.condition_context(resource_kind),
     )
 }

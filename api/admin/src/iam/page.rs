@@ -10,7 +10,7 @@ const MAX_PAGE_SIZE: usize = 1000;
 
 /// Renders one page of a list. Items are sorted by name, and the marker is the last name on the
 /// page.
-pub fn page<T>(
+pub fn render_page<T>(
     ctx: &CallContext<'_>,
     list_name: &str,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
@@ -29,13 +29,13 @@ pub fn paginate<T>(
 ) -> Result<(Vec<T>, Xml), ApiError> {
     let max_items = match ctx.get("MaxItems").map(str::parse) {
         None => DEFAULT_PAGE_SIZE,
-        Some(Ok(items)) if (1..=MAX_PAGE_SIZE).contains(&items) => items,
+        Some(Ok(count)) if (1..=MAX_PAGE_SIZE).contains(&count) => count,
         Some(_) => {
-            let text = format!(
+            let message = format!(
                 "The specified value for maxItems is invalid: it must be between 1 and \
                  {MAX_PAGE_SIZE}."
             );
-            return Err(ApiError::new("ValidationError", 400, text));
+            return Err(ApiError::new("ValidationError", 400, message));
         }
     };
     let marker = ctx.get("Marker").map(str::to_ascii_lowercase);

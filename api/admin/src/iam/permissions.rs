@@ -1,7 +1,7 @@
 //! IAM operations on the inline and attached policies of users, groups and roles.
 
 use super::ChangeResult;
-use super::page::page;
+use super::page::render_page;
 use super::render;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
@@ -9,7 +9,7 @@ use tenfour_access::directory::PolicyHolder;
 
 /// Returns the user, group or role that the call applies to. The kind is derived from the operation
 /// name, such as `PutGroupPolicy`.
-fn holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
+fn policy_holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
     let action_mentions = |kind: &str| ctx.call.action.contains(kind);
     Ok(if action_mentions("User") {
         PolicyHolder::User(ctx.required("UserName")?)
@@ -21,16 +21,17 @@ fn holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
 }
 
 pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
-    let (name, text) = (ctx.required("PolicyName")?, ctx.required("PolicyDocument")?);
+    let (name, document) = (ctx.required("PolicyName")?, ctx.required("PolicyDocument")?);
     Ok((
-        ctx.directory.put_inline_policy(holder(ctx)?, name, text)?,
+        ctx.directory
+            .put_inline_policy(policy_holder(ctx)?, name, document)?,
         Xml::default(),
     ))
 }
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (holder, name) = (holder(ctx)?, ctx.required("PolicyName")?);
-    let text = ctx.directory.inline_policy(holder, name)?;
+    let (holder, name) = (policy_holder(ctx)?, ctx.required("PolicyName")?);
+    let document = ctx.directory.inline_policy(holder, name)?;
     let (element_name, holder_name) = match holder {
         PolicyHolder::User(name) => ("UserName", name),
         PolicyHolder::Group(name) => ("GroupName", name),
@@ -39,20 +40,25 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let response = Xml::default()
         .text(element_name, holder_name)
         .text("PolicyName", name);
-    Ok(response.text("PolicyDocument", render::document(text)))
+    Ok(response.text("PolicyDocument", render::document(document)))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     let name = ctx.required("PolicyName")?;
     Ok((
-        ctx.directory.delete_inline_policy(holder(ctx)?, name)?,
+        ctx.directory
+            .delete_inline_policy(policy_holder(ctx)?, name)?,
         Xml::default(),
     ))
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let names = ctx.directory.permissions(holder(ctx)?)?.inline.keys();
-    page(
+    let names = ctx
+        .directory
+        .permissions(policy_holder(ctx)?)?
+        .inline
+        .keys();
+    render_page(
         ctx,
         "PolicyNames",
         names.map(|name| (name.as_str(), name)),
@@ -63,7 +69,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .attach_policy(holder(ctx)?, ctx.required("PolicyArn")?)?,
+            .attach_policy(policy_holder(ctx)?, ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
@@ -71,14 +77,18 @@ pub(super) fn attach(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn detach(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .detach_policy(holder(ctx)?, ctx.required("PolicyArn")?)?,
+            .detach_policy(policy_holder(ctx)?, ctx.required("PolicyArn")?)?,
         Xml::default(),
     ))
 }
 
 pub(super) fn list_attached(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let arns = ctx.directory.permissions(holder(ctx)?)?.attached.iter();
-    page(
+    let arns = ctx
+        .directory
+        .permissions(policy_holder(ctx)?)?
+        .attached
+        .iter();
+    render_page(
         ctx,
         "AttachedPolicies",
         arns.map(|arn| (arn.as_str(), arn)),

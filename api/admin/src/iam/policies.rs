@@ -1,22 +1,22 @@
 //! IAM operations on managed policies and their versions.
 
 use super::ChangeResult;
-use super::page::page;
+use super::page::render_page;
 use super::render;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
-use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version};
+use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version_error};
 
-fn policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
+fn requested_policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
     Ok(ctx.directory.managed_policy(ctx.required("PolicyArn")?)?)
 }
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let (text, description) = (ctx.required("PolicyDocument")?, ctx.get("Description"));
+    let (document, description) = (ctx.required("PolicyDocument")?, ctx.get("Description"));
     let spec = ctx.entity_spec("PolicyName")?;
     let (changes, policy) =
         ctx.directory
-            .create_policy(spec, description, text, &ctx.generated.creation)?;
+            .create_policy(spec, description, document, &ctx.generated.creation)?;
     Ok((
         changes,
         Xml::default().element("Policy", render::policy_details(ctx.directory, &policy)),
@@ -26,7 +26,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element(
         "Policy",
-        render::policy_details(ctx.directory, policy(ctx)?),
+        render::policy_details(ctx.directory, requested_policy(ctx)?),
     ))
 }
 
@@ -42,11 +42,11 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         };
         is_in_scope
             && policy.path().starts_with(prefix)
-            && (!only_attached || ctx.directory.usage_counts(&policy.arn()).0 > 0)
+            && (!only_attached || ctx.directory.policy_usage_counts(&policy.arn()).0 > 0)
     });
     // Paginate by ARN, because a customer policy may have the same name as an AWS managed one.
     let policies = policies.map(|policy| (policy.arn(), policy));
-    page(ctx, "Policies", policies, |policy| {
+    render_page(ctx, "Policies", policies, |policy| {
         render::policy(ctx.directory, policy)
     })
 }
@@ -59,23 +59,23 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 /// Parses the `VersionId` parameter.
-fn version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
+fn parse_version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
     let text = ctx.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
-        let text = format!(
+        let message = format!(
             "Value '{text}' at 'versionId' failed to satisfy constraint: expected a version such \
              as v1"
         );
-        ApiError::new("ValidationError", 400, text)
+        ApiError::new("ValidationError", 400, message)
     })
 }
 
 pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
-    let (arn, text) = (ctx.required("PolicyArn")?, ctx.required("PolicyDocument")?);
+    let (arn, document) = (ctx.required("PolicyArn")?, ctx.required("PolicyDocument")?);
     let is_default = ctx.get("SetAsDefault") == Some("true");
     let (changes, version_number) =
         ctx.directory
-            .add_version(arn, text, is_default, &ctx.generated.creation)?;
+            .add_policy_version(arn, document, is_default, &ctx.generated.creation)?;
     let xml = Xml::default()
         .text("VersionId", render::version(version_number))
         .text("IsDefaultVersion", is_default.to_string())
@@ -84,11 +84,11 @@ pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (policy, number) = (policy(ctx)?, version_number(ctx)?);
+    let (policy, number) = (requested_policy(ctx)?, parse_version_number(ctx)?);
     let version = policy
         .versions
         .get(&number)
-        .ok_or_else(|| no_such_version(&policy.arn(), number))?;
+        .ok_or_else(|| no_such_version_error(&policy.arn(), number))?;
     let xml = Xml::default().text("Document", render::document(&version.text));
     Ok(Xml::default().element(
         "PolicyVersion",
@@ -96,8 +96,8 @@ pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     ))
 }
 
-pub(super) fn versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let policy = policy(ctx)?;
+pub(super) fn list_versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let policy = requested_policy(ctx)?;
     // Newest first. All versions always fit on one page.
     let versions = policy.versions.iter().rev();
     let xml = versions
@@ -110,8 +110,11 @@ pub(super) fn versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
     let arn = ctx.required("PolicyArn")?;
     Ok((
-        ctx.directory
-            .set_default_version(arn, version_number(ctx)?, &ctx.generated.creation)?,
+        ctx.directory.set_default_policy_version(
+            arn,
+            parse_version_number(ctx)?,
+            &ctx.generated.creation,
+        )?,
         Xml::default(),
     ))
 }
@@ -119,7 +122,7 @@ pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn delete_version(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
-            .delete_version(ctx.required("PolicyArn")?, version_number(ctx)?)?,
+            .delete_policy_version(ctx.required("PolicyArn")?, parse_version_number(ctx)?)?,
         Xml::default(),
     ))
 }
@@ -129,7 +132,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     let arn = ctx.required("PolicyArn")?;
     Ok((
         ctx.directory
-            .tag_policy(arn, |existing| existing.extend(tags))?,
+            .tag_policy(arn, |existing_tags| existing_tags.extend(tags))?,
         Xml::default(),
     ))
 }
@@ -137,15 +140,15 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
     let keys = ctx.call.parameters.list("TagKeys");
     let arn = ctx.required("PolicyArn")?;
-    let changes = ctx.directory.tag_policy(arn, |existing| {
-        existing.retain(|key, _| !keys.contains(&key.as_str()));
+    let changes = ctx.directory.tag_policy(arn, |existing_tags| {
+        existing_tags.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = policy(ctx)?.entity.tags.iter();
-    page(
+pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let tags = requested_policy(ctx)?.entity.tags.iter();
+    render_page(
         ctx,
         "Tags",
         tags.map(|tag| (tag.0.as_str(), tag)),
@@ -155,7 +158,7 @@ pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 /// `ListEntitiesForPolicy`: lists the users, groups and roles that use a policy.
 pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (directory, arn) = (ctx.directory, policy(ctx)?.arn());
+    let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
     let filter_by_boundary = ctx.get("PolicyUsageFilter") == Some("PermissionsBoundary");
     let is_requested = |kind: &str| ctx.get("EntityFilter").is_none_or(|filter| filter == kind);
     let uses_policy = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {

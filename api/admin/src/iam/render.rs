@@ -42,10 +42,10 @@ fn with_tags(xml: Xml, entity: &Entity) -> Xml {
 
 fn with_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
     let Some(arn) = boundary else { return xml };
-    let content = Xml::default()
+    let boundary_xml = Xml::default()
         .text("PermissionsBoundaryType", "PermissionsBoundaryPolicy")
         .text("PermissionsBoundaryArn", arn);
-    xml.element("PermissionsBoundary", content)
+    xml.element("PermissionsBoundary", boundary_xml)
 }
 
 /// Renders a user in the short form that list responses use.
@@ -99,7 +99,7 @@ pub fn role_details(stored_role: &Role) -> Xml {
 /// Renders a managed policy in the short form that list responses use.
 pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
     let arn = policy.arn();
-    let (attachment_count, boundary_usage_count) = directory.usage_counts(&arn);
+    let (attachment_count, boundary_usage_count) = directory.policy_usage_counts(&arn);
     Xml::default()
         .text("PolicyName", &policy.entity.name)
         .text("PolicyId", &policy.entity.id)

@@ -1,13 +1,13 @@
 //! IAM operations on roles.
 
 use super::ChangeResult;
-use super::page::page;
+use super::page::render_page;
 use super::render;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Role, RoleUpdate};
 
-fn role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
+fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
     Ok(ctx.directory.role(ctx.required("RoleName")?)?)
 }
 
@@ -23,16 +23,16 @@ fn max_session_seconds(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
 }
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let settings = RoleUpdate {
-        trust: Some(ctx.required("AssumeRolePolicyDocument")?),
+    let role_update = RoleUpdate {
+        trust_policy: Some(ctx.required("AssumeRolePolicyDocument")?),
         description: ctx.get("Description"),
-        session_s_max: max_session_seconds(ctx)?,
+        max_session_duration_s: max_session_seconds(ctx)?,
     };
     let boundary = ctx.get("PermissionsBoundary");
     let spec = ctx.entity_spec("RoleName")?;
     let (changes, role) =
         ctx.directory
-            .create_role(spec, boundary, settings, &ctx.generated.creation)?;
+            .create_role(spec, boundary, role_update, &ctx.generated.creation)?;
     Ok((
         changes,
         Xml::default().element("Role", render::role_details(&role)),
@@ -40,14 +40,14 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let role = role(ctx)?;
-    let trust = ctx
+    let role = requested_role(ctx)?;
+    let trust_policy = ctx
         .directory
         .with_current_principals(&role.trust, &role.trust_ids);
     Ok(Xml::default().element(
         "Role",
         render::role_details(&Role {
-            trust,
+            trust: trust_policy,
             ..role.clone()
         }),
     ))
@@ -59,7 +59,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .roles()
         .filter(|role| role.path().starts_with(prefix));
-    page(
+    render_page(
         ctx,
         "Roles",
         roles.map(|role| (role.entity.name.as_str(), role)),
@@ -69,14 +69,14 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
     let description = ctx.call.parameters.get_raw("Description");
-    let settings = RoleUpdate {
+    let role_update = RoleUpdate {
         description,
-        session_s_max: max_session_seconds(ctx)?,
+        max_session_duration_s: max_session_seconds(ctx)?,
         ..RoleUpdate::default()
     };
     Ok((
         ctx.directory
-            .update_role(ctx.required("RoleName")?, settings)?,
+            .update_role(ctx.required("RoleName")?, role_update)?,
         Xml::default(),
     ))
 }
@@ -87,11 +87,11 @@ pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
         ctx.call.parameters.get_raw("Description"),
     );
     let mut role = ctx.directory.role(name)?.clone();
-    let settings = RoleUpdate {
+    let role_update = RoleUpdate {
         description,
         ..RoleUpdate::default()
     };
-    let changes = ctx.directory.update_role(name, settings)?;
+    let changes = ctx.directory.update_role(name, role_update)?;
     role.description = description
         .filter(|text| !text.is_empty())
         .map(str::to_owned);
@@ -102,13 +102,13 @@ pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn update_trust_policy(ctx: &CallContext<'_>) -> ChangeResult {
-    let settings = RoleUpdate {
-        trust: Some(ctx.required("PolicyDocument")?),
+    let role_update = RoleUpdate {
+        trust_policy: Some(ctx.required("PolicyDocument")?),
         ..RoleUpdate::default()
     };
     Ok((
         ctx.directory
-            .update_role(ctx.required("RoleName")?, settings)?,
+            .update_role(ctx.required("RoleName")?, role_update)?,
         Xml::default(),
     ))
 }
@@ -124,7 +124,9 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     let tags = ctx.tags()?;
     Ok((
         ctx.directory
-            .tag_role(ctx.required("RoleName")?, |existing| existing.extend(tags))?,
+            .tag_role(ctx.required("RoleName")?, |existing_tags| {
+                existing_tags.extend(tags);
+            })?,
         Xml::default(),
     ))
 }
@@ -132,15 +134,15 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
     let keys = ctx.call.parameters.list("TagKeys");
     let name = ctx.required("RoleName")?;
-    let changes = ctx.directory.tag_role(name, |existing| {
-        existing.retain(|key, _| !keys.contains(&key.as_str()));
+    let changes = ctx.directory.tag_role(name, |existing_tags| {
+        existing_tags.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = role(ctx)?.entity.tags.iter();
-    page(
+pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let tags = requested_role(ctx)?.entity.tags.iter();
+    render_page(
         ctx,
         "Tags",
         tags.map(|tag| (tag.0.as_str(), tag)),
@@ -169,7 +171,7 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 /// could assume a role.
 pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     if ctx.get("RoleName").is_some() {
-        role(ctx)?;
+        requested_role(ctx)?;
     }
     Ok(Xml::default()
         .members("InstanceProfiles", [])

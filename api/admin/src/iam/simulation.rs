@@ -28,11 +28,11 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
     }
     let mut context = Context::default();
     for index in 1_usize.. {
-        let entry = format!("ContextEntries.member.{index}");
-        let Some(key) = ctx.get(&format!("{entry}.ContextKeyName")) else {
+        let entry_prefix = format!("ContextEntries.member.{index}");
+        let Some(key) = ctx.get(&format!("{entry_prefix}.ContextKeyName")) else {
             break;
         };
-        for value in parameters.list(&format!("{entry}.ContextKeyValues")) {
+        for value in parameters.list(&format!("{entry_prefix}.ContextKeyValues")) {
             context.add(key, value);
         }
     }
@@ -71,28 +71,28 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let (allow_statements, deny_statements): (Vec<_>, Vec<_>) =
         matching_statements(all_policies, request)
             .into_iter()
-            .partition(|matched| matched.allows);
+            .partition(|statement| statement.is_allow);
     // After an explicit deny, only the denying statements are reported.
-    let (decision, matched) = match (is_allowed, deny_statements.is_empty()) {
+    let (decision, statements) = match (is_allowed, deny_statements.is_empty()) {
         (true, _) => ("allowed", allow_statements),
         (false, true) => ("implicitDeny", allow_statements),
         (false, false) => ("explicitDeny", deny_statements),
     };
     Xml::default().text("EvalDecision", decision).members(
         "MatchedStatements",
-        matched.iter().map(render_source_policy),
+        statements.iter().map(render_source_policy),
     )
 }
 
 /// Renders the name and type of the policy that contains a statement. Both are parsed from the
 /// policy's label in authorization decisions.
-fn render_source_policy(matched: &MatchedStatement<'_>) -> Xml {
-    let name = matched
+fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
+    let name = statement
         .policy
         .strip_prefix("policy ")
-        .unwrap_or(matched.policy);
+        .unwrap_or(statement.policy);
     let (name, kind) = match name.split_once(" of the ") {
-        Some((name, holder)) => (name, holder.split(' ').next().unwrap_or_default()),
+        Some((name, holder_label)) => (name, holder_label.split(' ').next().unwrap_or_default()),
         None if builtin::find(name).is_some() => (name, "aws-managed"),
         None => (name, "user-managed"),
     };

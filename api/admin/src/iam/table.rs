@@ -1,13 +1,15 @@
 //! The dispatch table of IAM operations.
 
 use super::Handler::{self, Change, Read};
-use super::view::Target::{self, All, Group, KeyOwner, Policy, PolicySource, Provider, Role, User};
+use super::view::ResourceKind::{
+    self, All, Group, KeyOwner, Policy, PolicySource, Provider, Role, User,
+};
 use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
 };
 
 /// The name, resource kind and handler of each operation.
-pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
+pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     ("CreateUser", User, Change(users::create)),
     ("GetUser", User, Read(users::get)),
     ("ListUsers", All, Read(users::list)),
@@ -15,7 +17,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     ("DeleteUser", User, Change(users::delete)),
     ("TagUser", User, Change(users::tag)),
     ("UntagUser", User, Change(users::untag)),
-    ("ListUserTags", User, Read(users::tags)),
+    ("ListUserTags", User, Read(users::list_tags)),
     (
         "PutUserPermissionsBoundary",
         User,
@@ -112,7 +114,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     ("DeleteRole", Role, Change(roles::delete)),
     ("TagRole", Role, Change(roles::tag)),
     ("UntagRole", Role, Change(roles::untag)),
-    ("ListRoleTags", Role, Read(roles::tags)),
+    ("ListRoleTags", Role, Read(roles::list_tags)),
     (
         "PutRolePermissionsBoundary",
         Role,
@@ -143,7 +145,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
         Change(policies::create_version),
     ),
     ("GetPolicyVersion", Policy, Read(policies::get_version)),
-    ("ListPolicyVersions", Policy, Read(policies::versions)),
+    ("ListPolicyVersions", Policy, Read(policies::list_versions)),
     (
         "SetDefaultPolicyVersion",
         Policy,
@@ -156,7 +158,7 @@ pub(super) const OPERATIONS: &[(&str, Target, Handler)] = &[
     ),
     ("TagPolicy", Policy, Change(policies::tag)),
     ("UntagPolicy", Policy, Change(policies::untag)),
-    ("ListPolicyTags", Policy, Read(policies::tags)),
+    ("ListPolicyTags", Policy, Read(policies::list_tags)),
     (
         "ListEntitiesForPolicy",
         Policy,

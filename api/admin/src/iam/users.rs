@@ -1,7 +1,7 @@
 //! IAM operations on users, including stubs for AWS user features that are not supported.
 
 use super::ChangeResult;
-use super::page::page;
+use super::page::render_page;
 use super::render;
 use super::view::CallContext;
 use crate::response::{ApiError, Xml};
@@ -23,19 +23,19 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     if ctx.targets_root() {
-        let root = Xml::default()
+        let root_xml = Xml::default()
             .text("Path", "/")
             .text("UserName", "root")
             .text("UserId", tenfour_access::ACCOUNT)
             .text("Arn", &ctx.identity.principal.arn)
             .text("CreateDate", render::date(0));
-        return Ok(Xml::default().element("User", root));
+        return Ok(Xml::default().element("User", root_xml));
     }
-    Ok(Xml::default().element("User", render::user_details(user(ctx)?)))
+    Ok(Xml::default().element("User", render::user_details(requested_user(ctx)?)))
 }
 
 /// Returns the user that the call targets.
-pub(super) fn user<'a>(ctx: &CallContext<'a>) -> Result<&'a User, ApiError> {
+pub(super) fn requested_user<'a>(ctx: &CallContext<'a>) -> Result<&'a User, ApiError> {
     Ok(ctx.directory.user(ctx.user_name()?)?)
 }
 
@@ -45,7 +45,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .users()
         .filter(|user| user.path().starts_with(prefix));
-    page(
+    render_page(
         ctx,
         "Users",
         users.map(|user| (user.entity.name.as_str(), user)),
@@ -92,7 +92,9 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     let tags = ctx.tags()?;
     Ok((
         ctx.directory
-            .tag_user(ctx.required("UserName")?, |existing| existing.extend(tags))?,
+            .tag_user(ctx.required("UserName")?, |existing_tags| {
+                existing_tags.extend(tags);
+            })?,
         Xml::default(),
     ))
 }
@@ -100,15 +102,15 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
     let keys = ctx.call.parameters.list("TagKeys");
     let name = ctx.required("UserName")?;
-    let changes = ctx.directory.tag_user(name, |existing| {
-        existing.retain(|key, _| !keys.contains(&key.as_str()));
+    let changes = ctx.directory.tag_user(name, |existing_tags| {
+        existing_tags.retain(|key, _| !keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let tags = user(ctx)?.entity.tags.iter();
-    page(
+pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let tags = requested_user(ctx)?.entity.tags.iter();
+    render_page(
         ctx,
         "Tags",
         tags.map(|tag| (tag.0.as_str(), tag)),
@@ -137,7 +139,7 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 /// deleting a user.
 fn empty_user_list(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
-        user(ctx)?;
+        requested_user(ctx)?;
     }
     Ok(empty_list(element_name))
 }
@@ -177,9 +179,9 @@ pub(super) fn delete_login_profile(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 fn no_login_profile_error(ctx: &CallContext<'_>) -> Result<ApiError, ApiError> {
-    let text = format!(
+    let message = format!(
         "Login Profile for User {} cannot be found.",
-        user(ctx)?.entity.name
+        requested_user(ctx)?.entity.name
     );
-    Ok(ApiError::new("NoSuchEntity", 404, text))
+    Ok(ApiError::new("NoSuchEntity", 404, message))
 }

@@ -48,7 +48,7 @@ fn random_string(alphabet: &[u8], length: usize) -> String {
 
 /// The resource that an operation acts on, for policy evaluation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Target {
+pub enum ResourceKind {
     /// No particular resource (`*`).
     All,
     /// The user in `UserName`, or the caller if that parameter is absent.
@@ -103,8 +103,8 @@ impl<'a> CallContext<'a> {
         self.get("UserName")
             .or(self.identity.principal.name.as_deref())
             .ok_or_else(|| {
-                let text = "Must specify userName when calling with non-User credentials";
-                ApiError::new("ValidationError", 400, text)
+                let message = "Must specify userName when calling with non-User credentials";
+                ApiError::new("ValidationError", 400, message)
             })
     }
 
@@ -125,7 +125,7 @@ impl<'a> CallContext<'a> {
     /// Parses the call's `Tags` parameter.
     pub fn tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let mut tags = BTreeMap::new();
-        for [key, value] in self.call.parameters.structures("Tags", ["Key", "Value"]) {
+        for [key, value] in self.call.parameters.struct_list("Tags", ["Key", "Value"]) {
             let (Some(key), value) = (key, value.unwrap_or_default()) else {
                 return Err(ApiError::new(
                     "ValidationError",
@@ -134,47 +134,47 @@ impl<'a> CallContext<'a> {
                 ));
             };
             if tags.insert(key.to_owned(), value.to_owned()).is_some() {
-                let text =
+                let message =
                     "Duplicate tag keys found. Please note that Tag keys are case insensitive.";
-                return Err(ApiError::new("InvalidInput", 400, text));
+                return Err(ApiError::new("InvalidInput", 400, message));
             }
         }
         Ok(tags)
     }
 
     /// Returns the ARN of the resource that the call acts on.
-    pub fn resource_arn(&self, target: Target) -> String {
+    pub fn resource_arn(&self, resource_kind: ResourceKind) -> String {
         let directory = self.directory;
         let arn_for = |kind: &str, name: Option<&str>| {
             let path = self.get("Path").unwrap_or("/");
             format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{}", name.unwrap_or("*"))
         };
-        match target {
-            Target::All => "*".to_owned(),
-            Target::User if self.targets_root() => self.identity.principal.arn.clone(),
-            Target::User => {
+        match resource_kind {
+            ResourceKind::All => "*".to_owned(),
+            ResourceKind::User if self.targets_root() => self.identity.principal.arn.clone(),
+            ResourceKind::User => {
                 let name = self.user_name().ok();
-                let existing = name.and_then(|name| directory.user(name).ok());
-                existing.map_or_else(|| arn_for("user", name), Document::arn)
+                let existing_user = name.and_then(|name| directory.user(name).ok());
+                existing_user.map_or_else(|| arn_for("user", name), Document::arn)
             }
-            Target::KeyOwner | Target::PolicySource => self
-                .resource_arn_and_tags(target)
+            ResourceKind::KeyOwner | ResourceKind::PolicySource => self
+                .resource_arn_and_tags(resource_kind)
                 .map_or_else(|| "*".to_owned(), |(arn, _)| arn),
-            Target::Group => {
+            ResourceKind::Group => {
                 let name = self.get("GroupName");
-                let existing = name.and_then(|name| directory.group(name).ok());
-                existing.map_or_else(|| arn_for("group", name), Document::arn)
+                let existing_group = name.and_then(|name| directory.group(name).ok());
+                existing_group.map_or_else(|| arn_for("group", name), Document::arn)
             }
-            Target::Role => {
+            ResourceKind::Role => {
                 let name = self.get("RoleName");
-                let existing = name.and_then(|name| directory.role(name).ok());
-                existing.map_or_else(|| arn_for("role", name), Document::arn)
+                let existing_role = name.and_then(|name| directory.role(name).ok());
+                existing_role.map_or_else(|| arn_for("role", name), Document::arn)
             }
-            Target::Policy => {
+            ResourceKind::Policy => {
                 let arn = self.existing_resource_arn("PolicyArn");
                 arn.unwrap_or_else(|| arn_for("policy", self.get("PolicyName")))
             }
-            Target::Provider => {
+            ResourceKind::Provider => {
                 let arn = self.existing_resource_arn("OpenIDConnectProviderArn");
                 let name = self
                     .get("Url")
@@ -188,29 +188,37 @@ impl<'a> CallContext<'a> {
     /// Returns the ARN and tags of the call's resource, if it exists and supports tags.
     fn resource_arn_and_tags(
         &self,
-        target: Target,
+        resource_kind: ResourceKind,
     ) -> Option<(String, &'a BTreeMap<String, String>)> {
         let directory = self.directory;
-        let user = |user: &'a User| (user.arn(), &user.entity.tags);
-        let role = |role: &'a Role| (role.arn(), &role.entity.tags);
-        match target {
-            Target::All | Target::Group => None,
-            Target::User => directory.user(self.user_name().ok()?).ok().map(user),
-            Target::Role => directory.role(self.get("RoleName")?).ok().map(role),
-            Target::KeyOwner => directory.user_for_key(self.get("AccessKeyId")?).map(user),
-            Target::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
-                PolicyHolder::User(name) => directory.user(name).ok().map(user),
+        let user_arn_and_tags = |user: &'a User| (user.arn(), &user.entity.tags);
+        let role_arn_and_tags = |role: &'a Role| (role.arn(), &role.entity.tags);
+        match resource_kind {
+            ResourceKind::All | ResourceKind::Group => None,
+            ResourceKind::User => directory
+                .user(self.user_name().ok()?)
+                .ok()
+                .map(user_arn_and_tags),
+            ResourceKind::Role => directory
+                .role(self.get("RoleName")?)
+                .ok()
+                .map(role_arn_and_tags),
+            ResourceKind::KeyOwner => directory
+                .user_for_key(self.get("AccessKeyId")?)
+                .map(user_arn_and_tags),
+            ResourceKind::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
+                PolicyHolder::User(name) => directory.user(name).ok().map(user_arn_and_tags),
                 PolicyHolder::Role(name) | PolicyHolder::Group(name) => {
-                    directory.role(name).ok().map(role)
+                    directory.role(name).ok().map(role_arn_and_tags)
                 }
             },
-            Target::Policy => {
+            ResourceKind::Policy => {
                 let policy = directory
                     .managed_policy(&self.existing_resource_arn("PolicyArn")?)
                     .ok()?;
                 Some((policy.arn(), &policy.entity.tags))
             }
-            Target::Provider => {
+            ResourceKind::Provider => {
                 let provider = directory
                     .provider(&self.existing_resource_arn("OpenIDConnectProviderArn")?)
                     .ok()?;
@@ -289,12 +297,13 @@ impl<'a> CallContext<'a> {
 
     /// Builds the context for policy conditions. Parameters that the operation does not use are
     /// ignored, because a caller could add them to satisfy a condition.
-    pub fn condition_context(&self, target: Target) -> Context {
-        let mut context = caller::context(self.call, self.directory, &self.identity.principal);
+    pub fn condition_context(&self, resource_kind: ResourceKind) -> Context {
+        let mut context =
+            caller::condition_keys(self.call, self.directory, &self.identity.principal);
         // IAM is a global service, so AWS always reports its region as us-east-1.
         context.remove("aws:RequestedRegion");
         context.add("aws:RequestedRegion", "us-east-1");
-        if let Some((_, tags)) = self.resource_arn_and_tags(target) {
+        if let Some((_, tags)) = self.resource_arn_and_tags(resource_kind) {
             caller::add_resource_tags(&mut context, tags);
         }
         let action = &*self.call.action;
@@ -306,7 +315,7 @@ impl<'a> CallContext<'a> {
             context.add("iam:PolicyARN", arn);
         }
         if action.starts_with("Create") || action.starts_with("Tag") {
-            let tags = self.call.parameters.structures("Tags", ["Key", "Value"]);
+            let tags = self.call.parameters.struct_list("Tags", ["Key", "Value"]);
             for [key, value] in tags.into_iter().take(TAGS_MAX) {
                 if let Some(key) = key {
                     context.add(&format!("aws:RequestTag/{key}"), value.unwrap_or_default());

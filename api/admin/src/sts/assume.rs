@@ -5,7 +5,7 @@ use super::super::call::{Call, Parameters};
 use super::super::caller;
 use super::super::response::{ApiError, Xml};
 use super::issue::{self, CredentialsRequest, IssuedCredentials};
-use super::params::{self, SOURCE_IDENTITY, SessionTags, inherited};
+use super::params::{self, SOURCE_IDENTITY, SessionTags, inherited_condition_keys};
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
@@ -16,34 +16,34 @@ use tenfour_ops::requester::{Verdict, directory};
 use tenfour_ops::sessions::SessionKeyring;
 
 /// Maximum session duration with role chaining.
-const CHAINED_SECONDS_MAX: u64 = 3600;
-const SECONDS_MIN: u64 = 900;
-const SECONDS_DEFAULT: u64 = 3600;
+const CHAINED_SESSION_SECONDS_MAX: u64 = 3600;
+const SESSION_SECONDS_MIN: u64 = 900;
+const SESSION_SECONDS_DEFAULT: u64 = 3600;
 
 /// Handles `AssumeRole`.
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
-        let text = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
-        return Err(ApiError::new("AccessDenied", 403, text));
+        let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
+        return Err(ApiError::new("AccessDenied", 403, message));
     }
     if matches!(
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::Federated { .. })
     ) {
-        let text = "Cannot call AssumeRole with the credentials of a federated user";
-        return Err(ApiError::new("AccessDenied", 403, text));
+        let message = "Cannot call AssumeRole with the credentials of a federated user";
+        return Err(ApiError::new("AccessDenied", 403, message));
     }
-    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
+    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
     let is_chained = matches!(
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::Role { .. })
     );
     if let Some(session) = &call.session {
-        request.inherited_context = inherited(&session.context);
+        request.inherited_context = inherited_condition_keys(&session.context);
     }
-    let mut context = caller::context(call, &directory(&config), &identity.principal);
+    let mut context = caller::condition_keys(call, &directory(&config), &identity.principal);
     if let Some(external_id) = call.parameters.get("ExternalId") {
         context.add("sts:ExternalId", external_id);
     }
@@ -54,7 +54,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         action: "sts:AssumeRole",
         is_chained,
     };
-    let assumed_role = role_caller.assume(&config, &keys, &request)?;
+    let assumed_role = role_caller.assume(&config, &keyring, &request)?;
     Ok(assumed_role.to_xml())
 }
 
@@ -79,9 +79,9 @@ impl<'a> SessionRequest<'a> {
                 format!("{role_arn} is invalid"),
             ));
         }
-        let session_name = params::name(parameters, "RoleSessionName", 2..=64)?;
+        let session_name = params::parse_name(parameters, "RoleSessionName", 2..=64)?;
         let source_identity = match parameters.get("SourceIdentity") {
-            Some(_) => Some(params::name(parameters, "SourceIdentity", 2..=64)?.to_owned()),
+            Some(_) => Some(params::parse_name(parameters, "SourceIdentity", 2..=64)?.to_owned()),
             None => None,
         };
         let tags = SessionTags::from_parameters(parameters)?;
@@ -111,7 +111,7 @@ pub struct RoleCaller<'a> {
 
 /// A new role session.
 pub struct AssumedRole {
-    issued: IssuedCredentials,
+    issued_credentials: IssuedCredentials,
     /// The assumed-role ARN.
     arn: String,
     /// `role-id:session-name`.
@@ -124,7 +124,7 @@ impl RoleCaller<'_> {
     pub fn assume(
         mut self,
         config: &Config,
-        keys: &SessionKeyring,
+        keyring: &SessionKeyring,
         request: &SessionRequest<'_>,
     ) -> Result<AssumedRole, ApiError> {
         self.context
@@ -135,15 +135,16 @@ impl RoleCaller<'_> {
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY)
             .map(|(_, source)| source.clone());
-        if let (Some(inherited_source), Some(requested)) =
+        if let (Some(inherited_source), Some(requested_source)) =
             (&inherited_source, &request.source_identity)
-            && inherited_source != requested
+            && inherited_source != requested_source
         {
-            let text = "The source identity of a session cannot be changed by role chaining.";
-            return Err(ApiError::new("AccessDenied", 403, text));
+            let message = "The source identity of a session cannot be changed by role chaining.";
+            return Err(ApiError::new("AccessDenied", 403, message));
         }
-        if let Some(requested) = &request.source_identity {
-            self.context.add("sts:SourceIdentity", requested.clone());
+        if let Some(requested_source) = &request.source_identity {
+            self.context
+                .add("sts:SourceIdentity", requested_source.clone());
         }
         let directory = directory(config);
         // A missing role gets the same error as one that the caller may not assume.
@@ -152,7 +153,7 @@ impl RoleCaller<'_> {
             .role(role_name)
             .ok()
             .filter(|role| role.arn() == request.role_arn);
-        let Some((role, trust)) =
+        let Some((role, trust_policy)) =
             role.and_then(|role| Some((role, directory.named_trust_policy(role)?)))
         else {
             let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
@@ -166,35 +167,39 @@ impl RoleCaller<'_> {
             ));
         };
         caller::add_resource_tags(&mut self.context, &role.entity.tags);
-        self.check_allowed(self.action, request.role_arn, &trust)?;
+        self.check_allowed(self.action, request.role_arn, &trust_policy)?;
         if !request.tags.pairs.is_empty() {
-            self.check_allowed("sts:TagSession", request.role_arn, &trust)?;
+            self.check_allowed("sts:TagSession", request.role_arn, &trust_policy)?;
         }
         if request.source_identity.is_some() {
-            self.check_allowed("sts:SetSourceIdentity", request.role_arn, &trust)?;
+            self.check_allowed("sts:SetSourceIdentity", request.role_arn, &trust_policy)?;
         }
         let max_seconds = u64::from(role.session_s_max);
         let mut context = request.tags.condition_keys(&request.inherited_context)?;
-        if let (None, Some(requested)) = (&inherited_source, &request.source_identity) {
-            context.push((SOURCE_IDENTITY.to_owned(), requested.clone()));
+        if let (None, Some(requested_source)) = (&inherited_source, &request.source_identity) {
+            context.push((SOURCE_IDENTITY.to_owned(), requested_source.clone()));
         }
-        let (role, id, name) = (
+        let (role_name, role_id, session_name) = (
             role.entity.name.clone(),
             role.entity.id.clone(),
             request.session_name.to_owned(),
         );
-        let arn = format!("arn:aws:sts::{ACCOUNT}:assumed-role/{role}/{name}");
-        let session_id = format!("{id}:{name}");
-        let requested = CredentialsRequest {
-            subject: SessionSubject::Role { role, id, name },
+        let arn = format!("arn:aws:sts::{ACCOUNT}:assumed-role/{role_name}/{session_name}");
+        let session_id = format!("{role_id}:{session_name}");
+        let credentials_request = CredentialsRequest {
+            subject: SessionSubject::Role {
+                role: role_name,
+                id: role_id,
+                name: session_name,
+            },
             lifetime_seconds: self.session_duration_seconds(request.parameters, max_seconds)?,
             policies: session_policies(config, request.parameters)?,
             context,
         };
-        let issued = issue::issue_credentials(config, keys, requested)?;
+        let issued_credentials = issue::issue_credentials(config, keyring, credentials_request)?;
         let source_identity = inherited_source.or_else(|| request.source_identity.clone());
         Ok(AssumedRole {
-            issued,
+            issued_credentials,
             arn,
             id: session_id,
             source_identity,
@@ -206,9 +211,13 @@ impl RoleCaller<'_> {
         parameters: &Parameters,
         max_seconds: u64,
     ) -> Result<u64, ApiError> {
-        let seconds = params::seconds(parameters, SECONDS_DEFAULT, SECONDS_MIN..=43_200)?;
-        let reject = |text: &'static str| Err(ApiError::new("ValidationError", 400, text));
-        if self.is_chained && seconds > CHAINED_SECONDS_MAX {
+        let seconds = params::parse_duration_seconds(
+            parameters,
+            SESSION_SECONDS_DEFAULT,
+            SESSION_SECONDS_MIN..=43_200,
+        )?;
+        let reject = |message: &'static str| Err(ApiError::new("ValidationError", 400, message));
+        if self.is_chained && seconds > CHAINED_SESSION_SECONDS_MAX {
             return reject(
                 "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed \
                  by role chaining.",
@@ -233,14 +242,14 @@ impl RoleCaller<'_> {
             principal,
             policies: identity_policies,
             boundary,
-            session_policies: session,
+            session_policies,
             ..
         } = self.identity;
         let (identity, boundary) = (identity_policies.as_slice(), boundary.as_deref());
         let applicable_policies = ApplicablePolicies {
             identity,
             boundary,
-            session,
+            session: session_policies,
             resource: Some(trust_policy),
             ..ApplicablePolicies::default()
         };
@@ -254,14 +263,14 @@ impl RoleCaller<'_> {
         if !decision.is_allowed {
             return Err(self.access_denied(action, role_arn, decision));
         }
-        self.audit(action, role_arn, decision);
+        self.record_decision(action, role_arn, decision);
         Ok(())
     }
 
     fn access_denied(&self, action: &str, role_arn: &str, decision: Decision) -> ApiError {
-        self.audit(action, role_arn, decision);
+        self.record_decision(action, role_arn, decision);
         let Identity { principal, .. } = self.identity;
-        let text = if principal.is_in_account() {
+        let message = if principal.is_in_account() {
             format!(
                 "User: {} is not authorized to perform: {action} on resource: {role_arn}",
                 principal.arn
@@ -269,14 +278,14 @@ impl RoleCaller<'_> {
         } else {
             format!("Not authorized to perform {action}")
         };
-        ApiError::new("AccessDenied", 403, text)
+        ApiError::new("AccessDenied", 403, message)
     }
 
-    fn audit(&self, action: &str, resource: &str, decision: Decision) {
-        let principal = self.identity.principal.arn.clone();
+    fn record_decision(&self, action: &str, resource: &str, decision: Decision) {
+        let principal_arn = self.identity.principal.arn.clone();
         let (action, resource) = (action.to_owned(), resource.to_owned());
         self.call.request_context.record_verdict(Verdict {
-            principal,
+            principal: principal_arn,
             action,
             resource,
             decision,
@@ -289,18 +298,20 @@ impl RoleCaller<'_> {
 pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
     let managed_policy_text = |arn: &str| {
-        let stored = directory
+        let stored_text = directory
             .managed_policy(arn)
             .map(|policy| policy.text().to_owned())
             .ok();
-        stored.or_else(|| {
+        stored_text.or_else(|| {
             arn.starts_with("arn:")
                 .then(|| builtin::find(arn))
                 .flatten()
                 .map(|builtin_policy| builtin_policy.text.to_owned())
         })
     };
-    let mut policies: Vec<String> = params::policy(parameters)?.into_iter().collect();
+    let mut policies: Vec<String> = params::parse_session_policy(parameters)?
+        .into_iter()
+        .collect();
     for arn in params::policy_arns(parameters)? {
         let error_message = || format!("Policy {arn} does not exist or is not attachable.");
         policies.push(
@@ -315,7 +326,7 @@ impl AssumedRole {
     /// Builds the response elements common to `AssumeRole` and `AssumeRoleWithWebIdentity`.
     pub fn to_xml(&self) -> Xml {
         let Self {
-            issued,
+            issued_credentials: issued,
             arn,
             id,
             source_identity,
@@ -326,7 +337,7 @@ impl AssumedRole {
                 "AssumedRoleUser",
                 Xml::default().text("AssumedRoleId", id).text("Arn", arn),
             )
-            .text("PackedPolicySize", issued.packed_percent.to_string())
+            .text("PackedPolicySize", issued.packed_size_percent.to_string())
             .optional_text("SourceIdentity", source_identity.as_ref())
     }
 }

@@ -34,7 +34,7 @@ pub struct IssuedCredentials {
     /// The `Credentials` element.
     pub credentials: Xml,
     /// Token size as a percentage of the maximum.
-    pub packed_percent: u64,
+    pub packed_size_percent: u64,
 }
 
 /// Returns the latest configuration and the session keyring, creating the keyring if there is none.
@@ -43,8 +43,8 @@ pub async fn latest_config_and_keyring(
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.refresh_config().await?;
-        if let Some(keys) = sessions::keys(&config) {
-            return Ok((config, keys));
+        if let Some(keyring) = sessions::session_keyring(&config) {
+            return Ok((config, keyring));
         }
         let document = (
             KEY_DOCUMENT.to_owned(),
@@ -74,15 +74,15 @@ pub async fn latest_config_and_keyring(
 /// Issues temporary credentials, based on the identities in `config`.
 pub fn issue_credentials(
     config: &Config,
-    keys: &SessionKeyring,
+    keyring: &SessionKeyring,
     request: CredentialsRequest,
 ) -> Result<IssuedCredentials, ApiError> {
-    let issued_s = now_ms() / 1000;
-    let expires_s = issued_s + request.lifetime_seconds;
+    let issued_at_s = now_ms() / 1000;
+    let expires_at_s = issued_at_s + request.lifetime_seconds;
     let mut context = request.context;
-    context.push(("aws:TokenIssueTime".to_owned(), format_date(issued_s)));
+    context.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
     context.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
-    let access_key = access_key(rand::random());
+    let access_key = format_access_key(rand::random());
     let CredentialsRequest {
         subject, policies, ..
     } = request;
@@ -91,22 +91,22 @@ pub fn issue_credentials(
         of: subject,
         policies,
         context,
-        issued_s,
-        expires_s,
+        issued_s: issued_at_s,
+        expires_s: expires_at_s,
     };
-    let token = keys.issue_token(&session, config, rand::random()).ok_or_else(|| {
-        let text = "Packed size of session tags and session policies exceeds the limit: a session token \
+    let token = keyring.issue_token(&session, config, rand::random()).ok_or_else(|| {
+        let message = "Packed size of session tags and session policies exceeds the limit: a session token \
              would be too long.";
-        ApiError::new("PackedPolicyTooLarge", 400, text)
+        ApiError::new("PackedPolicyTooLarge", 400, message)
     })?;
     let credentials = Xml::default()
         .text("AccessKeyId", &session.access_key)
-        .text("SecretAccessKey", keys.secret_key(&session.access_key))
+        .text("SecretAccessKey", keyring.secret_key(&session.access_key))
         .text("SessionToken", &token)
-        .text("Expiration", format_date(expires_s));
+        .text("Expiration", format_date(expires_at_s));
     Ok(IssuedCredentials {
         credentials,
-        packed_percent: (token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
+        packed_size_percent: (token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
     })
 }
 
@@ -115,7 +115,7 @@ fn format_date(seconds: u64) -> String {
     iso_date(seconds * 1000).replace(".000Z", "Z")
 }
 
-fn access_key(random_bytes: [u8; KEY_RANDOM_LENGTH]) -> String {
+fn format_access_key(random_bytes: [u8; KEY_RANDOM_LENGTH]) -> String {
     let letters = random_bytes
         .iter()
         .map(|byte| char::from(KEY_ALPHABET[usize::from(byte % 32)]));
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn keys_and_dates_match_aws_format() {
-        assert_eq!(access_key([0; 16]), "ASIAAAAAAAAAAAAAAAAA");
-        assert_eq!(access_key([255; 16]), "ASIA7777777777777777");
+        assert_eq!(format_access_key([0; 16]), "ASIAAAAAAAAAAAAAAAAA");
+        assert_eq!(format_access_key([255; 16]), "ASIA7777777777777777");
         assert_eq!(format_date(1_000_000_000), "2001-09-09T01:46:40Z");
     }
 }

@@ -21,8 +21,8 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         "GetFederationToken" => user::get_federation_token(api, call).await,
         "GetAccessKeyInfo" => user::get_access_key_info(call),
         action => {
-            let text = format!("Could not find operation {action} for version 2011-06-15");
-            Err(ApiError::new("InvalidAction", 400, text))
+            let message = format!("Could not find operation {action} for version 2011-06-15");
+            Err(ApiError::new("InvalidAction", 400, message))
         }
     }
 }

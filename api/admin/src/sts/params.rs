@@ -20,15 +20,15 @@ pub const SOURCE_IDENTITY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.
 pub fn validation_error(name: &str, value: &str, constraint: &str) -> ApiError {
-    let text = format!(
+    let message = format!(
         "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: \
          {constraint}"
     );
-    ApiError::new("ValidationError", 400, text)
+    ApiError::new("ValidationError", 400, message)
 }
 
 /// Reads a required name that consists of letters, digits and `+=,.@-_`.
-pub fn name<'a>(
+pub fn parse_name<'a>(
     parameters: &'a Parameters,
     parameter: &str,
     length: RangeInclusive<usize>,
@@ -55,7 +55,7 @@ pub fn name<'a>(
 }
 
 /// Reads `DurationSeconds`, the lifetime of the credentials.
-pub fn seconds(
+pub fn parse_duration_seconds(
     parameters: &Parameters,
     default: u64,
     bounds: RangeInclusive<u64>,
@@ -78,7 +78,7 @@ pub fn seconds(
 }
 
 /// Validates the inline session policy, and returns its original text.
-pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
+pub fn parse_session_policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
     let Some(text) = parameters.get("Policy") else {
         return Ok(None);
     };
@@ -94,7 +94,7 @@ pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
 
 /// Returns the ARNs of the managed session policies.
 pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
-    let arns = parameters.structures("PolicyArns", ["arn"]);
+    let arns = parameters.struct_list("PolicyArns", ["arn"]);
     if arns.len() > POLICY_ARNS_MAX {
         let constraint = format!("Member must have length less than or equal to {POLICY_ARNS_MAX}");
         return Err(validation_error("policyArns", "…", &constraint));
@@ -112,7 +112,7 @@ pub struct SessionTags {
 
 impl SessionTags {
     pub fn from_parameters(parameters: &Parameters) -> Result<Self, ApiError> {
-        let tag_params = parameters.structures("Tags", ["Key", "Value"]);
+        let tag_params = parameters.struct_list("Tags", ["Key", "Value"]);
         let pairs: Vec<(String, String)> = tag_params
             .into_iter()
             .map(|[key, value]| {
@@ -136,7 +136,7 @@ impl SessionTags {
 
     /// Checks the tags against AWS's limits.
     pub fn validated(self) -> Result<Self, ApiError> {
-        let reject = |text: &str| Err(ApiError::new("ValidationError", 400, text.to_owned()));
+        let reject = |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
         if self.pairs.len() > TAGS_MAX || self.transitive_keys.len() > TAGS_MAX {
             return reject("A session can have at most 50 tags.");
         }
@@ -193,42 +193,42 @@ impl SessionTags {
     /// if a requested tag would override an inherited tag.
     pub fn condition_keys(
         &self,
-        inherited: &[(String, String)],
+        inherited_keys: &[(String, String)],
     ) -> Result<Vec<(String, String)>, ApiError> {
-        let is_tag = |name: &str, key: &str| {
+        let is_condition_key_for_tag = |name: &str, key: &str| {
             name.strip_prefix(PRINCIPAL_TAG_PREFIX)
                 .is_some_and(|tag_key| tag_key.eq_ignore_ascii_case(key))
         };
-        if self
-            .pairs
-            .iter()
-            .any(|(key, _)| inherited.iter().any(|(name, _)| is_tag(name, key)))
-        {
-            let text = "One of the specified transitive tag keys can't be set because it conflicts with \
+        if self.pairs.iter().any(|(key, _)| {
+            inherited_keys
+                .iter()
+                .any(|(name, _)| is_condition_key_for_tag(name, key))
+        }) {
+            let message = "One of the specified transitive tag keys can't be set because it conflicts with \
                  a transitive tag key from the calling session.";
-            return Err(ApiError::new("InvalidParameterValue", 400, text));
+            return Err(ApiError::new("InvalidParameterValue", 400, message));
         }
-        let requested = self
+        let requested_tags = self
             .pairs
             .iter()
             .map(|(key, value)| (format!("{PRINCIPAL_TAG_PREFIX}{key}"), value.clone()));
-        let transitive = self
+        let transitive_keys = self
             .transitive_keys
             .iter()
             .map(|key| (TRANSITIVE_TAG_KEYS.to_owned(), key.clone()));
-        Ok(inherited
+        Ok(inherited_keys
             .iter()
             .cloned()
-            .chain(requested)
-            .chain(transitive)
+            .chain(requested_tags)
+            .chain(transitive_keys)
             .collect())
     }
 }
 
 /// Returns the condition keys that a chained session inherits: the source identity and the
 /// transitive tags.
-pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
-    let transitive: Vec<&str> = context
+pub fn inherited_condition_keys(context: &[(String, String)]) -> Vec<(String, String)> {
+    let transitive_keys: Vec<&str> = context
         .iter()
         .filter(|(name, _)| name == TRANSITIVE_TAG_KEYS)
         .map(|(_, key)| key.as_str())
@@ -237,7 +237,11 @@ pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
         let tag = name.strip_prefix(PRINCIPAL_TAG_PREFIX);
         name == TRANSITIVE_TAG_KEYS
             || name == SOURCE_IDENTITY
-            || tag.is_some_and(|tag| transitive.iter().any(|key| key.eq_ignore_ascii_case(tag)))
+            || tag.is_some_and(|tag| {
+                transitive_keys
+                    .iter()
+                    .any(|key| key.eq_ignore_ascii_case(tag))
+            })
     };
     context
         .iter()
@@ -259,21 +263,30 @@ mod tests {
 
     #[test]
     fn limits_match_aws() {
-        let seconds = |text| {
-            seconds(
+        let parse_seconds = |text| {
+            parse_duration_seconds(
                 &parameters_from(&[("DurationSeconds", text)]),
                 3600,
                 900..=7200,
             )
         };
         assert_eq!(
-            [seconds(""), seconds("900"), seconds("7200")],
+            [
+                parse_seconds(""),
+                parse_seconds("900"),
+                parse_seconds("7200")
+            ],
             [Ok(3600), Ok(900), Ok(7200)]
         );
-        for bad in ["899", "7201", "-1", "1h", "99999999999999999999999"] {
-            assert_eq!(seconds(bad).unwrap_err().code(), "ValidationError", "{bad}");
+        for invalid_value in ["899", "7201", "-1", "1h", "99999999999999999999999"] {
+            assert_eq!(
+                parse_seconds(invalid_value).unwrap_err().code(),
+                "ValidationError",
+                "{invalid_value}"
+            );
         }
-        let is_valid_name = |text| name(&parameters_from(&[("Name", text)]), "Name", 2..=8).is_ok();
+        let is_valid_name =
+            |text| parse_name(&parameters_from(&[("Name", text)]), "Name", 2..=8).is_ok();
         assert!(
             is_valid_name("a.b@c-_")
                 && !is_valid_name("a")
@@ -293,9 +306,9 @@ mod tests {
             ("Tags.member.2.Value", ""),
             ("TransitiveTagKeys.member.1", "team"),
         ]));
-        let mut session = tags.unwrap().condition_keys(&[]).unwrap();
-        session.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
-        let inherited_keys = inherited(&session);
+        let mut session_keys = tags.unwrap().condition_keys(&[]).unwrap();
+        session_keys.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
+        let inherited_keys = inherited_condition_keys(&session_keys);
         let names: Vec<&str> = inherited_keys
             .iter()
             .map(|(name, _)| name.as_str())
@@ -308,20 +321,20 @@ mod tests {
                 SOURCE_IDENTITY
             ]
         );
-        let conflicting = SessionTags {
+        let conflicting_tags = SessionTags {
             pairs: vec![("TEAM".into(), "b".into())],
             transitive_keys: Vec::new(),
         };
         assert_eq!(
-            conflicting
+            conflicting_tags
                 .condition_keys(&inherited_keys)
                 .unwrap_err()
                 .code(),
             "InvalidParameterValue"
         );
-        for tags in [("aws:a", "b"), ("", "b")] {
+        for invalid_tag in [("aws:a", "b"), ("", "b")] {
             let tags = SessionTags {
-                pairs: vec![(tags.0.into(), tags.1.into())],
+                pairs: vec![(invalid_tag.0.into(), invalid_tag.1.into())],
                 transitive_keys: Vec::new(),
             };
             assert!(tags.validated().is_err());

@@ -13,11 +13,11 @@ use tenfour_access::{ACCOUNT, PrincipalKind};
 use tenfour_ops::OpError;
 use tenfour_ops::requester::directory;
 
-const SECONDS_MIN: u64 = 900;
-const SECONDS_DEFAULT: u64 = 43_200;
-const SECONDS_MAX: u64 = 129_600;
+const SESSION_SECONDS_MIN: u64 = 900;
+const SESSION_SECONDS_DEFAULT: u64 = 43_200;
+const SESSION_SECONDS_MAX: u64 = 129_600;
 /// Maximum session duration for root.
-const ROOT_SECONDS_MAX: u64 = 3600;
+const ROOT_SESSION_SECONDS_MAX: u64 = 3600;
 
 /// Handles `GetCallerIdentity`, which any authenticated caller may use.
 pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
@@ -37,47 +37,49 @@ pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
 }
 
 /// Returns the requested session duration. Rejects callers that already use session credentials.
-fn seconds(call: &Call) -> Result<u64, ApiError> {
+fn session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
     let (_, identity) = call.signer()?;
     if call.session.is_some() {
-        let text = format!("Cannot call {} with session credentials", call.action);
-        return Err(ApiError::new("AccessDenied", 403, text));
+        let message = format!("Cannot call {} with session credentials", call.action);
+        return Err(ApiError::new("AccessDenied", 403, message));
     }
     let is_root = identity.principal.kind == PrincipalKind::Root;
     let max_seconds = if is_root {
-        ROOT_SECONDS_MAX
+        ROOT_SESSION_SECONDS_MAX
     } else {
-        SECONDS_MAX
+        SESSION_SECONDS_MAX
     };
-    Ok(
-        params::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?
-            .min(max_seconds),
-    )
+    Ok(params::parse_duration_seconds(
+        &call.parameters,
+        SESSION_SECONDS_DEFAULT,
+        SESSION_SECONDS_MIN..=SESSION_SECONDS_MAX,
+    )?
+    .min(max_seconds))
 }
 
 /// Handles `GetSessionToken`, which issues temporary credentials for the calling user.
 pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
-    let seconds = seconds(call)?;
+    let lifetime_seconds = session_duration_seconds(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
-        let text = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
-        return Err(ApiError::new("AccessDenied", 403, text));
+        let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
+        return Err(ApiError::new("AccessDenied", 403, message));
     }
-    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
-    let secret_digest = keys.digest(requester.secret_key());
+    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
+    let secret_digest = keyring.digest(requester.secret_key());
     let subject = SessionSubject::User {
         access_key: requester.access_key.clone(),
         secret_digest,
     };
     let credentials_request = CredentialsRequest {
         subject,
-        lifetime_seconds: seconds,
+        lifetime_seconds,
         policies: Vec::new(),
         context: Vec::new(),
     };
     Ok(Xml::default().element(
         "Credentials",
-        issue::issue_credentials(&config, &keys, credentials_request)?.credentials,
+        issue::issue_credentials(&config, &keyring, credentials_request)?.credentials,
     ))
 }
 
@@ -86,16 +88,17 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
 pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
-    let seconds = seconds(call)?;
-    let name = params::name(&call.parameters, "Name", 2..=32)?;
+    let lifetime_seconds = session_duration_seconds(call)?;
+    let name = params::parse_name(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
-    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
+    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
     let (arn, id) = (
         format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
         format!("{ACCOUNT}:{name}"),
     );
     let identity = requester.identity(&config).map_err(OpError::from)?;
-    let mut condition_context = caller::context(call, &directory(&config), &identity.principal);
+    let mut condition_context =
+        caller::condition_keys(call, &directory(&config), &identity.principal);
     tags.add_to_context(&mut condition_context);
     let (policies, mut session_context) = (
         session_policies(&config, &call.parameters)?,
@@ -114,27 +117,30 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     if !tags.pairs.is_empty() {
         caller::authorize(call, &identity, "sts:TagSession", &arn, &condition_context)?;
     }
-    let secret_digest = keys.digest(requester.secret_key());
+    let secret_digest = keyring.digest(requester.secret_key());
     let subject = SessionSubject::Federated {
         access_key: requester.access_key.clone(),
         secret_digest,
         name: name.to_owned(),
     };
-    let issued = issue::issue_credentials(
+    let issued_credentials = issue::issue_credentials(
         &config,
-        &keys,
+        &keyring,
         CredentialsRequest {
             subject,
-            lifetime_seconds: seconds,
+            lifetime_seconds,
             policies,
             context: session_context,
         },
     )?;
     Ok(Xml::default()
-        .element("Credentials", issued.credentials)
+        .element("Credentials", issued_credentials.credentials)
         .element(
             "FederatedUser",
             Xml::default().text("FederatedUserId", id).text("Arn", arn),
         )
-        .text("PackedPolicySize", issued.packed_percent.to_string()))
+        .text(
+            "PackedPolicySize",
+            issued_credentials.packed_size_percent.to_string(),
+        ))
 }

@@ -28,12 +28,13 @@ const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "az
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
-    let issuer = oidc::issuer(token).ok_or_else(|| invalid_token(oidc::INVALID_JWT_MESSAGE))?;
+    let issuer =
+        oidc::claimed_issuer(token).ok_or_else(|| invalid_token(oidc::INVALID_JWT_MESSAGE))?;
     // Try the cached configuration first, so that unauthenticated calls do not each query the
     // metadata service.
-    let provider = match provider(&api.backend().config(), &issuer) {
+    let provider = match find_provider(&api.backend().config(), &issuer) {
         Some(provider) => Some(provider),
-        None => provider(&*api.users.refresh_config().await?, &issuer),
+        None => find_provider(&*api.secret_keys.refresh_config().await?, &issuer),
     };
     let unknown_provider_error = || {
         invalid_token(format!(
@@ -41,25 +42,25 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         ))
     };
     let trusted_provider = provider.ok_or_else(unknown_provider_error)?;
-    let claims = oidc::claims(token, &trusted_provider, now_ms() / 1000, &api.issuers)
+    let claims = oidc::verify_token(token, &trusted_provider, now_ms() / 1000, &api.issuers)
         .await
         .map_err(to_api_error)?;
-    let (config, keys) = issue::latest_config_and_keyring(api.backend()).await?;
-    if self::provider(&config, &issuer).as_ref() != Some(&trusted_provider) {
+    let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
+    if self::find_provider(&config, &issuer).as_ref() != Some(&trusted_provider) {
         // The provider was changed while the token was being verified.
         return Err(unknown_provider_error());
     }
 
     (request.tags, request.source_identity) = session_attributes(&claims)?;
-    let (name, arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
+    let (provider_name, provider_arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
     let subject = claim_strings(claims.get("sub")).concat();
-    let condition_keys = claims_to_condition_keys(name, &claims);
+    let condition_keys = claims_to_condition_keys(provider_name, &claims);
     let mut context = call.context.clone();
     for (key, value) in &condition_keys {
         context.add(key, value.clone());
     }
     let identity = Identity {
-        principal: Principal::federated(&arn, &subject),
+        principal: Principal::federated(&provider_arn, &subject),
         policies: Vec::new(),
         boundary: None,
         session_policies: Vec::new(),
@@ -67,14 +68,14 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     };
     // The session keeps these claims, so that the role's policies can use them in conditions and
     // policy variables.
-    let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
+    let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{provider_name}:{claim}"));
     request.inherited_context = condition_keys
         .into_iter()
         .filter(|(key, _)| session_claim_keys.contains(key))
         .collect();
     request
         .inherited_context
-        .push(("aws:FederatedProvider".to_owned(), arn.clone()));
+        .push(("aws:FederatedProvider".to_owned(), provider_arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
     let role_caller = RoleCaller {
         call,
@@ -83,7 +84,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         action,
         is_chained: false,
     };
-    let assumed_role = role_caller.assume(&config, &keys, &request)?;
+    let assumed_role = role_caller.assume(&config, &keyring, &request)?;
     let audience = audiences(&claims)
         .into_iter()
         .find(|audience| trusted_provider.client_ids.contains(*audience));
@@ -92,18 +93,18 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         .text("SubjectFromWebIdentityToken", subject);
     Ok(response
         .optional_text("Audience", audience)
-        .text("Provider", arn))
+        .text("Provider", provider_arn))
 }
 
-fn provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
+fn find_provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
     directory(config)
         .providers()
         .find(|provider| provider.url == issuer)
         .cloned()
 }
 
-fn invalid_token(text: impl Into<Cow<'static, str>>) -> ApiError {
-    ApiError::new("InvalidIdentityToken", 400, text)
+fn invalid_token(message: impl Into<Cow<'static, str>>) -> ApiError {
+    ApiError::new("InvalidIdentityToken", 400, message)
 }
 
 fn to_api_error(error: TokenError) -> ApiError {
@@ -119,7 +120,7 @@ fn to_api_error(error: TokenError) -> ApiError {
 /// party (`azp`) if the token has one.
 fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
-    let mut add = |claim: &str, values: Vec<String>| {
+    let mut add_claim = |claim: &str, values: Vec<String>| {
         condition_keys.extend(
             values
                 .into_iter()
@@ -127,9 +128,9 @@ fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String
         );
     };
     let to_owned_strings = |values: Vec<&str>| values.into_iter().map(str::to_owned).collect();
-    add("aud", to_owned_strings(audiences(claims)));
+    add_claim("aud", to_owned_strings(audiences(claims)));
     if claims.contains_key("azp") {
-        add("oaud", to_owned_strings(claim_strings(claims.get("aud"))));
+        add_claim("oaud", to_owned_strings(claim_strings(claims.get("aud"))));
     }
     for (claim, value) in claims
         .iter()
@@ -139,7 +140,7 @@ fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String
             Value::Bool(_) | Value::Number(_) => vec![value.to_string()],
             value => to_owned_strings(claim_strings(Some(value))),
         };
-        add(claim, values);
+        add_claim(claim, values);
     }
     condition_keys
 }
@@ -155,10 +156,10 @@ fn session_attributes(claims: &Claims) -> Result<(SessionTags, Option<String>), 
         .flatten()
         .map(|(key, value)| (key.clone(), claim_strings(Some(value)).concat()))
         .collect();
-    let transitive = claim_strings(tags.and_then(|tags| tags.get("transitive_tag_keys")));
+    let transitive_keys = claim_strings(tags.and_then(|tags| tags.get("transitive_tag_keys")));
     let tags = SessionTags {
         pairs,
-        transitive_keys: transitive.into_iter().map(str::to_owned).collect(),
+        transitive_keys: transitive_keys.into_iter().map(str::to_owned).collect(),
     }
     .validated()?;
     let source_identity = claims

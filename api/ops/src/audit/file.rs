@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// Group-readable, because log collectors rarely run as the gateway's user.
-const MODE: u32 = 0o640;
+const FILE_MODE: u32 = 0o640;
 
 /// Path and rotation settings of the audit log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,18 +17,18 @@ pub struct FileTarget {
     /// Symlinks and special files are never rotated.
     pub rotate_bytes: u64,
     /// Number of rotated files to keep.
-    pub keep: u32,
+    pub max_rotated_files: u32,
 }
 
 pub(super) struct LogFile {
     target: FileTarget,
-    open: Option<OpenFile>,
+    open_file: Option<OpenFile>,
 }
 
 struct OpenFile {
     file: File,
     /// Length of the complete lines in the file.
-    bytes: u64,
+    len: u64,
     /// Device and inode.
     file_id: (u64, u64),
     /// Size at which the file is next rotated.
@@ -37,30 +37,30 @@ struct OpenFile {
 
 impl LogFile {
     pub(super) fn open(target: FileTarget) -> io::Result<Self> {
-        let open = Some(OpenFile::open(&target)?);
-        Ok(Self { target, open })
+        let open_file = Some(OpenFile::open(&target)?);
+        Ok(Self { target, open_file })
     }
 
     /// Writes all of `lines` or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let is_current = |open: &OpenFile| {
+        let is_current = |open_file: &OpenFile| {
             std::fs::metadata(&self.target.path)
-                .is_ok_and(|metadata| file_id(&metadata) == open.file_id)
+                .is_ok_and(|metadata| file_id(&metadata) == open_file.file_id)
         };
-        let mut open = match self.open.take().filter(is_current) {
-            Some(open) => open,
+        let mut open_file = match self.open_file.take().filter(is_current) {
+            Some(open_file) => open_file,
             None => OpenFile::open(&self.target)?,
         };
-        if open.bytes > 0 && open.bytes + lines.len() as u64 > open.rotation_threshold {
-            open = self.target.rotate_and_reopen(open)?;
+        if open_file.len > 0 && open_file.len + lines.len() as u64 > open_file.rotation_threshold {
+            open_file = self.target.rotate_and_reopen(open_file)?;
         }
-        let write_result = open.file.write_all(lines);
+        let write_result = open_file.file.write_all(lines);
         match write_result {
-            Ok(()) => open.bytes += lines.len() as u64,
+            Ok(()) => open_file.len += lines.len() as u64,
             // Remove a partial line, which would corrupt the next one.
-            Err(_) => open.file.set_len(open.bytes)?,
+            Err(_) => open_file.file.set_len(open_file.len)?,
         }
-        self.open = Some(open);
+        self.open_file = Some(open_file);
         write_result
     }
 }
@@ -69,7 +69,7 @@ impl FileTarget {
     /// Rotates a full file and opens a new one. If rotation fails, keeps appending to the full file
     /// and retries after another `rotate_bytes`.
     fn rotate_and_reopen(&self, full_file: OpenFile) -> io::Result<OpenFile> {
-        match rotate(&self.path, self.keep) {
+        match rotate(&self.path, self.max_rotated_files) {
             Ok(()) => OpenFile::open(self),
             Err(error) => {
                 let path = self.path.display();
@@ -79,7 +79,7 @@ impl FileTarget {
                     "failed to rotate the audit log; continuing to append to it"
                 );
                 Ok(OpenFile {
-                    rotation_threshold: full_file.bytes.saturating_add(self.rotate_bytes),
+                    rotation_threshold: full_file.len.saturating_add(self.rotate_bytes),
                     ..full_file
                 })
             }
@@ -96,22 +96,22 @@ impl OpenFile {
         let file = OpenOptions::new()
             .append(true)
             .create(true)
-            .mode(MODE)
+            .mode(FILE_MODE)
             .open(path)?;
         let metadata = file.metadata()?;
         // Rotate only regular files: a pipe has no size, and `/dev/stdout` links to a file that is
         // not ours.
         let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
-        let rotate_at = if is_regular_file && *rotate_bytes > 0 {
+        let rotation_threshold = if is_regular_file && *rotate_bytes > 0 {
             *rotate_bytes
         } else {
             u64::MAX
         };
         Ok(Self {
             file,
-            bytes: metadata.len(),
+            len: metadata.len(),
             file_id: file_id(&metadata),
-            rotation_threshold: rotate_at,
+            rotation_threshold,
         })
     }
 }
@@ -121,16 +121,16 @@ fn file_id(metadata: &std::fs::Metadata) -> (u64, u64) {
 }
 
 /// Renames the file and its predecessors to the next number, discarding the oldest.
-fn rotate(path: &Path, keep: u32) -> io::Result<()> {
+fn rotate(path: &Path, max_rotated_files: u32) -> io::Result<()> {
     let rotated_path = |number: u32| {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{number}"));
         PathBuf::from(name)
     };
-    if keep == 0 {
+    if max_rotated_files == 0 {
         return std::fs::remove_file(path);
     }
-    for number in (1..keep).rev() {
+    for number in (1..max_rotated_files).rev() {
         match std::fs::rename(rotated_path(number), rotated_path(number + 1)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -150,7 +150,7 @@ mod tests {
         let target = FileTarget {
             path: path.clone(),
             rotate_bytes: 10,
-            keep: 2,
+            max_rotated_files: 2,
         };
         let mut file = LogFile::open(target.clone()).unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
@@ -181,7 +181,7 @@ mod tests {
         let target = FileTarget {
             path: path.clone(),
             rotate_bytes: 4,
-            keep: 1,
+            max_rotated_files: 1,
         };
         // A directory at the rotated name makes the rename fail.
         std::fs::create_dir_all(dir.path().join("audit.log.1")).unwrap();
@@ -205,21 +205,21 @@ mod tests {
     #[test]
     fn missing_directory_fails_until_restored() {
         let dir = tempfile::tempdir().unwrap();
-        let logs = dir.path().join("logs");
+        let log_dir = dir.path().join("logs");
         let target = FileTarget {
-            path: logs.join("audit.log"),
+            path: log_dir.join("audit.log"),
             rotate_bytes: 0,
-            keep: 1,
+            max_rotated_files: 1,
         };
         assert!(LogFile::open(target.clone()).is_err());
-        std::fs::create_dir(&logs).unwrap();
+        std::fs::create_dir(&log_dir).unwrap();
         let mut file = LogFile::open(target).unwrap();
-        std::fs::remove_dir_all(&logs).unwrap();
+        std::fs::remove_dir_all(&log_dir).unwrap();
         assert!(file.write(b"x\n").is_err());
-        std::fs::create_dir(&logs).unwrap();
+        std::fs::create_dir(&log_dir).unwrap();
         file.write(b"x\n").unwrap();
         assert_eq!(
-            std::fs::read_to_string(logs.join("audit.log")).unwrap(),
+            std::fs::read_to_string(log_dir.join("audit.log")).unwrap(),
             "x\n"
         );
     }

@@ -73,7 +73,7 @@ pub enum OnFailure {
     #[default]
     Drop,
     /// Reject requests with 503.
-    Refuse,
+    Reject,
 }
 
 /// Error opening the audit log.
@@ -91,14 +91,14 @@ pub enum AuditError {
 /// A gateway's audit log, shared between clones. The default has no target.
 #[derive(Clone, Default)]
 pub struct AuditLog {
-    log: Option<Arc<Log>>,
+    log: Option<Arc<ActiveLog>>,
     /// Recent requests, if they are kept for the console.
     recent_requests: Option<Arc<RecentRequests>>,
     /// Lines dropped from bucket access logs, which work even without an audit target.
     bucket_lines_dropped: Arc<AtomicU64>,
 }
 
-struct Log {
+struct ActiveLog {
     queue: Arc<Queue>,
     on_failure: OnFailure,
     writer: Mutex<Option<JoinHandle<()>>>,
@@ -115,9 +115,9 @@ impl AuditLog {
     /// may be unavailable at first.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
         let sink = Sink::open(config.target)?;
-        let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Refuse));
+        let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Reject));
         let writer = tokio::spawn(Writer::new(sink, queue.clone()).run());
-        let log = Log {
+        let log = ActiveLog {
             queue,
             on_failure: config.on_failure,
             writer: Mutex::new(Some(writer)),
@@ -140,7 +140,7 @@ impl AuditLog {
     pub fn recent_requests(&self, limit: usize) -> Option<Vec<String>> {
         self.recent_requests
             .as_ref()
-            .map(|recent| recent.lines(limit))
+            .map(|recent_requests| recent_requests.lines(limit))
     }
 
     /// Whether requests are logged or kept in memory.
@@ -162,7 +162,7 @@ impl AuditLog {
             self.write(request);
         }
         for (index, entry) in entries.iter().enumerate() {
-            let base = match index {
+            let base_record = match index {
                 0 => *request,
                 _ => Record {
                     entry_index: index,
@@ -174,9 +174,9 @@ impl AuditLog {
             };
             self.write(&Record {
                 verdict: Some(&entry.verdict),
-                version_id: entry.version_id.as_deref().or(base.version_id),
-                error: entry.error.as_deref().or(base.error),
-                ..base
+                version_id: entry.version_id.as_deref().or(base_record.version_id),
+                error: entry.error.as_deref().or(base_record.error),
+                ..base_record
             });
         }
     }
@@ -186,8 +186,8 @@ impl AuditLog {
         if let Some(log) = &self.log {
             log.queue.push(&record.json_line(), record.is_shed);
         }
-        if let Some(recent) = &self.recent_requests {
-            recent.push(record);
+        if let Some(recent_requests) = &self.recent_requests {
+            recent_requests.push(record);
         }
     }
 

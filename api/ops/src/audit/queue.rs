@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rejected_requests_leave_space_for_served_ones() {
+    async fn low_priority_lines_leave_space_for_normal_lines() {
         let queue = Queue::default();
         let line = "x".repeat(QUEUE_BYTES_MAX / 8);
         for _ in 0..6 {

@@ -2,7 +2,7 @@
 //!
 //! Records are stored unformatted, and rendered only when they are viewed.
 
-use super::record::{METHOD_MAX, Record, SHORT_TEXT_MAX, TEXT_MAX, truncate};
+use super::record::{FIELD_BYTES_MAX, METHOD_BYTES_MAX, Record, SHORT_FIELD_BYTES_MAX, truncate};
 use crate::requester::Verdict;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -19,9 +19,9 @@ pub(super) struct RecentRequests(Mutex<VecDeque<OwnedRecord>>);
 struct OwnedRecord {
     time_ms: u64,
     request_id: Box<str>,
-    entry: usize,
+    entry_index: usize,
     version_id: Option<Box<str>>,
-    source: Option<IpAddr>,
+    client_ip: Option<IpAddr>,
     transport: Box<str>,
     access_key: Option<Box<str>>,
     verdict: Option<Verdict>,
@@ -51,14 +51,14 @@ impl RecentRequests {
         {
             return;
         }
-        let owned = OwnedRecord::new(record);
+        let owned_record = OwnedRecord::new(record);
         let mut records = self.0.lock();
         let evicted = if records.len() >= RECENT_REQUESTS_MAX {
             records.pop_front()
         } else {
             None
         };
-        records.push_back(owned);
+        records.push_back(owned_record);
         drop(records);
         // Free the memory outside the lock.
         drop(evicted);
@@ -71,7 +71,7 @@ impl RecentRequests {
             .iter()
             .rev()
             .take(limit)
-            .map(|owned| owned.as_record().json_line())
+            .map(|owned_record| owned_record.as_record().json_line())
             .collect()
     }
 }
@@ -81,25 +81,25 @@ impl OwnedRecord {
         let verdict = record.verdict.map(|verdict| Verdict {
             principal: verdict.principal.clone(),
             action: verdict.action.clone(),
-            resource: truncate(&verdict.resource, TEXT_MAX).into_owned(),
+            resource: truncate(&verdict.resource, FIELD_BYTES_MAX).into_owned(),
             decision: Decision {
                 is_allowed: verdict.decision.is_allowed,
-                reason: truncate(&verdict.decision.reason, SHORT_TEXT_MAX).into_owned(),
+                reason: truncate(&verdict.decision.reason, SHORT_FIELD_BYTES_MAX).into_owned(),
             },
         });
         Self {
             time_ms: record.time_ms,
             request_id: record.request_id.into(),
-            entry: record.entry_index,
+            entry_index: record.entry_index,
             version_id: record
                 .version_id
-                .map(|id| truncate(id, SHORT_TEXT_MAX).into()),
-            source: record.source,
+                .map(|id| truncate(id, SHORT_FIELD_BYTES_MAX).into()),
+            client_ip: record.client_ip,
             transport: record.transport.into(),
             access_key: record.access_key.map(Into::into),
             verdict,
-            method: truncate(record.method, METHOD_MAX).into(),
-            path: truncate(record.path, TEXT_MAX).into(),
+            method: truncate(record.method, METHOD_BYTES_MAX).into(),
+            path: truncate(record.path, FIELD_BYTES_MAX).into(),
             status: record.status,
             error: record.error.map(Into::into),
             bytes_in: record.bytes_in,
@@ -107,7 +107,7 @@ impl OwnedRecord {
             duration: record.duration,
             user_agent: record
                 .user_agent
-                .map(|text| truncate(text, SHORT_TEXT_MAX).into()),
+                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX).into()),
         }
     }
 
@@ -115,9 +115,9 @@ impl OwnedRecord {
         Record {
             time_ms: self.time_ms,
             request_id: &self.request_id,
-            entry_index: self.entry,
+            entry_index: self.entry_index,
             version_id: self.version_id.as_deref(),
-            source: self.source,
+            client_ip: self.client_ip,
             transport: &self.transport,
             access_key: self.access_key.as_deref(),
             verdict: self.verdict.as_ref(),
@@ -144,7 +144,7 @@ mod tests {
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
-            source: None,
+            client_ip: None,
             transport: "http",
             access_key: Some("ALICE"),
             verdict: None,
@@ -162,11 +162,11 @@ mod tests {
 
     #[test]
     fn newest_requests_are_kept_in_log_format() {
-        let recent = RecentRequests::default();
+        let recent_requests = RecentRequests::default();
         for number in 0..=RECENT_REQUESTS_MAX {
-            recent.push(&record(&format!("/photos/{number}"), 200));
+            recent_requests.push(&record(&format!("/photos/{number}"), 200));
         }
-        let lines = recent.lines(usize::MAX);
+        let lines = recent_requests.lines(usize::MAX);
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
         assert_eq!(
             lines[0],
@@ -176,16 +176,16 @@ mod tests {
             lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),
             "the oldest request is evicted"
         );
-        assert_eq!(recent.lines(2).len(), 2);
+        assert_eq!(recent_requests.lines(2).len(), 2);
     }
 
     #[test]
     fn status_reads_are_recorded_only_when_denied() {
-        let recent = RecentRequests::default();
-        recent.push(&record("/-/admin/v1/cluster", 200));
-        assert!(recent.lines(9).is_empty());
-        recent.push(&record("/-/admin/v1/cluster", 403));
-        assert_eq!(recent.lines(9).len(), 1);
+        let recent_requests = RecentRequests::default();
+        recent_requests.push(&record("/-/admin/v1/cluster", 200));
+        assert!(recent_requests.lines(9).is_empty());
+        recent_requests.push(&record("/-/admin/v1/cluster", 403));
+        assert_eq!(recent_requests.lines(9).len(), 1);
         let verdict = Verdict {
             principal: "alice".to_owned(),
             action: "s3:GetObject".to_owned(),
@@ -195,12 +195,12 @@ mod tests {
                 reason: "it is hers".into(),
             },
         };
-        recent.push(&Record {
+        recent_requests.push(&Record {
             verdict: Some(&verdict),
             ..record("/-/a", 200)
         });
         assert_eq!(
-            recent.lines(9).len(),
+            recent_requests.lines(9).len(),
             2,
             "an object in a virtual-hosted bucket is recorded"
         );

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 /// Maximum length of a field in bytes; enough for a percent-encoded 1,024-byte key. Many syslog
 /// servers truncate messages at 8 KiB.
-pub(super) const TEXT_MAX: usize = 3200;
+pub(super) const FIELD_BYTES_MAX: usize = 3200;
 /// Maximum length of user agents, version ids and reasons.
-pub(super) const SHORT_TEXT_MAX: usize = 400;
+pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
 /// Maximum length of a method, since clients can send arbitrary ones.
-pub(super) const METHOD_MAX: usize = 32;
+pub(super) const METHOD_BYTES_MAX: usize = 32;
 
 /// The audit record of one request.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ pub struct Record<'a> {
     /// Position among the lines of the request; the first is 0.
     pub entry_index: usize,
     /// The client's address, if known.
-    pub source: Option<IpAddr>,
+    pub client_ip: Option<IpAddr>,
     /// `http`, `http+verbs` if the body was transferred by RDMA, or `rdma`.
     pub transport: &'a str,
     /// The access key that signed the request.
@@ -58,7 +58,7 @@ pub struct Record<'a> {
 
 /// The JSON form of a record, with the fields in output order.
 #[derive(Serialize)]
-struct Line<'a> {
+struct JsonLine<'a> {
     time: String,
     request_id: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -99,17 +99,19 @@ impl Record<'_> {
     /// Returns the record as a newline-terminated JSON line.
     pub(super) fn json_line(&self) -> String {
         let verdict = self.verdict;
-        let line = Line {
+        let line = JsonLine {
             time: iso_date(self.time_ms),
             request_id: self.request_id,
             entry: NonZeroUsize::new(self.entry_index),
-            source: self.source.map(|address| address.to_canonical()),
+            source: self.client_ip.map(|address| address.to_canonical()),
             transport: self.transport,
             principal: verdict.map(|verdict| verdict.principal.as_str()),
             access_key: self.access_key,
             action: verdict.map(|verdict| verdict.action.as_str()),
-            resource: verdict.map(|verdict| truncate(&verdict.resource, TEXT_MAX)),
-            version_id: self.version_id.map(|id| truncate(id, SHORT_TEXT_MAX)),
+            resource: verdict.map(|verdict| truncate(&verdict.resource, FIELD_BYTES_MAX)),
+            version_id: self
+                .version_id
+                .map(|id| truncate(id, SHORT_FIELD_BYTES_MAX)),
             decision: verdict.map(|verdict| {
                 if verdict.decision.is_allowed {
                     "allow"
@@ -117,15 +119,18 @@ impl Record<'_> {
                     "deny"
                 }
             }),
-            reason: verdict.map(|verdict| truncate(&verdict.decision.reason, SHORT_TEXT_MAX)),
-            method: truncate(self.method, METHOD_MAX),
-            path: truncate(self.path, TEXT_MAX),
+            reason: verdict
+                .map(|verdict| truncate(&verdict.decision.reason, SHORT_FIELD_BYTES_MAX)),
+            method: truncate(self.method, METHOD_BYTES_MAX),
+            path: truncate(self.path, FIELD_BYTES_MAX),
             status: self.status,
             error: self.error,
             bytes_in: self.bytes_in,
             bytes_out: self.bytes_out,
             duration_ms: (self.duration.as_secs_f64() * 1e6).round() / 1e3,
-            user_agent: self.user_agent.map(|text| truncate(text, SHORT_TEXT_MAX)),
+            user_agent: self
+                .user_agent
+                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX)),
         };
         // Serializing strings and numbers cannot fail.
         let mut json = serde_json::to_string(&line).unwrap_or_default();
@@ -155,7 +160,7 @@ mod tests {
             resource: "arn:aws:s3:::photos/a\n\"b\"".into(),
             decision: Decision {
                 is_allowed: false,
-                reason: "é".repeat(SHORT_TEXT_MAX),
+                reason: "é".repeat(SHORT_FIELD_BYTES_MAX),
             },
         };
         let record = Record {
@@ -163,7 +168,7 @@ mod tests {
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
-            source: Some("::ffff:10.0.0.9".parse().unwrap()),
+            client_ip: Some("::ffff:10.0.0.9".parse().unwrap()),
             transport: "http",
             access_key: Some("ALICE"),
             verdict: Some(&verdict),
@@ -182,32 +187,39 @@ mod tests {
             line.ends_with("}\n") && line.matches('\n').count() == 1,
             "{line}"
         );
-        let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();
-        let text = |name: &str| parsed[name].as_str().unwrap_or_default().to_owned();
-        assert_eq!(text("time"), "1994-11-06T08:49:37.123Z");
+        let json_value: serde_json::Value = serde_json::from_str(&line).unwrap();
+        let string_field = |name: &str| json_value[name].as_str().unwrap_or_default().to_owned();
+        assert_eq!(string_field("time"), "1994-11-06T08:49:37.123Z");
         assert_eq!(
-            (text("source"), text("decision")),
+            (string_field("source"), string_field("decision")),
             ("10.0.0.9".into(), "deny".into())
         );
         assert_eq!(
-            (text("resource"), text("user_agent")),
+            (string_field("resource"), string_field("user_agent")),
             (verdict.resource.clone(), "a\"b".into())
         );
-        assert!(text("reason").ends_with("é…") && text("reason").len() <= SHORT_TEXT_MAX + 3);
+        assert!(
+            string_field("reason").ends_with("é…")
+                && string_field("reason").len() <= SHORT_FIELD_BYTES_MAX + 3
+        );
         assert_eq!(
-            (parsed["status"].as_u64(), parsed["duration_ms"].as_f64()),
+            (
+                json_value["status"].as_u64(),
+                json_value["duration_ms"].as_f64()
+            ),
             (Some(403), Some(1.5))
         );
-        assert!(parsed.get("bytes_in").is_none());
-        let minimal = Record {
+        assert!(json_value.get("bytes_in").is_none());
+        let minimal_record = Record {
             verdict: None,
             status: None,
             access_key: None,
             ..record
         };
-        let parsed: serde_json::Value = serde_json::from_str(&minimal.json_line()).unwrap();
-        assert!(parsed["status"].is_null() && parsed.get("principal").is_none());
-        assert_eq!(parsed["path"], "/photos/a%0A%22b%22");
+        let json_value: serde_json::Value =
+            serde_json::from_str(&minimal_record.json_line()).unwrap();
+        assert!(json_value["status"].is_null() && json_value.get("principal").is_none());
+        assert_eq!(json_value["path"], "/photos/a%0A%22b%22");
     }
 
     #[test]
@@ -229,7 +241,7 @@ mod tests {
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
-            source: None,
+            client_ip: None,
             transport: "http",
             access_key: None,
             verdict: Some(&verdict),

@@ -62,7 +62,7 @@ impl fmt::Display for SyslogAddress {
 
 pub(super) struct Syslog {
     address: SyslogAddress,
-    host: String,
+    hostname: String,
     connection: Option<Connection>,
 }
 
@@ -74,12 +74,12 @@ enum Connection {
 
 impl Syslog {
     pub(super) fn new(address: SyslogAddress) -> Self {
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let host = host.trim();
-        let host = if host.is_empty() { "-" } else { host }.to_owned();
+        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let hostname = hostname.trim();
+        let hostname = if hostname.is_empty() { "-" } else { hostname }.to_owned();
         Self {
             address,
-            host,
+            hostname,
             connection: None,
         }
     }
@@ -92,19 +92,19 @@ impl Syslog {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let fits = match connection.send(&message).await {
+        let was_sent = match connection.send(&message).await {
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => false,
             result => result.map(|()| true)?,
         };
         self.connection = Some(connection);
-        Ok(fits)
+        Ok(was_sent)
     }
 
     fn format_message(&self, line: &str) -> String {
         let (time, pid) = (iso_date(now_ms()), std::process::id());
         format!(
             "<{PRIORITY}>1 {time} {} tenfour {pid} audit - {line}",
-            self.host
+            self.hostname
         )
     }
 
@@ -144,8 +144,8 @@ impl Connection {
             Self::Unix(socket) => socket.send(message.as_bytes()).await.map(drop),
             Self::Udp(socket) => socket.send(message.as_bytes()).await.map(drop),
             Self::Tcp(stream) => {
-                let framed = format!("{} {message}", message.len());
-                stream.write_all(framed.as_bytes()).await
+                let frame = format!("{} {message}", message.len());
+                stream.write_all(frame.as_bytes()).await
             }
         }
     }
@@ -163,14 +163,17 @@ mod tests {
         for text in ["/dev/log", "udp://10.0.0.9:514", "tcp://logs.lan:601"] {
             assert_eq!(text.parse::<SyslogAddress>().unwrap().to_string(), text);
         }
-        for invalid in [
+        for invalid_address in [
             "",
             "dev/log",
             "10.0.0.9:514",
             "udp://10.0.0.9",
             "http://h:1",
         ] {
-            assert!(invalid.parse::<SyslogAddress>().is_err(), "{invalid}");
+            assert!(
+                invalid_address.parse::<SyslogAddress>().is_err(),
+                "{invalid_address}"
+            );
         }
     }
 
@@ -191,21 +194,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut syslog = Syslog::new(SyslogAddress::Unix(path.clone()));
-        assert!(syslog.send("{}").await.is_err(), "no server is listening yet");
+        assert!(
+            syslog.send("{}").await.is_err(),
+            "no server is listening yet"
+        );
         let unix_socket = UnixDatagram::bind(&path).unwrap();
-        let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let udp_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut buffer = [0; 1000];
         syslog.send("{\"a\":1}").await.unwrap();
-        let bytes = unix_socket.recv(&mut buffer).await.unwrap();
-        assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{\"a\":1}");
-        let mut syslog = Syslog::new(SyslogAddress::Udp(udp.local_addr().unwrap().into()));
+        let len = unix_socket.recv(&mut buffer).await.unwrap();
+        assert_message(std::str::from_utf8(&buffer[..len]).unwrap(), "{\"a\":1}");
+        let mut syslog = Syslog::new(SyslogAddress::Udp(udp_socket.local_addr().unwrap().into()));
         assert!(
             !syslog.send(&"x".repeat(70_000)).await.unwrap(),
             "too long for a datagram"
         );
         assert!(syslog.send("{}").await.unwrap());
-        let bytes = udp.recv(&mut buffer).await.unwrap();
-        assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{}");
+        let len = udp_socket.recv(&mut buffer).await.unwrap();
+        assert_message(std::str::from_utf8(&buffer[..len]).unwrap(), "{}");
     }
 
     #[tokio::test]
@@ -216,8 +222,8 @@ mod tests {
             syslog.send(line).await.unwrap();
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = [0; 1000];
-            let bytes = stream.read(&mut buffer).await.unwrap();
-            let (length, message) = std::str::from_utf8(&buffer[..bytes])
+            let len = stream.read(&mut buffer).await.unwrap();
+            let (length, message) = std::str::from_utf8(&buffer[..len])
                 .unwrap()
                 .split_once(' ')
                 .unwrap();

@@ -104,33 +104,33 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sink =
             WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
-        let received = ReceivedBodies::default();
-        let recorded = received.clone();
+        let received_bodies = ReceivedBodies::default();
+        let server_bodies = received_bodies.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let body = body(&mut stream).await;
+                let body = read_body(&mut stream).await;
                 let status = match max_bytes {
                     Some(max_bytes) if body.len() <= max_bytes => "200 OK",
                     Some(_) => "413 Payload Too Large",
                     None => "401 Unauthorized",
                 };
                 if status == "200 OK" {
-                    recorded.lock().push(body);
+                    server_bodies.lock().push(body);
                 }
                 let response =
                     format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
-        (sink, received)
+        (sink, received_bodies)
     }
 
-    async fn body(stream: &mut TcpStream) -> String {
+    async fn read_body(stream: &mut TcpStream) -> String {
         let (mut text, mut buffer) = (String::new(), [0; 4096]);
         loop {
-            let bytes = stream.read(&mut buffer).await.unwrap();
-            assert!(bytes > 0, "{text}");
-            text.push_str(std::str::from_utf8(&buffer[..bytes]).unwrap());
+            let len = stream.read(&mut buffer).await.unwrap();
+            assert!(len > 0, "{text}");
+            text.push_str(std::str::from_utf8(&buffer[..len]).unwrap());
             let Some((head, body)) = text.split_once("\r\n\r\n") else {
                 continue;
             };
@@ -150,27 +150,31 @@ mod tests {
 
     #[tokio::test]
     async fn large_batches_are_split_and_oversized_lines_dropped() {
-        let (mut sink, received) = mock_server(Some(20)).await;
-        let long = format!("\"{}\"\n", "x".repeat(30));
-        let lines = ["1\n".repeat(20), long.clone(), "2\n".to_owned()].concat();
-        let (mut rest, mut rejected) = (lines.as_bytes(), Vec::new());
+        let (mut sink, received_bodies) = mock_server(Some(20)).await;
+        let long_line = format!("\"{}\"\n", "x".repeat(30));
+        let lines = ["1\n".repeat(20), long_line.clone(), "2\n".to_owned()].concat();
+        let (mut rest, mut rejected_lines) = (lines.as_bytes(), Vec::new());
         while !rest.is_empty() {
-            let bytes = match sink.send(rest).await.unwrap() {
+            let consumed_bytes = match sink.send(rest).await.unwrap() {
                 WriteOutcome::Written(bytes) => bytes,
                 WriteOutcome::Rejected(bytes) => {
-                    rejected.extend_from_slice(&rest[..bytes]);
+                    rejected_lines.extend_from_slice(&rest[..bytes]);
                     bytes
                 }
             };
-            rest = &rest[bytes..];
+            rest = &rest[consumed_bytes..];
         }
-        assert_eq!(rejected, long.as_bytes());
-        let received = received.lock().concat();
-        let count = |line| received.matches(line).count();
+        assert_eq!(rejected_lines, long_line.as_bytes());
+        let received_text = received_bodies.lock().concat();
+        let count_occurrences = |character| received_text.matches(character).count();
         assert_eq!(
-            (count('1'), count('2'), count('x')),
+            (
+                count_occurrences('1'),
+                count_occurrences('2'),
+                count_occurrences('x')
+            ),
             (20, 1, 0),
-            "{received}"
+            "{received_text}"
         );
     }
 
@@ -186,13 +190,13 @@ mod tests {
     fn batches_are_json_arrays_of_whole_lines() {
         assert_eq!(json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
         let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
-        let first = first_lines(&lines, POST_BYTES_MAX);
+        let batch = first_lines(&lines, POST_BYTES_MAX);
         assert!(
-            first.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&first.len())
+            batch.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&batch.len())
         );
-        let long = [vec![b'x'; 2 * POST_BYTES_MAX], b"\n{}\n".to_vec()].concat();
+        let long_input = [vec![b'x'; 2 * POST_BYTES_MAX], b"\n{}\n".to_vec()].concat();
         assert_eq!(
-            first_lines(&long, POST_BYTES_MAX).len(),
+            first_lines(&long_input, POST_BYTES_MAX).len(),
             2 * POST_BYTES_MAX + 1
         );
     }

@@ -68,11 +68,11 @@ impl Sink {
         match self {
             Self::File(file) => {
                 let (file, lines) = (file.clone(), lines.clone());
-                let write_result = tokio::task::spawn_blocking(move || {
+                let write_task = tokio::task::spawn_blocking(move || {
                     let write_result = file.lock().write(&lines);
                     write_result.map(|()| WriteOutcome::Written(lines.len()))
                 });
-                Ok(write_result.await??)
+                Ok(write_task.await??)
             }
             Self::Syslog(syslog) => {
                 let line_end = lines
@@ -82,12 +82,12 @@ impl Sink {
                 let line = String::from_utf8_lossy(&lines[..line_end]);
                 let send_result = timeout(SEND_TIMEOUT.scaled(), syslog.send(&line)).await;
                 let send_result = send_result.map_err(|_| WriteError::SyslogTimeout)?;
-                let bytes = lines.len().min(line_end + 1);
-                let to_outcome = |fits| {
-                    if fits {
-                        WriteOutcome::Written(bytes)
+                let consumed_bytes = lines.len().min(line_end + 1);
+                let to_outcome = |was_sent| {
+                    if was_sent {
+                        WriteOutcome::Written(consumed_bytes)
                     } else {
-                        WriteOutcome::Rejected(bytes)
+                        WriteOutcome::Rejected(consumed_bytes)
                     }
                 };
                 Ok(to_outcome(send_result?))
@@ -124,14 +124,16 @@ impl Writer {
             while !lines.is_empty() {
                 match self.sink.write(&lines).await {
                     Ok(outcome) => {
-                        let (bytes, counter) = match outcome {
+                        let (consumed_bytes, counter) = match outcome {
                             WriteOutcome::Written(bytes) => (bytes, &self.queue.lines_written),
                             WriteOutcome::Rejected(bytes) => (bytes, &self.queue.lines_dropped),
                         };
-                        let count =
-                            lines[..bytes].iter().filter(|&&byte| byte == b'\n').count() as u64;
-                        counter.fetch_add(count, Ordering::Relaxed);
-                        lines.advance(bytes);
+                        let line_count = lines[..consumed_bytes]
+                            .iter()
+                            .filter(|&&byte| byte == b'\n')
+                            .count() as u64;
+                        counter.fetch_add(line_count, Ordering::Relaxed);
+                        lines.advance(consumed_bytes);
                         if self.queue.is_failing.swap(false, Ordering::Relaxed) {
                             tracing::info!("writes to the audit log have resumed");
                         }
@@ -143,7 +145,7 @@ impl Writer {
                     }
                 }
             }
-            self.log_dropped();
+            self.warn_about_dropped_lines();
             sleep(BATCH_DELAY).await;
         }
     }
@@ -158,13 +160,14 @@ impl Writer {
                 error,
                 "failed to write the audit log; buffering its lines and retrying"
             );
-            self.log_dropped();
+            self.warn_about_dropped_lines();
         }
     }
 
-    fn log_dropped(&mut self) {
-        let dropped = self.queue.lines_dropped.load(Ordering::Relaxed);
-        let lines = dropped - std::mem::replace(&mut self.dropped_at_last_warning, dropped);
+    fn warn_about_dropped_lines(&mut self) {
+        let total_dropped = self.queue.lines_dropped.load(Ordering::Relaxed);
+        let lines =
+            total_dropped - std::mem::replace(&mut self.dropped_at_last_warning, total_dropped);
         if lines > 0 {
             tracing::warn!(
                 lines,

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// While the map is full, eviction is attempted once per this many misses, because it is too slow
 /// to run on every request.
-const EVICTION_CHECK_EVERY: usize = 1000;
+const MISSES_PER_EVICTION_ATTEMPT: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
 
@@ -37,7 +37,7 @@ impl<T> Default for NamedCounters<T> {
 impl<T: Default> NamedCounters<T> {
     /// Returns the counter for `name`, creating it if necessary. If there are already `limit`
     /// counters, evicts those that fail `should_keep`, and returns `None` if that frees no space.
-    pub fn get(
+    pub fn get_or_insert(
         &self,
         name: &str,
         limit: usize,
@@ -53,7 +53,7 @@ impl<T: Default> NamedCounters<T> {
                 && !self
                     .misses
                     .fetch_add(1, Ordering::Relaxed)
-                    .is_multiple_of(EVICTION_CHECK_EVERY)
+                    .is_multiple_of(MISSES_PER_EVICTION_ATTEMPT)
             {
                 return None;
             }
@@ -69,11 +69,11 @@ impl<T: Default> NamedCounters<T> {
         if counters.len() >= limit {
             return None;
         }
-        let added = Arc::<T>::default();
-        counters.insert(name.into(), added.clone());
+        let new_counter = Arc::<T>::default();
+        counters.insert(name.into(), new_counter.clone());
         self.counters.store(Arc::new(counters));
         self.misses.store(0, Ordering::Relaxed);
-        Some(added)
+        Some(new_counter)
     }
 
     /// Returns the current map of counters.
@@ -90,8 +90,8 @@ mod tests {
     #[test]
     fn counter_count_never_exceeds_limit() {
         let counters = NamedCounters::<AtomicU64>::default();
-        let count = |name: &str, evictable: &str| {
-            let counter = counters.get(name, 2, |name| name != evictable);
+        let count = |name: &str, evictable_name: &str| {
+            let counter = counters.get_or_insert(name, 2, |name| name != evictable_name);
             counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed) + 1)
         };
         assert_eq!(
@@ -105,7 +105,7 @@ mod tests {
             "eviction is not attempted on every request"
         );
         assert_eq!(
-            (1..EVICTION_CHECK_EVERY).find_map(|_| count("c", "b")),
+            (1..MISSES_PER_EVICTION_ATTEMPT).find_map(|_| count("c", "b")),
             Some(1),
             "b was evicted"
         );

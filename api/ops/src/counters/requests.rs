@@ -15,7 +15,7 @@ use std::time::Duration;
 use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
 /// Maximum number of distinct error codes; more than S3 defines.
-const CODES_MAX: usize = 256;
+const ERROR_CODES_MAX: usize = 256;
 /// Status classes. `none` means that the client disconnected before the response.
 const STATUS_CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
@@ -49,7 +49,7 @@ pub struct RequestCounters {
 
 #[derive(Debug, Default)]
 struct TrafficCounters {
-    first_byte: Histogram,
+    time_to_first_byte: Histogram,
     bytes_received: AtomicU64,
     bytes_sent: AtomicU64,
 }
@@ -86,12 +86,12 @@ pub struct CompletedRequest<'a> {
 
 impl Default for RequestCounters {
     fn default() -> Self {
-        let operations = Operation::ALL.len();
+        let operation_count = Operation::ALL.len();
         Self {
-            latencies: (0..operations * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
+            latencies: (0..operation_count * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
                 .map(|_| Histogram::default())
                 .collect(),
-            traffic: (0..operations * TRANSPORT_NAMES.len())
+            traffic: (0..operation_count * TRANSPORT_NAMES.len())
                 .map(|_| TrafficCounters::default())
                 .collect(),
             errors: NamedCounters::default(),
@@ -121,56 +121,56 @@ impl RequestCounters {
         exists: impl Fn(&str) -> bool,
     ) -> Option<Arc<BucketCounters>> {
         self.buckets
-            .get(name, self.buckets_max.load(Ordering::Relaxed), exists)
+            .get_or_insert(name, self.buckets_max.load(Ordering::Relaxed), exists)
     }
 
     /// Records a request. `describe` supplies further details, and is called only for slow
     /// requests.
-    pub fn record(&self, completed: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
-        let (operation, transport) = (completed.operation as usize, completed.transport as usize);
-        let status_class = completed.status.map_or(0, |status| {
+    pub fn record(&self, request: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
+        let (operation, transport) = (request.operation as usize, request.transport as usize);
+        let status_class = request.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
         });
         if let Some(histogram) = self.latencies.get(
             (operation * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len() + transport,
         ) {
-            histogram.record(completed.duration);
+            histogram.record(request.duration);
         }
         if let Some(traffic) = self
             .traffic
             .get(operation * TRANSPORT_NAMES.len() + transport)
         {
-            completed
+            request
                 .time_to_first_byte
                 .iter()
-                .for_each(|elapsed| traffic.first_byte.record(*elapsed));
-            add(&traffic.bytes_received, completed.bytes_received);
-            add(&traffic.bytes_sent, completed.bytes_sent);
+                .for_each(|elapsed| traffic.time_to_first_byte.record(*elapsed));
+            add(&traffic.bytes_received, request.bytes_received);
+            add(&traffic.bytes_sent, request.bytes_sent);
         }
-        let is_error = completed.status.is_some_and(|status| status >= 400);
+        let is_error = request.status.is_some_and(|status| status >= 400);
         if is_error {
-            let status = || completed.status.unwrap_or_default().to_string();
+            let status_text = || request.status.unwrap_or_default().to_string();
             // A response without a body, such as to a HEAD, has no error code, so use the status.
-            let code = completed.error.map_or_else(status, str::to_owned);
-            if let Some(count) = self.errors.get(&code, CODES_MAX, |_| true) {
+            let code = request.error.map_or_else(status_text, str::to_owned);
+            if let Some(count) = self.errors.get_or_insert(&code, ERROR_CODES_MAX, |_| true) {
                 add(&count, 1);
             }
         }
-        if let Some(bucket) = completed.bucket {
-            bucket.latency.record(completed.duration);
+        if let Some(bucket) = request.bucket {
+            bucket.latency.record(request.duration);
             add(&bucket.errors, u64::from(is_error));
-            add(&bucket.bytes_received, completed.bytes_received);
-            add(&bucket.bytes_sent, completed.bytes_sent);
+            add(&bucket.bytes_received, request.bytes_received);
+            add(&bucket.bytes_sent, request.bytes_sent);
         }
-        self.slowest.record(completed.duration, || SlowRequest {
-            operation: completed.operation.name(),
-            status: completed.status,
-            first_byte_seconds: completed
+        self.slowest.record(request.duration, || SlowRequest {
+            operation: request.operation.name(),
+            status: request.status,
+            first_byte_seconds: request
                 .time_to_first_byte
                 .map(|elapsed| elapsed.as_secs_f64()),
-            seconds: completed.duration.as_secs_f64(),
-            received: completed.bytes_received,
-            sent: completed.bytes_sent,
+            seconds: request.duration.as_secs_f64(),
+            received: request.bytes_received,
+            sent: request.bytes_sent,
             ..describe()
         });
     }
@@ -200,7 +200,7 @@ impl RequestCounters {
         }
         for (index, traffic) in self.traffic.iter().enumerate() {
             let (first_byte, received, sent) = (
-                traffic.first_byte.snapshot(),
+                traffic.time_to_first_byte.snapshot(),
                 load(&traffic.bytes_received),
                 load(&traffic.bytes_sent),
             );
@@ -359,7 +359,7 @@ mod tests {
     fn requests_are_counted_by_operation_status_and_transport() {
         let requests = RequestCounters::default();
         let record =
-            |completed: CompletedRequest<'_>| requests.record(&completed, SlowRequest::default);
+            |request: CompletedRequest<'_>| requests.record(&request, SlowRequest::default);
         record(GET);
         record(GET);
         record(CompletedRequest {
@@ -385,12 +385,12 @@ mod tests {
             ..GET
         });
         let metrics = requests.metrics();
-        let actual = metrics.requests.iter().map(|completed| {
+        let actual = metrics.requests.iter().map(|latency| {
             (
-                completed.operation.as_str(),
-                completed.status.as_str(),
-                completed.transport.as_str(),
-                completed.times.count(),
+                latency.operation.as_str(),
+                latency.status.as_str(),
+                latency.transport.as_str(),
+                latency.times.count(),
             )
         });
         let actual: Vec<_> = actual.collect();
@@ -411,13 +411,13 @@ mod tests {
             ]
             .into()
         );
-        let get = &metrics.by_operation()["GetObject"];
+        let get_metrics = &metrics.by_operation()["GetObject"];
         assert_eq!(
             (
-                get.times.count(),
-                get.errors,
-                get.first_byte.count(),
-                get.sent
+                get_metrics.times.count(),
+                get_metrics.errors,
+                get_metrics.first_byte.count(),
+                get_metrics.sent
             ),
             (4, 1, 3, 21)
         );

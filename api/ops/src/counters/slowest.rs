@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Number of requests kept per minute.
-const KEPT_PER_MINUTE: usize = 10;
+const REQUESTS_PER_WINDOW: usize = 10;
 const MINUTE_MS: u64 = 60_000;
 /// Paths are truncated to this many bytes.
-const PATH_MAX: usize = 300;
+const PATH_BYTES_MAX: usize = 300;
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
@@ -49,8 +49,8 @@ pub struct SlowRequestLog {
 
 impl SlowRequestLog {
     /// Records a request if it is among the slowest of the current window.
-    pub fn record(&self, duration: Duration, request: impl FnOnce() -> SlowRequest) {
-        self.record_at(START.elapsed(), duration, request);
+    pub fn record(&self, duration: Duration, describe_request: impl FnOnce() -> SlowRequest) {
+        self.record_at(START.elapsed(), duration, describe_request);
     }
 
     /// Returns the requests of the current and the previous window, slowest first.
@@ -58,26 +58,31 @@ impl SlowRequestLog {
         self.snapshot_at(START.elapsed())
     }
 
-    fn record_at(&self, now: Duration, duration: Duration, request: impl FnOnce() -> SlowRequest) {
-        let (now, micros) = (now.as_millis() as u64, duration.as_micros() as u64);
-        if micros <= self.threshold_micros.load(Ordering::Relaxed)
-            && now < self.window_end_ms.load(Ordering::Relaxed)
+    fn record_at(
+        &self,
+        now: Duration,
+        duration: Duration,
+        describe_request: impl FnOnce() -> SlowRequest,
+    ) {
+        let (now_ms, duration_micros) = (now.as_millis() as u64, duration.as_micros() as u64);
+        if duration_micros <= self.threshold_micros.load(Ordering::Relaxed)
+            && now_ms < self.window_end_ms.load(Ordering::Relaxed)
         {
             return;
         }
-        let mut request = request();
+        let mut request = describe_request();
         request
             .path
-            .truncate(request.path.floor_char_boundary(PATH_MAX));
+            .truncate(request.path.floor_char_boundary(PATH_BYTES_MAX));
         let mut windows = self.windows.lock();
-        self.rotate(&mut windows, now);
-        let [current, _] = &mut *windows;
-        let position = current.partition_point(|other| other.seconds >= request.seconds);
-        current.insert(position, request);
-        current.truncate(KEPT_PER_MINUTE);
-        let threshold_seconds = current
+        self.rotate(&mut windows, now_ms);
+        let [current_window, _] = &mut *windows;
+        let position = current_window.partition_point(|other| other.seconds >= request.seconds);
+        current_window.insert(position, request);
+        current_window.truncate(REQUESTS_PER_WINDOW);
+        let threshold_seconds = current_window
             .last()
-            .filter(|_| current.len() == KEPT_PER_MINUTE)
+            .filter(|_| current_window.len() == REQUESTS_PER_WINDOW)
             .map_or(0.0, |last| last.seconds);
         self.threshold_micros
             .store((threshold_seconds * 1e6) as u64, Ordering::Relaxed);
@@ -116,10 +121,13 @@ mod tests {
     #[test]
     fn slow_requests_expire_after_two_windows() {
         let slowest = SlowRequestLog::default();
-        let record = |now_secs: u64, ms: u64| {
-            let (now_secs, duration) = (Duration::from_secs(now_secs), Duration::from_millis(ms));
-            let path = format!("/b/{}", "é".repeat(ms as usize));
-            slowest.record_at(now_secs, duration, || SlowRequest {
+        let record = |now_secs: u64, duration_ms: u64| {
+            let (now, duration) = (
+                Duration::from_secs(now_secs),
+                Duration::from_millis(duration_ms),
+            );
+            let path = format!("/b/{}", "é".repeat(duration_ms as usize));
+            slowest.record_at(now, duration, || SlowRequest {
                 seconds: duration.as_secs_f64(),
                 path,
                 ..SlowRequest::default()
@@ -138,7 +146,7 @@ mod tests {
             durations_ms_at(2),
             [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]
         );
-        assert!(slowest.snapshot_at(Duration::from_secs(2))[0].path.len() <= PATH_MAX);
+        assert!(slowest.snapshot_at(Duration::from_secs(2))[0].path.len() <= PATH_BYTES_MAX);
         record(70, 5);
         assert_eq!(
             (durations_ms_at(70).len(), durations_ms_at(70)[10]),

@@ -42,7 +42,7 @@ impl Rule {
 
     /// Like `from_settings`, by bucket name.
     pub fn for_bucket(config: &Config, bucket: &BucketName) -> Option<Self> {
-        Self::from_settings(&config.settings_of(config.buckets.get(bucket)?.id))
+        Self::from_settings(&config.bucket_settings(config.buckets.get(bucket)?.id))
     }
 
     /// Serializes the rule for storage.

@@ -24,18 +24,18 @@ use crate::transfer::{
 };
 use crate::{Backend, OpError};
 use bucket_default::Rule;
-use permission::KeyUse;
+use permission::KeyAuthorization;
 use sealed::{EncryptionGuard, KeyedSource};
 use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest, KeyError};
-use tenfour_types::level::VERSIONS;
+use tenfour_types::level::OBJECT_VERSIONING;
 use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
 
 /// A gateway's encryption settings, apart from its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EncryptionSettings {
     /// Use SSE-S3 when neither the request nor the bucket specifies encryption.
-    pub by_default: bool,
+    pub encrypt_by_default: bool,
     /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them.
     pub allow_sse_c_over_http: bool,
 }
@@ -51,7 +51,7 @@ pub struct WriteEncryption {
     /// `None` if the default is irrelevant. The write fails if the default changes.
     applied_default: Option<Option<Rule>>,
     /// The requester's authorization to use the key; `None` for the gateway's own writes.
-    key_use: Option<KeyUse>,
+    key_authorization: Option<KeyAuthorization>,
 }
 
 impl WriteEncryption {
@@ -60,13 +60,15 @@ impl WriteEncryption {
     pub async fn new(
         backend: &dyn Backend,
         access: &AccessRequest,
-        requested: Option<EncryptionRequest>,
+        encryption_request: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
-        let mut write_encryption = Self::generate(backend, access.bucket(), requested).await?;
+        let mut write_encryption =
+            Self::generate(backend, access.bucket(), encryption_request).await?;
         if let Some((_, encryption)) = &write_encryption.data_key {
-            let key_use =
-                KeyUse::authorize(backend, access, encryption, permission::WRITE_ACTIONS).await?;
-            write_encryption.key_use = Some(key_use);
+            let key_authorization =
+                KeyAuthorization::authorize(backend, access, encryption, permission::WRITE_ACTIONS)
+                    .await?;
+            write_encryption.key_authorization = Some(key_authorization);
         }
         Ok(write_encryption)
     }
@@ -83,18 +85,19 @@ impl WriteEncryption {
     async fn generate(
         backend: &dyn Backend,
         bucket: &BucketName,
-        requested: Option<EncryptionRequest>,
+        encryption_request: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
         let config = backend.config();
-        let (requested, applied_default) = match requested {
-            Some(requested @ EncryptionRequest::Customer(_)) => {
-                (requested, Some(check_sse_c_allowed(backend, bucket).await?))
-            }
-            Some(requested) => (requested, None),
+        let (encryption_request, applied_default) = match encryption_request {
+            Some(encryption_request @ EncryptionRequest::Customer(_)) => (
+                encryption_request,
+                Some(check_sse_c_allowed(backend, bucket).await?),
+            ),
+            Some(encryption_request) => (encryption_request, None),
             None => {
                 let rule = Rule::for_bucket(&config, bucket);
                 match rule.clone().or_else(|| cluster_default(backend)) {
-                    Some(default) => (default.to_request(), Some(rule)),
+                    Some(default_rule) => (default_rule.to_request(), Some(rule)),
                     None => {
                         return Ok(Self {
                             applied_default: Some(None),
@@ -106,9 +109,9 @@ impl WriteEncryption {
         };
         let data_key = backend
             .keys()
-            .generate_data_key(&config, &requested)
+            .generate_data_key(&config, &encryption_request)
             .await?;
-        let (customer_key, key_name) = match requested {
+        let (customer_key, key_name) = match encryption_request {
             EncryptionRequest::S3 => (None, None),
             EncryptionRequest::Kms { key_id, .. } => (None, key_id),
             EncryptionRequest::Customer(key) => (Some(key), None),
@@ -118,7 +121,7 @@ impl WriteEncryption {
             customer_key,
             key_name,
             applied_default,
-            key_use: None,
+            key_authorization: None,
         })
     }
 
@@ -130,11 +133,12 @@ impl WriteEncryption {
         upload_headers: &Headers,
         customer_key: Option<CustomerKey>,
     ) -> Result<Self, Rejection> {
-        let invalid = |text: &'static str| Err(Rejection::new("InvalidRequest", text));
+        let invalid_request =
+            |message: &'static str| Err(Rejection::new("InvalidRequest", message));
         let Some(encryption) = attributes::encryption(upload_headers) else {
             return match customer_key {
                 None => Ok(Self::default()),
-                Some(_) => invalid(
+                Some(_) => invalid_request(
                     "The multipart upload initiate did not request encryption. Please resend the \
                      request without sending encryption parameters.",
                 ),
@@ -143,7 +147,7 @@ impl WriteEncryption {
         if encryption.kind == EncryptionKind::Customer {
             check_sse_c_allowed(backend, access.bucket()).await?;
         }
-        const MISMATCH: &str =
+        const MISMATCH_MESSAGE: &str =
             "The provided encryption parameters did not match the ones used originally.";
         match backend
             .keys()
@@ -151,18 +155,23 @@ impl WriteEncryption {
             .await
         {
             _ if customer_key.is_some() && encryption.kind != EncryptionKind::Customer => {
-                invalid(MISMATCH)
+                invalid_request(MISMATCH_MESSAGE)
             }
-            Err(KeyError::WrongCustomerKey) => invalid(MISMATCH),
-            Err(KeyError::CustomerKeyNeeded) => invalid(
+            Err(KeyError::WrongCustomerKey) => invalid_request(MISMATCH_MESSAGE),
+            Err(KeyError::CustomerKeyNeeded) => invalid_request(
                 "The multipart upload initiate requested encryption. Subsequent part requests \
                  must include the appropriate encryption parameters.",
             ),
             Err(error) => Err(error.into()),
-            Ok(key) => {
-                let key_use = Some(
-                    KeyUse::authorize(backend, access, &encryption, permission::MULTIPART_ACTIONS)
-                        .await?,
+            Ok(data_key) => {
+                let key_authorization = Some(
+                    KeyAuthorization::authorize(
+                        backend,
+                        access,
+                        &encryption,
+                        permission::MULTIPART_ACTIONS,
+                    )
+                    .await?,
                 );
                 // Omit the encryption context from the response: it was already returned when the
                 // upload was created.
@@ -171,9 +180,9 @@ impl WriteEncryption {
                     ..encryption
                 };
                 Ok(Self {
-                    data_key: Some((key, encryption)),
+                    data_key: Some((data_key, encryption)),
                     customer_key,
-                    key_use,
+                    key_authorization,
                     ..Self::default()
                 })
             }
@@ -188,20 +197,22 @@ impl WriteEncryption {
         access: &AccessRequest,
         encryption: Option<&Encryption>,
     ) -> Result<Self, OpError> {
-        let Some(encryption) = encryption.filter(|known| known.kind != EncryptionKind::Customer)
+        let Some(encryption) =
+            encryption.filter(|encryption| encryption.kind != EncryptionKind::Customer)
         else {
             return Ok(Self::default());
         };
-        let key = backend
+        let data_key = backend
             .keys()
             .unwrap_data_key(&backend.config(), encryption, None)
             .await?;
-        let key_use = Some(
-            KeyUse::authorize(backend, access, encryption, permission::MULTIPART_ACTIONS).await?,
+        let key_authorization = Some(
+            KeyAuthorization::authorize(backend, access, encryption, permission::MULTIPART_ACTIONS)
+                .await?,
         );
         Ok(Self {
-            data_key: Some((key, encryption.clone())),
-            key_use,
+            data_key: Some((data_key, encryption.clone())),
+            key_authorization,
             ..Self::default()
         })
     }
@@ -222,7 +233,7 @@ impl WriteEncryption {
         let headers = response_headers::for_object(encryption, self.customer_key.as_ref());
         headers
             .into_iter()
-            .chain(encryption.and_then(response_headers::context))
+            .chain(encryption.and_then(response_headers::context_header))
             .collect()
     }
 
@@ -233,7 +244,7 @@ impl WriteEncryption {
         EncryptionGuard::new(
             authorizer,
             self.applied_default.as_ref(),
-            self.key_use.as_ref().zip(encryption),
+            self.key_authorization.as_ref().zip(encryption),
         )
     }
 
@@ -299,7 +310,9 @@ async fn check_sse_c_allowed(
 /// Returns the gateway's default rule, if it is enabled and the cluster feature level supports
 /// encryption.
 pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
-    (backend.encryption_settings().by_default && backend.level() >= VERSIONS).then(Rule::default)
+    (backend.encryption_settings().encrypt_by_default
+        && backend.feature_level() >= OBJECT_VERSIONING)
+        .then(Rule::default)
 }
 
 /// Checks that objects can be stored under `rule`, by generating a data key.
@@ -334,8 +347,8 @@ pub async fn unlock(
     let encryption = object.attributes.encryption.as_deref();
     let is_sse_c = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
     if customer_key.is_some() && !is_sse_c {
-        let text = "The encryption parameters are not applicable to this object.";
-        return Err(OpError::Invalid(text.to_owned()));
+        let message = "The encryption parameters are not applicable to this object.";
+        return Err(OpError::Invalid(message.to_owned()));
     }
     let Some(encryption) = encryption else {
         return Ok(());
@@ -349,11 +362,11 @@ pub async fn unlock(
                 permission::READ_ACTIONS,
             )
             .await?;
-            let key = backend
+            let data_key = backend
                 .keys()
                 .unwrap_data_key(&backend.config(), encryption, customer_key)
                 .await?;
-            object.body.unlock(key);
+            object.body.unlock(data_key);
         }
         _ if is_sse_c => drop(
             backend
@@ -377,7 +390,10 @@ pub async fn check_checksum_access(
     if encryption.kind == EncryptionKind::Kms {
         permission::authorize_key_actions(backend, access, encryption, permission::READ_ACTIONS)
             .await?;
-        backend.keys().check(&backend.config(), encryption).await?;
+        backend
+            .keys()
+            .check_key_usable(&backend.config(), encryption)
+            .await?;
     }
     Ok(())
 }
@@ -390,7 +406,7 @@ pub fn may_reveal_checksums(
     encryption: Option<&Encryption>,
 ) -> bool {
     encryption
-        .filter(|known| known.kind == EncryptionKind::Kms)
+        .filter(|encryption| encryption.kind == EncryptionKind::Kms)
         .is_none_or(|encryption| {
             permission::is_allowed(backend, access, encryption, permission::READ_ACTIONS)
                 && backend

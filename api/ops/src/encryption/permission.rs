@@ -26,9 +26,9 @@ pub(super) async fn authorize_key_actions(
     actions: &[&str],
 ) -> Result<(), OpError> {
     let (keys, requester) = (backend.keys(), access.requester());
-    let decide = |config: &Config| decide(&keys, requester, config, encryption, actions);
-    match decide(&backend.config()) {
-        Err(_) if !requester.is_anonymous() => Ok(decide(&*backend.refresh_config().await?)?),
+    let decide_with = |config: &Config| decide(&keys, requester, config, encryption, actions);
+    match decide_with(&backend.config()) {
+        Err(_) if !requester.is_anonymous() => Ok(decide_with(&*backend.refresh_config().await?)?),
         result => Ok(result?),
     }
 }
@@ -58,22 +58,22 @@ fn decide(
     actions: &[&str],
 ) -> Result<(), AccessError> {
     match keys.restricted_key_arn(config, encryption) {
-        Some(key) => actions
+        Some(key_arn) => actions
             .iter()
-            .try_for_each(|action| requester.authorize_key_use(config, action, &key)),
+            .try_for_each(|action| requester.authorize_key_use(config, action, &key_arn)),
         None => Ok(()),
     }
 }
 
 /// A write's authorization to use a key. It is rechecked against each newer configuration until the
 /// write commits.
-pub(super) struct KeyUse {
+pub(super) struct KeyAuthorization {
     pub(super) keys: Arc<KeyManager>,
     pub(super) requester: Requester,
     pub(super) actions: &'static [&'static str],
 }
 
-impl KeyUse {
+impl KeyAuthorization {
     /// Authorizes `actions` on the key, and keeps what is needed to recheck them later.
     pub(super) async fn authorize(
         backend: &dyn Backend,

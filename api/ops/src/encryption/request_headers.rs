@@ -10,13 +10,13 @@ use tenfour_erasure::Md5;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 
 /// `AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
-pub const METHOD: &str = "x-amz-server-side-encryption";
+pub const METHOD_HEADER: &str = "x-amz-server-side-encryption";
 /// The SSE-KMS key id.
-pub const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+pub const KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 /// The SSE-KMS encryption context: base64-encoded JSON.
-pub const CONTEXT: &str = "x-amz-server-side-encryption-context";
+pub const CONTEXT_HEADER: &str = "x-amz-server-side-encryption-context";
 /// Whether SSE-KMS should use a bucket key.
-pub const BUCKET_KEY: &str = "x-amz-server-side-encryption-bucket-key-enabled";
+pub const BUCKET_KEY_HEADER: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 /// The method of SSE-S3 and SSE-C.
 pub const AES256: &str = "AES256";
 /// The method of SSE-KMS.
@@ -27,7 +27,7 @@ const CONTEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Names of the three headers that carry an SSE-C key.
 #[derive(Clone, Copy)]
-pub struct CustomerHeaders {
+pub struct CustomerKeyHeaders {
     /// Always [`AES256`].
     pub algorithm: &'static str,
     /// 32 bytes in base64.
@@ -37,13 +37,13 @@ pub struct CustomerHeaders {
 }
 
 /// The SSE-C headers for the request's own object.
-pub const OBJECT_KEY_HEADERS: CustomerHeaders = CustomerHeaders {
+pub const OBJECT_KEY_HEADERS: CustomerKeyHeaders = CustomerKeyHeaders {
     algorithm: "x-amz-server-side-encryption-customer-algorithm",
     key: "x-amz-server-side-encryption-customer-key",
     md5: "x-amz-server-side-encryption-customer-key-md5",
 };
 /// The SSE-C headers for the source of a copy.
-pub const COPY_SOURCE_KEY_HEADERS: CustomerHeaders = CustomerHeaders {
+pub const COPY_SOURCE_KEY_HEADERS: CustomerKeyHeaders = CustomerKeyHeaders {
     algorithm: "x-amz-copy-source-server-side-encryption-customer-algorithm",
     key: "x-amz-copy-source-server-side-encryption-customer-key",
     md5: "x-amz-copy-source-server-side-encryption-customer-key-md5",
@@ -54,12 +54,12 @@ pub fn is_encryption_header(name: &str) -> bool {
     name.contains("-server-side-encryption")
 }
 
-fn invalid_argument(text: impl Into<String>) -> Rejection {
-    Rejection::new("InvalidArgument", text.into())
+fn invalid_argument(message: impl Into<String>) -> Rejection {
+    Rejection::new("InvalidArgument", message.into())
 }
 
 /// Returns the error for combining SSE-C with another encryption method.
-pub fn conflicting_modes() -> Rejection {
+pub fn conflicting_modes_error() -> Rejection {
     invalid_argument(
         "Server Side Encryption with Customer provided key is incompatible with the encryption \
          method specified",
@@ -73,17 +73,21 @@ pub fn parse_for_write<T: AsRef<str>>(
     is_secure: bool,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
-    let (method, key_id, context) = (header(METHOD), header(KEY_ID), header(CONTEXT));
-    if let Some(key) = customer_key(header, OBJECT_KEY_HEADERS, is_secure)? {
+    let (method, key_id, context) = (
+        header(METHOD_HEADER),
+        header(KEY_ID_HEADER),
+        header(CONTEXT_HEADER),
+    );
+    if let Some(key) = parse_customer_key(header, OBJECT_KEY_HEADERS, is_secure)? {
         if method.is_some() || key_id.is_some() {
-            return Err(conflicting_modes());
+            return Err(conflicting_modes_error());
         }
         return Ok(Some(EncryptionRequest::Customer(key)));
     }
     match method.as_deref() {
         Some(KMS) => {
             let bucket_key =
-                header(BUCKET_KEY).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+                header(BUCKET_KEY_HEADER).is_some_and(|value| value.eq_ignore_ascii_case("true"));
             let context = context.as_deref().map(parse_context).transpose()?;
             Ok(Some(EncryptionRequest::Kms {
                 key_id: key_id.filter(|id| !id.is_empty()),
@@ -92,9 +96,9 @@ pub fn parse_for_write<T: AsRef<str>>(
             }))
         }
         Some(KMS_DSSE) => {
-            let text = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
+            let message = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
                  AES-256-GCM.";
-            Err(Rejection::new("NotImplemented", text))
+            Err(Rejection::new("NotImplemented", message))
         }
         None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid_argument(
             "Server Side Encryption with AWS KMS managed key requires HTTP header \
@@ -109,9 +113,9 @@ pub fn parse_for_write<T: AsRef<str>>(
 }
 
 /// Parses and validates the SSE-C key, if the request has one.
-pub fn customer_key<T: AsRef<str>>(
+pub fn parse_customer_key<T: AsRef<str>>(
     header: impl Fn(&str) -> Option<T>,
-    names: CustomerHeaders,
+    names: CustomerKeyHeaders,
     is_secure: bool,
 ) -> Result<Option<CustomerKey>, Rejection> {
     let (algorithm, key, md5) = (
@@ -140,8 +144,8 @@ pub fn customer_key<T: AsRef<str>>(
     let algorithm =
         algorithm.ok_or_else(|| requirement_error("provide a valid encryption algorithm"))?;
     if algorithm.as_ref() != AES256 {
-        let text = "The Encryption request you specified is not valid. Supported value: AES256.";
-        return Err(Rejection::new("InvalidEncryptionAlgorithmError", text).with_status(400));
+        let message = "The Encryption request you specified is not valid. Supported value: AES256.";
+        return Err(Rejection::new("InvalidEncryptionAlgorithmError", message).with_status(400));
     }
     let md5 = md5
         .ok_or_else(|| requirement_error("provide the client calculated MD5 of the secret key"))?;
@@ -177,13 +181,13 @@ fn parse_context(text: &str) -> Result<String, Rejection> {
         json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
     let json = valid_json.ok_or_else(|| {
         invalid_argument(format!(
-            "{CONTEXT} must be a base64-encoded JSON object with string values, such as \
+            "{CONTEXT_HEADER} must be a base64-encoded JSON object with string values, such as \
              {{\"project\":\"a\"}}."
         ))
     })?;
     if json.len() > CONTEXT_BYTES_MAX {
         return Err(invalid_argument(format!(
-            "{CONTEXT} is longer than {CONTEXT_BYTES_MAX} bytes."
+            "{CONTEXT_HEADER} is longer than {CONTEXT_BYTES_MAX} bytes."
         )));
     }
     Ok(json)
@@ -207,10 +211,10 @@ mod tests {
             .map_err(|error| format!("{}: {}", error.code(), error.message()))
     }
 
-    fn assert_rejected(pairs: &[(&str, &str)], code: &str, text: &str) {
+    fn assert_rejected(pairs: &[(&str, &str)], code: &str, expected_message: &str) {
         let error = parse(pairs).unwrap_err();
         assert!(
-            error.starts_with(code) && error.contains(text),
+            error.starts_with(code) && error.contains(expected_message),
             "{pairs:?}: {error}"
         );
     }
@@ -219,59 +223,68 @@ mod tests {
     fn each_mode_is_parsed_from_its_headers() {
         assert!(matches!(parse(&[]), Ok(None)));
         assert!(matches!(
-            parse(&[(METHOD, AES256)]),
+            parse(&[(METHOD_HEADER, AES256)]),
             Ok(Some(EncryptionRequest::S3))
         ));
         let context = BASE64.encode("{\"a\":\"b\"}");
-        let kms = parse(&[
-            (METHOD, KMS),
-            (KEY_ID, "k"),
-            (CONTEXT, &context),
-            (BUCKET_KEY, "True"),
+        let kms_result = parse(&[
+            (METHOD_HEADER, KMS),
+            (KEY_ID_HEADER, "k"),
+            (CONTEXT_HEADER, &context),
+            (BUCKET_KEY_HEADER, "True"),
         ]);
         let Ok(Some(EncryptionRequest::Kms {
             key_id,
             context,
             bucket_key: true,
-        })) = kms
+        })) = kms_result
         else {
-            panic!("{kms:?}")
+            panic!("{kms_result:?}")
         };
         assert_eq!(
             (key_id.as_deref(), context.as_deref()),
             (Some("k"), Some("{\"a\":\"b\"}"))
         );
-        let customer = parse(&[
+        let sse_c_result = parse(&[
             (OBJECT_KEY_HEADERS.algorithm, AES256),
             (OBJECT_KEY_HEADERS.key, KEY),
             (OBJECT_KEY_HEADERS.md5, MD5),
         ]);
-        let Ok(Some(EncryptionRequest::Customer(key))) = customer else {
-            panic!("{customer:?}")
+        let Ok(Some(EncryptionRequest::Customer(key))) = sse_c_result else {
+            panic!("{sse_c_result:?}")
         };
         assert_eq!(key_md5(&key), MD5);
     }
 
     #[test]
     fn invalid_headers_are_rejected_like_s3() {
-        assert_rejected(&[(METHOD, "aes256")], "InvalidArgument", "not supported");
-        assert_rejected(&[(METHOD, KMS_DSSE)], "NotImplemented", "aws:kms");
         assert_rejected(
-            &[(METHOD, AES256), (KEY_ID, "k")],
+            &[(METHOD_HEADER, "aes256")],
+            "InvalidArgument",
+            "not supported",
+        );
+        assert_rejected(&[(METHOD_HEADER, KMS_DSSE)], "NotImplemented", "aws:kms");
+        assert_rejected(
+            &[(METHOD_HEADER, AES256), (KEY_ID_HEADER, "k")],
             "InvalidArgument",
             "requires HTTP header",
         );
-        assert_rejected(&[(KEY_ID, "k")], "InvalidArgument", "requires HTTP header");
-        for malformed in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
+        assert_rejected(
+            &[(KEY_ID_HEADER, "k")],
+            "InvalidArgument",
+            "requires HTTP header",
+        );
+        for malformed_context in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
             assert_rejected(
-                &[(METHOD, KMS), (CONTEXT, malformed)],
+                &[(METHOD_HEADER, KMS), (CONTEXT_HEADER, malformed_context)],
                 "InvalidArgument",
                 "JSON",
             );
         }
-        let long = BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
+        let long_context =
+            BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
         assert_rejected(
-            &[(METHOD, KMS), (CONTEXT, &long)],
+            &[(METHOD_HEADER, KMS), (CONTEXT_HEADER, &long_context)],
             "InvalidArgument",
             "longer",
         );
@@ -281,7 +294,7 @@ mod tests {
             (OBJECT_KEY_HEADERS.md5, MD5),
         );
         assert_rejected(
-            &[algorithm, key, md5, (METHOD, AES256)],
+            &[algorithm, key, md5, (METHOD_HEADER, AES256)],
             "InvalidArgument",
             "incompatible",
         );

@@ -1,7 +1,8 @@
 //! Response headers that describe an object's encryption.
 
 use super::request_headers::{
-    AES256, BUCKET_KEY, CONTEXT, KEY_ID, KMS, METHOD, OBJECT_KEY_HEADERS, key_md5,
+    AES256, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, KMS, METHOD_HEADER,
+    OBJECT_KEY_HEADERS, key_md5,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -20,33 +21,33 @@ pub fn for_object(
         return Vec::new();
     };
     match encryption.kind {
-        EncryptionKind::S3 => vec![(METHOD, AES256.to_owned())],
+        EncryptionKind::S3 => vec![(METHOD_HEADER, AES256.to_owned())],
         EncryptionKind::Kms => {
-            let bucket_key = encryption
+            let bucket_key_header = encryption
                 .bucket_key
-                .then(|| (BUCKET_KEY, "true".to_owned()));
+                .then(|| (BUCKET_KEY_HEADER, "true".to_owned()));
             let kms_headers = [
-                (METHOD, KMS.to_owned()),
-                (KEY_ID, encryption.key_id.clone()),
+                (METHOD_HEADER, KMS.to_owned()),
+                (KEY_ID_HEADER, encryption.key_id.clone()),
             ];
-            kms_headers.into_iter().chain(bucket_key).collect()
+            kms_headers.into_iter().chain(bucket_key_header).collect()
         }
         EncryptionKind::Customer => {
-            let md5 = customer_key.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5(key)));
+            let md5_header = customer_key.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5(key)));
             [(OBJECT_KEY_HEADERS.algorithm, AES256.to_owned())]
                 .into_iter()
-                .chain(md5)
+                .chain(md5_header)
                 .collect()
         }
     }
 }
 
 /// Returns the context header, which only responses to writes include.
-pub fn context(encryption: &Encryption) -> Option<Header> {
+pub fn context_header(encryption: &Encryption) -> Option<Header> {
     encryption
         .context
         .as_ref()
-        .map(|json| (CONTEXT, BASE64.encode(json)))
+        .map(|json| (CONTEXT_HEADER, BASE64.encode(json)))
 }
 
 #[cfg(test)]
@@ -62,23 +63,26 @@ mod tests {
             context: Some("{}".into()),
             bucket_key: true,
         };
-        let names = |kind| {
+        let header_names = |kind| {
             for_object(Some(&encryption(kind)), None)
                 .into_iter()
                 .map(|(name, _)| name)
         };
-        assert_eq!(names(EncryptionKind::S3).collect::<Vec<_>>(), [METHOD]);
         assert_eq!(
-            names(EncryptionKind::Kms).collect::<Vec<_>>(),
-            [METHOD, KEY_ID, BUCKET_KEY]
+            header_names(EncryptionKind::S3).collect::<Vec<_>>(),
+            [METHOD_HEADER]
         );
         assert_eq!(
-            names(EncryptionKind::Customer).collect::<Vec<_>>(),
+            header_names(EncryptionKind::Kms).collect::<Vec<_>>(),
+            [METHOD_HEADER, KEY_ID_HEADER, BUCKET_KEY_HEADER]
+        );
+        assert_eq!(
+            header_names(EncryptionKind::Customer).collect::<Vec<_>>(),
             [OBJECT_KEY_HEADERS.algorithm]
         );
         assert_eq!(
-            context(&encryption(EncryptionKind::Kms)),
-            Some((CONTEXT, "e30=".into()))
+            context_header(&encryption(EncryptionKind::Kms)),
+            Some((CONTEXT_HEADER, "e30=".into()))
         );
         assert!(for_object(None, None).is_empty());
     }

@@ -1,7 +1,7 @@
 //! Wrappers that add encryption to a write's source and to its authorization.
 
 use super::bucket_default::Rule;
-use super::permission::KeyUse;
+use super::permission::KeyAuthorization;
 use crate::transfer::{
     AccessError, Authorize, BodySummary, ComputedDigests, EventOrigin, Source, SourceError,
 };
@@ -64,7 +64,7 @@ impl Source for KeyedSource<'_> {
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
     applied_default: Option<&'a Option<Rule>>,
-    key: Option<(&'a KeyUse, &'a Encryption)>,
+    key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     has_changed: AtomicBool,
 }
 
@@ -72,12 +72,12 @@ impl<'a> EncryptionGuard<'a> {
     pub(super) fn new(
         inner: &'a dyn Authorize,
         applied_default: Option<&'a Option<Rule>>,
-        key: Option<(&'a KeyUse, &'a Encryption)>,
+        key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     ) -> Self {
         Self {
             inner,
             applied_default,
-            key,
+            key_authorization,
             has_changed: AtomicBool::new(false),
         }
     }
@@ -93,11 +93,11 @@ impl Authorize for EncryptionGuard<'_> {
         self.has_changed.store(false, Ordering::Relaxed);
         let bucket = self.inner.check(config)?;
         let mut has_changed = self.applied_default.is_some_and(|applied_default| {
-            Rule::from_settings(&config.settings_of(bucket.id)) != *applied_default
+            Rule::from_settings(&config.bucket_settings(bucket.id)) != *applied_default
         });
-        if let Some((key_use, encryption)) = self.key {
-            key_use.check(config, encryption)?;
-            has_changed |= key_use.is_key_unusable(config, encryption);
+        if let Some((key_authorization, encryption)) = self.key_authorization {
+            key_authorization.check(config, encryption)?;
+            has_changed |= key_authorization.is_key_unusable(config, encryption);
         }
         if has_changed {
             self.has_changed.store(true, Ordering::Relaxed);
@@ -177,10 +177,10 @@ mod tests {
 
     #[test]
     fn write_is_rejected_if_key_is_disabled_before_commit() {
-        let inner = Requester::new("alice", "secret");
-        let key_use = KeyUse {
+        let requester = Requester::new("alice", "secret");
+        let key_authorization = KeyAuthorization {
             keys: Arc::default(),
-            requester: inner,
+            requester,
             actions: WRITE_ACTIONS,
         };
         let (kind, data_key, key_id) = (EncryptionKind::Kms, vec![1], "a".to_owned());
@@ -207,14 +207,15 @@ mod tests {
                 identities,
                 ..Config::default()
             };
-            let inner = EncryptionGuard::new(&AllowAll, None, Some((&key_use, &encryption)));
+            let guard =
+                EncryptionGuard::new(&AllowAll, None, Some((&key_authorization, &encryption)));
             assert_eq!(
-                (inner.check(&config).is_ok(), inner.has_changed()),
+                (guard.check(&config).is_ok(), guard.has_changed()),
                 (is_allowed, has_changed),
                 "{key_json}"
             );
             assert!(
-                inner.check(&Config::default()).is_ok() && !inner.has_changed(),
+                guard.check(&Config::default()).is_ok() && !guard.has_changed(),
                 "only the last check counts"
             );
         }

@@ -1,6 +1,6 @@
 //! Caches each bucket's parsed lifecycle rules until they change.
 
-use super::{DOCUMENT, Lifecycle};
+use super::{DOCUMENT_NAME, Lifecycle};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ type CacheEntry = (Arc<BucketSettings>, Arc<Lifecycle>);
 impl RulesCache {
     /// Returns the bucket's rules, or `None` if it has none or they are unparsable.
     pub fn get(&self, bucket: BucketId, settings: &Arc<BucketSettings>) -> Option<Arc<Lifecycle>> {
-        let text = settings.documents.get(DOCUMENT)?;
+        let text = settings.documents.get(DOCUMENT_NAME)?;
         let mut cache = self.0.lock();
         if let Some((cached_settings, rules)) = cache.get_mut(&bucket)
             && (Arc::ptr_eq(cached_settings, settings)
-                || cached_settings.documents.get(DOCUMENT) == Some(text))
+                || cached_settings.documents.get(DOCUMENT_NAME) == Some(text))
         {
             *cached_settings = Arc::clone(settings);
             return Some(Arc::clone(rules));
@@ -60,7 +60,7 @@ mod tests {
                 transition_minimum: None,
             }
             .to_text();
-            let documents = BTreeMap::from([(DOCUMENT.to_owned(), text)]);
+            let documents = BTreeMap::from([(DOCUMENT_NAME.to_owned(), text)]);
             Arc::new(BucketSettings {
                 documents,
                 ..BucketSettings::default()

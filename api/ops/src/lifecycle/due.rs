@@ -9,7 +9,7 @@ use tenfour_types::Attributes;
 pub struct Expiry<'a> {
     /// Milliseconds since the Unix epoch.
     pub at_ms: u64,
-    pub rule: &'a str,
+    pub rule_id: &'a str,
 }
 
 /// The properties of an object or version that rules match against.
@@ -35,32 +35,34 @@ impl<'a> LifecycleObject<'a> {
 }
 
 impl Filter {
-    fn matches(&self, subject: &LifecycleObject<'_>) -> bool {
-        subject
+    fn matches(&self, object: &LifecycleObject<'_>) -> bool {
+        object
             .key
             .starts_with(self.prefix.as_deref().unwrap_or_default())
-            && self.tags.iter().all(|tag| subject.tags.contains(tag))
-            && self.larger_than.is_none_or(|bytes| subject.size > bytes)
-            && self.smaller_than.is_none_or(|bytes| subject.size < bytes)
+            && self.tags.iter().all(|tag| object.tags.contains(tag))
+            && self.larger_than.is_none_or(|bytes| object.size > bytes)
+            && self.smaller_than.is_none_or(|bytes| object.size < bytes)
     }
 }
 
 /// Returns the first midnight that is at least `days` days after `time_ms`.
-fn midnight_after(time_ms: u64, days: u32, day: Duration) -> u64 {
-    let day = day_ms(day);
+fn midnight_after(time_ms: u64, days: u32, day_length: Duration) -> u64 {
+    let day_length_ms = day_ms(day_length);
     time_ms
-        .saturating_add(day.saturating_mul(days.into()))
-        .div_ceil(day)
-        .saturating_mul(day)
+        .saturating_add(day_length_ms.saturating_mul(days.into()))
+        .div_ceil(day_length_ms)
+        .saturating_mul(day_length_ms)
 }
 
 /// Rounds down to midnight.
-pub fn midnight_before(time_ms: u64, day: Duration) -> u64 {
-    time_ms - time_ms % day_ms(day)
+pub fn midnight_before(time_ms: u64, day_length: Duration) -> u64 {
+    time_ms - time_ms % day_ms(day_length)
 }
 
-fn day_ms(day: Duration) -> u64 {
-    u64::try_from(day.as_millis()).unwrap_or(u64::MAX).max(1)
+fn day_ms(day_length: Duration) -> u64 {
+    u64::try_from(day_length.as_millis())
+        .unwrap_or(u64::MAX)
+        .max(1)
 }
 
 /// Returns the earliest expiry. Ties go to the earlier rule.
@@ -69,29 +71,29 @@ fn earliest<'a>(candidates: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Exp
         .min_by_key(|(at_ms, _)| *at_ms)
         .map(|(at_ms, rule)| Expiry {
             at_ms,
-            rule: &rule.id,
+            rule_id: &rule.id,
         })
 }
 
 impl Lifecycle {
-    fn rules_for<'a>(&'a self, subject: &LifecycleObject<'_>) -> impl Iterator<Item = &'a Rule> {
+    fn rules_for<'a>(&'a self, object: &LifecycleObject<'_>) -> impl Iterator<Item = &'a Rule> {
         self.rules
             .iter()
-            .filter(move |rule| rule.is_enabled && rule.filter.matches(subject))
+            .filter(move |rule| rule.is_enabled && rule.filter.matches(object))
     }
 
     /// Returns the expiry of a current object.
     pub fn object_expiry(
         &self,
-        subject: &LifecycleObject<'_>,
-        day: Duration,
+        object: &LifecycleObject<'_>,
+        day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        earliest(self.rules_for(subject).filter_map(|rule| {
+        earliest(self.rules_for(object).filter_map(|rule| {
             let expiration = rule.expiration.as_ref()?;
-            let by_days = expiration
+            let expiry_by_age_ms = expiration
                 .days
-                .map(|days| midnight_after(subject.modified_ms, days, day));
-            Some((by_days.or(expiration.date_ms)?, rule))
+                .map(|days| midnight_after(object.modified_ms, days, day_length));
+            Some((expiry_by_age_ms.or(expiration.date_ms)?, rule))
         }))
     }
 
@@ -99,60 +101,70 @@ impl Lifecycle {
     /// `ExpiredObjectDeleteMarker`, and otherwise as for an object.
     pub fn marker_expiry(
         &self,
-        subject: &LifecycleObject<'_>,
-        day: Duration,
+        object: &LifecycleObject<'_>,
+        day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        let mut marker_rules = self.rules_for(subject).filter(|rule| {
+        let mut marker_rules = self.rules_for(object).filter(|rule| {
             rule.expiration
                 .as_ref()
                 .is_some_and(|expiration| expiration.marker == Some(true))
         });
-        let immediate = marker_rules.next().map(|rule| Expiry {
-            at_ms: subject.modified_ms,
-            rule: &rule.id,
+        let immediate_expiry = marker_rules.next().map(|rule| Expiry {
+            at_ms: object.modified_ms,
+            rule_id: &rule.id,
         });
-        immediate.or_else(|| self.object_expiry(subject, day))
+        immediate_expiry.or_else(|| self.object_expiry(object, day_length))
     }
 
     /// Returns the expiry of a version that became noncurrent at `replaced_ms`, given the number of
     /// newer noncurrent versions.
     pub fn noncurrent_expiry(
         &self,
-        subject: &LifecycleObject<'_>,
+        object: &LifecycleObject<'_>,
         (replaced_ms, newer_count): (u64, u32),
-        day: Duration,
+        day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        earliest(self.rules_for(subject).filter_map(|rule| {
+        earliest(self.rules_for(object).filter_map(|rule| {
             let noncurrent = rule
                 .noncurrent
                 .as_ref()
-                .filter(|rule| newer_count >= rule.newer.unwrap_or(0))?;
-            Some((midnight_after(replaced_ms, noncurrent.days, day), rule))
+                .filter(|noncurrent| newer_count >= noncurrent.newer.unwrap_or(0))?;
+            Some((
+                midnight_after(replaced_ms, noncurrent.days, day_length),
+                rule,
+            ))
         }))
     }
 
     /// Returns when an incomplete upload is aborted.
-    pub fn upload_expiry(&self, key: &str, created_ms: u64, day: Duration) -> Option<Expiry<'_>> {
-        let subject = LifecycleObject {
+    pub fn upload_expiry(
+        &self,
+        key: &str,
+        created_ms: u64,
+        day_length: Duration,
+    ) -> Option<Expiry<'_>> {
+        let object = LifecycleObject {
             key,
             size: 0,
             tags: &[],
             modified_ms: created_ms,
         };
-        earliest(
-            self.rules_for(&subject)
-                .filter_map(|rule| Some((midnight_after(created_ms, rule.abort_days?, day), rule))),
-        )
+        earliest(self.rules_for(&object).filter_map(|rule| {
+            Some((
+                midnight_after(created_ms, rule.abort_days?, day_length),
+                rule,
+            ))
+        }))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{DAY, Expiration, Noncurrent};
+    use super::super::{DEFAULT_DAY_LENGTH, Expiration, Noncurrent};
     use super::*;
 
     const DAY_MS: u64 = 86_400_000;
-    const NOON: u64 = 10 * DAY_MS + DAY_MS / 2;
+    const NOON_MS: u64 = 10 * DAY_MS + DAY_MS / 2;
 
     fn rule(id: &str, prefix: &str) -> Rule {
         let filter = Filter {
@@ -167,7 +179,7 @@ mod tests {
         }
     }
 
-    fn days(id: &str, prefix: &str, days: u32) -> Rule {
+    fn expiration_rule(id: &str, prefix: &str, days: u32) -> Rule {
         let expiration = Some(Expiration {
             days: Some(days),
             ..Expiration::default()
@@ -185,27 +197,31 @@ mod tests {
         }
     }
 
-    fn subject<'a>(key: &'a str, size: u64, tags: &'a [(String, String)]) -> LifecycleObject<'a> {
+    fn test_object<'a>(
+        key: &'a str,
+        size: u64,
+        tags: &'a [(String, String)],
+    ) -> LifecycleObject<'a> {
         LifecycleObject {
             key,
             size,
             tags,
-            modified_ms: NOON,
+            modified_ms: NOON_MS,
         }
     }
 
     #[test]
     fn expiry_rounds_up_to_midnight() {
-        for (modified_ms, days, at_day) in [
-            (NOON, 1, 12),
-            (NOON, 3, 14),
+        for (modified_ms, days, expected_day) in [
+            (NOON_MS, 1, 12),
+            (NOON_MS, 3, 14),
             (10 * DAY_MS, 1, 11),
             (10 * DAY_MS + 1, 1, 12),
             (11 * DAY_MS - 1, 1, 12),
         ] {
             assert_eq!(
-                midnight_after(modified_ms, days, DAY),
-                at_day * DAY_MS,
+                midnight_after(modified_ms, days, DEFAULT_DAY_LENGTH),
+                expected_day * DAY_MS,
                 "{modified_ms} {days}"
             );
         }
@@ -215,12 +231,15 @@ mod tests {
             "with a shortened day"
         );
         assert_eq!(
-            midnight_after(u64::MAX, u32::MAX, DAY) / DAY_MS,
+            midnight_after(u64::MAX, u32::MAX, DEFAULT_DAY_LENGTH) / DAY_MS,
             u64::MAX / DAY_MS,
             "an overflow saturates, so the object never expires"
         );
         assert_eq!(
-            (midnight_before(NOON, DAY), midnight_before(DAY_MS, DAY)),
+            (
+                midnight_before(NOON_MS, DEFAULT_DAY_LENGTH),
+                midnight_before(DAY_MS, DEFAULT_DAY_LENGTH)
+            ),
             (10 * DAY_MS, DAY_MS)
         );
     }
@@ -241,76 +260,80 @@ mod tests {
             ..Filter::default()
         };
         let (no_tags, two_tags) = (tags(&[]), tags(&["a", "b"]));
-        for (filter, subject, expected) in [
-            (filter("", &[], None, None), subject("k", 0, &no_tags), true),
+        for (filter, object, expected) in [
             (
-                filter("logs/", &[], None, None),
-                subject("logs/1", 0, &no_tags),
+                filter("", &[], None, None),
+                test_object("k", 0, &no_tags),
                 true,
             ),
             (
                 filter("logs/", &[], None, None),
-                subject("log", 0, &no_tags),
+                test_object("logs/1", 0, &no_tags),
+                true,
+            ),
+            (
+                filter("logs/", &[], None, None),
+                test_object("log", 0, &no_tags),
                 false,
             ),
             (
                 filter("", &["a"], None, None),
-                subject("k", 0, &two_tags),
+                test_object("k", 0, &two_tags),
                 true,
             ),
             (
                 filter("", &["a", "b"], None, None),
-                subject("k", 0, &two_tags),
+                test_object("k", 0, &two_tags),
                 true,
             ),
             (
                 filter("", &["a", "c"], None, None),
-                subject("k", 0, &two_tags),
+                test_object("k", 0, &two_tags),
                 false,
             ),
             (
                 filter("", &["a"], None, None),
-                subject("k", 0, &no_tags),
+                test_object("k", 0, &no_tags),
                 false,
             ),
             (
                 filter("", &[], Some(5), None),
-                subject("k", 5, &no_tags),
+                test_object("k", 5, &no_tags),
                 false,
             ),
             (
                 filter("", &[], Some(5), None),
-                subject("k", 6, &no_tags),
+                test_object("k", 6, &no_tags),
                 true,
             ),
             (
                 filter("", &[], None, Some(5)),
-                subject("k", 5, &no_tags),
+                test_object("k", 5, &no_tags),
                 false,
             ),
             (
                 filter("", &[], None, Some(5)),
-                subject("k", 4, &no_tags),
+                test_object("k", 4, &no_tags),
                 true,
             ),
             (
                 filter("x", &["a"], Some(1), Some(9)),
-                subject("xy", 5, &two_tags),
+                test_object("xy", 5, &two_tags),
                 true,
             ),
             (
                 filter("x", &["a"], Some(1), Some(9)),
-                subject("y", 5, &two_tags),
+                test_object("y", 5, &two_tags),
                 false,
             ),
         ] {
-            assert_eq!(filter.matches(&subject), expected, "{filter:?} {subject:?}");
+            assert_eq!(filter.matches(&object), expected, "{filter:?} {object:?}");
         }
     }
 
     #[test]
     fn earliest_expiry_wins() {
-        let date = |id: &str, day: u64| {
+        let date_rule = |id: &str, day: u64| {
             let expiration = Some(Expiration {
                 date_ms: Some(day * DAY_MS),
                 ..Expiration::default()
@@ -320,25 +343,35 @@ mod tests {
                 ..rule(id, "")
             }
         };
-        let disabled = Rule {
+        let disabled_rule = Rule {
             is_enabled: false,
-            ..days("off", "", 1)
+            ..expiration_rule("off", "", 1)
         };
         for (rules, expected) in [
             (vec![], None),
-            (vec![disabled.clone()], None),
-            (vec![days("a", "x", 1)], None),
-            (vec![days("a", "", 3), days("b", "", 2)], Some((13, "b"))),
-            (vec![days("a", "", 2), days("b", "k", 2)], Some((13, "a"))),
+            (vec![disabled_rule.clone()], None),
+            (vec![expiration_rule("a", "x", 1)], None),
             (
-                vec![days("a", "", 2), date("b", 5), disabled],
+                vec![expiration_rule("a", "", 3), expiration_rule("b", "", 2)],
+                Some((13, "b")),
+            ),
+            (
+                vec![expiration_rule("a", "", 2), expiration_rule("b", "k", 2)],
+                Some((13, "a")),
+            ),
+            (
+                vec![
+                    expiration_rule("a", "", 2),
+                    date_rule("b", 5),
+                    disabled_rule,
+                ],
                 Some((5, "b")),
             ),
         ] {
             let lifecycle = lifecycle_with(&rules);
-            let expiry = lifecycle.object_expiry(&subject("k", 1, &[]), DAY);
+            let expiry = lifecycle.object_expiry(&test_object("k", 1, &[]), DEFAULT_DAY_LENGTH);
             assert_eq!(
-                expiry.map(|expiry| (expiry.at_ms / DAY_MS, expiry.rule)),
+                expiry.map(|expiry| (expiry.at_ms / DAY_MS, expiry.rule_id)),
                 expected,
                 "{rules:?}"
             );
@@ -351,8 +384,8 @@ mod tests {
             marker: Some(true),
             ..Expiration::default()
         });
-        let markers = lifecycle_with(&[
-            days("a", "", 2),
+        let marker_lifecycle = lifecycle_with(&[
+            expiration_rule("a", "", 2),
             Rule {
                 expiration,
                 ..rule("b", "")
@@ -360,21 +393,21 @@ mod tests {
         ]);
         let expiry_ms = |lifecycle: &Lifecycle| {
             lifecycle
-                .marker_expiry(&subject("k", 0, &[]), DAY)
-                .map(|due| due.at_ms)
+                .marker_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH)
+                .map(|expiry| expiry.at_ms)
         };
-        assert_eq!(expiry_ms(&markers), Some(NOON));
+        assert_eq!(expiry_ms(&marker_lifecycle), Some(NOON_MS));
         assert_eq!(
-            expiry_ms(&lifecycle_with(&[days("a", "", 2)])),
+            expiry_ms(&lifecycle_with(&[expiration_rule("a", "", 2)])),
             Some(13 * DAY_MS)
         );
         assert_eq!(expiry_ms(&lifecycle_with(&[])), None);
         let marker_rule_only = Lifecycle {
-            rules: markers.rules[1..].to_vec(),
-            ..markers
+            rules: marker_lifecycle.rules[1..].to_vec(),
+            ..marker_lifecycle
         };
         assert_eq!(
-            marker_rule_only.object_expiry(&subject("k", 0, &[]), DAY),
+            marker_rule_only.object_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH),
             None,
             "a rule for delete markers must not expire objects"
         );
@@ -382,27 +415,31 @@ mod tests {
 
     #[test]
     fn versions_expire_by_age_and_newer_count() {
-        let noncurrent = |days, newer| {
+        let noncurrent_lifecycle = |days, newer_count| {
             lifecycle_with(&[Rule {
-                noncurrent: Some(Noncurrent { days, newer }),
+                noncurrent: Some(Noncurrent {
+                    days,
+                    newer: newer_count,
+                }),
                 ..rule("a", "")
             }])
         };
-        for (lifecycle, newer, day) in [
-            (noncurrent(1, None), 0, Some(12)),
-            (noncurrent(1, Some(2)), 1, None),
-            (noncurrent(1, Some(2)), 2, Some(12)),
-            (noncurrent(5, Some(2)), 9, Some(16)),
+        for (lifecycle, newer_count, expected_day) in [
+            (noncurrent_lifecycle(1, None), 0, Some(12)),
+            (noncurrent_lifecycle(1, Some(2)), 1, None),
+            (noncurrent_lifecycle(1, Some(2)), 2, Some(12)),
+            (noncurrent_lifecycle(5, Some(2)), 9, Some(16)),
         ] {
-            let subject = LifecycleObject {
+            let object = LifecycleObject {
                 modified_ms: 1,
-                ..subject("k", 0, &[])
+                ..test_object("k", 0, &[])
             };
-            let expiry = lifecycle.noncurrent_expiry(&subject, (NOON, newer), DAY);
+            let expiry =
+                lifecycle.noncurrent_expiry(&object, (NOON_MS, newer_count), DEFAULT_DAY_LENGTH);
             assert_eq!(
                 expiry.map(|expiry| expiry.at_ms / DAY_MS),
-                day,
-                "{lifecycle:?} {newer}"
+                expected_day,
+                "{lifecycle:?} {newer_count}"
             );
         }
     }
@@ -414,12 +451,15 @@ mod tests {
             ..rule("a", "big/")
         }]);
         assert_eq!(
-            lifecycle.upload_expiry("big/1", NOON, DAY),
+            lifecycle.upload_expiry("big/1", NOON_MS, DEFAULT_DAY_LENGTH),
             Some(Expiry {
                 at_ms: 18 * DAY_MS,
-                rule: "a"
+                rule_id: "a"
             })
         );
-        assert_eq!(lifecycle.upload_expiry("small", NOON, DAY), None);
+        assert_eq!(
+            lifecycle.upload_expiry("small", NOON_MS, DEFAULT_DAY_LENGTH),
+            None
+        );
     }
 }

@@ -8,15 +8,15 @@ mod walk;
 
 pub use cache::RulesCache;
 pub use due::{Expiry, LifecycleObject, midnight_before};
-pub use walk::{Expired, ExpiryScan};
+pub use walk::{ExpiredEntry, ExpiryScan};
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The name of the document among a bucket's settings.
-pub const DOCUMENT: &str = "lifecycle";
+pub const DOCUMENT_NAME: &str = "lifecycle";
 /// The default length of a day in lifecycle rules.
-pub const DAY: Duration = Duration::from_hours(24);
+pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
 
 /// A bucket's lifecycle configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -132,7 +132,7 @@ impl Lifecycle {
             .collect();
         prefixes.sort_unstable();
         // After sorting, a prefix is directly followed by the longer prefixes that start with it.
-        prefixes.dedup_by(|next, kept| next.starts_with(kept.as_str()));
+        prefixes.dedup_by(|next, previous| next.starts_with(previous.as_str()));
         prefixes
     }
 }
@@ -174,9 +174,9 @@ mod tests {
             transition_minimum: None,
         };
         assert_eq!(Lifecycle::from_text(&lifecycle.to_text()), Some(lifecycle));
-        let minimal = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
+        let minimal_json = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
         assert!(
-            Lifecycle::from_text(minimal).is_some(),
+            Lifecycle::from_text(minimal_json).is_some(),
             "missing fields must default to empty"
         );
         assert_eq!(Lifecycle::from_text("<LifecycleConfiguration/>"), None);

@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::index::VersionEntry;
 
 /// An expired object, version or delete marker.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Expired {
+pub enum ExpiredEntry {
     /// A current object.
     Object(VersionEntry),
     /// A noncurrent version or delete marker.
@@ -31,23 +31,23 @@ pub struct ExpiryScan {
 impl ExpiryScan {
     /// Processes the next version. Returns up to two expired entries: the previous key's delete
     /// marker, and this version.
-    pub fn next(
+    pub fn process_entry(
         &mut self,
         entry: VersionEntry,
         rules: &Lifecycle,
-        (now_ms, day): (u64, Duration),
-    ) -> [Option<Expired>; 2] {
+        (now_ms, day_length): (u64, Duration),
+    ) -> [Option<ExpiredEntry>; 2] {
         let is_new_key = entry.is_latest || entry.key != self.key;
         let previous_marker = if is_new_key { self.finish() } else { None };
         let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
-        let subject = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
+        let object = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
         let is_due =
             |expiry: Option<super::Expiry<'_>>| expiry.is_some_and(|expiry| expiry.at_ms <= now_ms);
-        let expired = if is_new_key {
+        let expired_entry = if is_new_key {
             let is_due = is_due(if is_marker {
-                rules.marker_expiry(&subject, day)
+                rules.marker_expiry(&object, day_length)
             } else {
-                rules.object_expiry(&subject, day)
+                rules.object_expiry(&object, day_length)
             });
             self.noncurrent_count = 0;
             self.key.clone_from(&entry.key);
@@ -55,31 +55,31 @@ impl ExpiryScan {
                 self.pending_marker = is_due.then_some(entry);
                 None
             } else {
-                is_due.then_some(Expired::Object(entry))
+                is_due.then_some(ExpiredEntry::Object(entry))
             }
         } else {
             self.pending_marker = None;
             // `replaced_ms` is not recorded for markers, or for versions whose successor was
             // deleted.
-            let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time| *time > 0);
+            let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
             let is_due = is_due(rules.noncurrent_expiry(
-                &subject,
+                &object,
                 (replaced_ms, self.noncurrent_count),
-                day,
+                day_length,
             ));
             self.noncurrent_count += 1;
             // Locked versions are left for a later scan.
             (is_due && entry.attributes.is_deletable(now_ms, false))
-                .then_some(Expired::Version(entry))
+                .then_some(ExpiredEntry::Version(entry))
         };
         self.successor_modified_ms = modified_ms;
-        [previous_marker, expired]
+        [previous_marker, expired_entry]
     }
 
     /// Ends the current key, and returns its pending marker, if any.
-    pub fn finish(&mut self) -> Option<Expired> {
-        self.pending_marker.take().map(Expired::Marker)
+    pub fn finish(&mut self) -> Option<ExpiredEntry> {
+        self.pending_marker.take().map(ExpiredEntry::Marker)
     }
 }
 
@@ -93,9 +93,9 @@ mod tests {
 
     /// `k1` is a version of key `k` stored at time 1, `k1-` a delete marker, and `k1!` a version
     /// under legal hold.
-    fn entries(text: &str) -> Vec<VersionEntry> {
+    fn parse_entries(text: &str) -> Vec<VersionEntry> {
         let mut previous_key = String::new();
-        let entry = |word: &str| {
+        let parse_entry = |word: &str| {
             let (is_marker, legal_hold) = (word.ends_with('-'), word.ends_with('!'));
             let (key, time) = word.trim_end_matches(['-', '!']).split_at(1);
             let modified_ms = time.parse().expect("a timestamp");
@@ -124,27 +124,27 @@ mod tests {
                 },
             }
         };
-        text.split_whitespace().map(entry).collect()
+        text.split_whitespace().map(parse_entry).collect()
     }
 
-    fn expired(rule: &Rule, now_ms: u64, text: &str) -> String {
+    fn find_expired(rule: &Rule, now_ms: u64, text: &str) -> String {
         let rules = Lifecycle {
             rules: vec![rule.clone()],
             transition_minimum: None,
         };
         let mut scan = ExpiryScan::default();
-        let entries = entries(text).into_iter();
+        let entries = parse_entries(text).into_iter();
         let mut results: Vec<_> = entries
-            .flat_map(|entry| scan.next(entry, &rules, (now_ms, DAY)))
+            .flat_map(|entry| scan.process_entry(entry, &rules, (now_ms, DAY)))
             .collect();
         results.push(scan.finish());
         let label = |(kind, entry): (&str, VersionEntry)| {
             format!("{kind}:{}{}", entry.key, entry.modified_ms)
         };
         let labels = results.into_iter().flatten().map(|expired| match expired {
-            Expired::Object(entry) => label(("object", entry)),
-            Expired::Version(entry) => label(("version", entry)),
-            Expired::Marker(entry) => label(("marker", entry)),
+            ExpiredEntry::Object(entry) => label(("object", entry)),
+            ExpiredEntry::Version(entry) => label(("version", entry)),
+            ExpiredEntry::Marker(entry) => label(("marker", entry)),
         });
         labels.collect::<Vec<_>>().join(" ")
     }
@@ -157,48 +157,52 @@ mod tests {
             noncurrent,
             ..Rule::default()
         };
-        let days = rule(
+        let days_rule = rule(
             Some(Expiration {
                 days: Some(1),
                 ..Expiration::default()
             }),
             None,
         );
-        let marker = rule(
+        let marker_rule = rule(
             Some(Expiration {
                 marker: Some(true),
                 ..Expiration::default()
             }),
             None,
         );
-        let by_age = rule(
+        let age_rule = rule(
             None,
             Some(Noncurrent {
                 days: 1,
                 newer: None,
             }),
         );
-        let keep_one = rule(
+        let keep_one_rule = rule(
             None,
             Some(Noncurrent {
                 days: 1,
                 newer: Some(1),
             }),
         );
-        for (rule, now_ms, text, labels) in [
-            (&days, 20, "a1 b5 c15", "object:a1 object:b5"),
-            (&days, 19, "a1 b5 c15", ""),
-            (&days, 30, "a20 a5 b5", "object:a20 object:b5"),
-            (&days, 20, "a5- a1 b5-", "marker:b5"),
-            (&days, 20, "a5- b5- c15-", "marker:a5 marker:b5"),
-            (&marker, 5, "a5- a1 b5- c5 d5-", "marker:b5 marker:d5"),
-            (&by_age, 30, "a15 a5 a1", "version:a5 version:a1"),
-            (&by_age, 20, "a15 a5 a1", "version:a1"),
-            (&by_age, 30, "a15- a5! a1 b1", "version:a1"),
-            (&by_age, 30, "a15 a5- a1", "version:a5 version:a1"),
-            (&keep_one, 30, "a15 a5 a1 b9 b8", "version:a1"),
+        for (rule, now_ms, text, expected_labels) in [
+            (&days_rule, 20, "a1 b5 c15", "object:a1 object:b5"),
+            (&days_rule, 19, "a1 b5 c15", ""),
+            (&days_rule, 30, "a20 a5 b5", "object:a20 object:b5"),
+            (&days_rule, 20, "a5- a1 b5-", "marker:b5"),
+            (&days_rule, 20, "a5- b5- c15-", "marker:a5 marker:b5"),
+            (&marker_rule, 5, "a5- a1 b5- c5 d5-", "marker:b5 marker:d5"),
+            (&age_rule, 30, "a15 a5 a1", "version:a5 version:a1"),
+            (&age_rule, 20, "a15 a5 a1", "version:a1"),
+            (&age_rule, 30, "a15- a5! a1 b1", "version:a1"),
+            (&age_rule, 30, "a15 a5- a1", "version:a5 version:a1"),
+            (&keep_one_rule, 30, "a15 a5 a1 b9 b8", "version:a1"),
         ] {
-            assert_eq!(expired(rule, now_ms, text), labels, "{text} at {now_ms}");
+            assert_eq!(
+                find_expired(rule, now_ms, text),
+                expected_labels,
+                "{text} at {now_ms}"
+            );
         }
     }
 }

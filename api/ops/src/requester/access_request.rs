@@ -1,7 +1,7 @@
 //! Authorizes requests for a bucket and its objects.
 
 use super::bucket_policies::{BucketPolicies, PublicAccess, uses_object_tags};
-use super::{AccessQuery, RequestContext, Requester, identity_policies, overwrite};
+use super::{AccessQuery, RequestContext, Requester, identity_policies, overwrite_condition_keys};
 use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
 use crate::condition_keys::ConditionValue;
 use crate::stored_acls;
@@ -40,7 +40,7 @@ struct AccessDetails {
     key: Option<String>,
     resource: String,
     /// Condition keys supplied by the operation rather than by the request's headers.
-    extra_keys: Vec<(String, String)>,
+    extra_condition_keys: Vec<(String, String)>,
     /// Lower-case prefixes of the condition keys that must not be taken from the request's headers.
     ignored_prefixes: &'static [&'static str],
     object: ObjectState,
@@ -49,7 +49,7 @@ struct AccessDetails {
     /// Another request that has to be allowed as well.
     prerequisite: Option<AccessRequest>,
     /// The cached condition context, and the identity for which it was built.
-    context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
+    cached_context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
 }
 
 /// The known state of the requested object. Policies and ACLs may depend on it.
@@ -112,7 +112,7 @@ impl AccessRequest {
     /// Returns a request for `actions` on the object `key`, or on the bucket.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
-        let resource = self.resource(key.as_deref());
+        let resource = self.resource_arn(key.as_deref());
         let main_action = actions.first().copied().unwrap_or_default();
         self.with_details(AccessDetails {
             actions,
@@ -124,7 +124,7 @@ impl AccessRequest {
     }
 
     /// Adds an action that must also be allowed.
-    pub fn and_action(&self, action: &'static str) -> Self {
+    pub fn with_required_action(&self, action: &'static str) -> Self {
         self.with_details(AccessDetails {
             actions: [&self.details.actions[..], &[action]].concat(),
             ..self.details.clone_without_context()
@@ -132,12 +132,16 @@ impl AccessRequest {
     }
 
     /// Adds condition keys that do not come from the request's headers.
-    pub fn with_condition_keys(&self, extra_keys: Vec<(String, String)>) -> Self {
-        if extra_keys.is_empty() {
+    pub fn with_condition_keys(&self, extra_condition_keys: Vec<(String, String)>) -> Self {
+        if extra_condition_keys.is_empty() {
             return self.clone();
         }
         self.with_details(AccessDetails {
-            extra_keys: [&self.details.extra_keys[..], &extra_keys].concat(),
+            extra_condition_keys: [
+                &self.details.extra_condition_keys[..],
+                &extra_condition_keys,
+            ]
+            .concat(),
             ..self.details.clone_without_context()
         })
     }
@@ -147,17 +151,17 @@ impl AccessRequest {
     /// satisfying a condition.
     pub fn replacing_condition_keys(
         &self,
-        ignored: &'static [&'static str],
-        extra_keys: Vec<ConditionValue>,
+        ignored_prefixes: &'static [&'static str],
+        extra_condition_keys: Vec<ConditionValue>,
     ) -> Self {
         let retained_keys = self
             .details
-            .extra_keys
+            .extra_condition_keys
             .iter()
-            .filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
+            .filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored_prefixes));
         self.with_details(AccessDetails {
-            ignored_prefixes: ignored,
-            extra_keys: retained_keys.cloned().chain(extra_keys).collect(),
+            ignored_prefixes,
+            extra_condition_keys: retained_keys.cloned().chain(extra_condition_keys).collect(),
             ..self.details.clone_without_context()
         })
     }
@@ -179,9 +183,9 @@ impl AccessRequest {
     }
 
     /// Attaches the requested object's attributes; `None` means that the object does not exist.
-    pub fn with_object(&self, object: Option<Attributes>) -> Self {
+    pub fn with_object(&self, attributes: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
-            object: object.map_or(ObjectState::Absent, ObjectState::Present),
+            object: attributes.map_or(ObjectState::Absent, ObjectState::Present),
             ..self.details.clone_without_context()
         })
     }
@@ -208,15 +212,15 @@ impl AccessRequest {
 
     /// Returns whether the decision assumed other attributes than `attributes`, or assumed that the
     /// object was absent.
-    pub fn is_stale_for(&self, object: &Attributes) -> bool {
+    pub fn is_stale_for(&self, attributes: &Attributes) -> bool {
         match &self.details.object {
             ObjectState::Unknown => false,
             ObjectState::Absent => true,
-            ObjectState::Present(object_attributes) => object_attributes != object,
+            ObjectState::Present(object_attributes) => object_attributes != attributes,
         }
     }
 
-    fn resource(&self, key: Option<&str>) -> String {
+    fn resource_arn(&self, key: Option<&str>) -> String {
         match key {
             Some(key) => format!("arn:aws:s3:::{}/{key}", self.bucket),
             None => format!("arn:aws:s3:::{}", self.bucket),
@@ -297,25 +301,28 @@ impl AccessRequest {
         attributes: &'a Attributes,
     ) -> Cow<'a, Attributes> {
         let denies = |operation| {
-            let is_version = self.details.main_action == "s3:GetObjectVersion";
+            let has_version_id = self.details.main_action == "s3:GetObjectVersion";
             let request = self.with_object(Some(attributes.clone()));
-            !actions::for_operation(operation, is_version)
+            !actions::for_operation(operation, has_version_id)
                 .unwrap_or_default()
                 .iter()
                 .all(|action| request.also_allows(config, action))
         };
-        let mut visible = Cow::Borrowed(attributes);
+        let mut visible_attributes = Cow::Borrowed(attributes);
         if !attributes.tags.is_empty() && denies("GetObjectTagging") {
-            visible.to_mut().tags.clear();
+            visible_attributes.to_mut().tags.clear();
         }
         if attributes.retention.is_some() && denies("GetObjectRetention") {
-            visible.to_mut().retention = None;
+            visible_attributes.to_mut().retention = None;
         }
         if (attributes.legal_hold || attributes.hold_was_set) && denies("GetObjectLegalHold") {
-            let visible = visible.to_mut();
-            (visible.legal_hold, visible.hold_was_set) = (false, false);
+            let visible_attributes = visible_attributes.to_mut();
+            (
+                visible_attributes.legal_hold,
+                visible_attributes.hold_was_set,
+            ) = (false, false);
         }
-        visible
+        visible_attributes
     }
 
     /// Resolves the requester and the bucket, and checks the expected bucket owner.
@@ -347,10 +354,11 @@ impl AccessRequest {
             resource: &self.details.resource,
         };
         if self.details.actions.is_empty() {
-            let is_limited = identity.boundary.is_some() || !identity.session_policies.is_empty();
-            let is_allowed = !is_limited && (is_owner || is_root);
+            let has_limiting_policies =
+                identity.boundary.is_some() || !identity.session_policies.is_empty();
+            let is_allowed = !has_limiting_policies && (is_owner || is_root);
             return is_allowed
-                || self.requester.record(
+                || self.requester.record_decision(
                     identity,
                     query(""),
                     denial("only the bucket owner and root may do this"),
@@ -358,7 +366,9 @@ impl AccessRequest {
         }
         if !is_root && self.needs_object_state(config, settings) {
             let decision = denial("policies depend on the object's tags, which were not read");
-            return self.requester.record(identity, query(""), decision);
+            return self
+                .requester
+                .record_decision(identity, query(""), decision);
         }
         let policies =
             settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
@@ -366,7 +376,7 @@ impl AccessRequest {
             .as_ref()
             .is_some_and(|policies| policies.policy.is_none() && !is_root)
         {
-            return self.requester.record(
+            return self.requester.record_decision(
                 identity,
                 query(""),
                 denial("the bucket's policy cannot be parsed"),
@@ -392,7 +402,7 @@ impl AccessRequest {
             };
             self.requester
                 .decide(&applicable_policies, identity, query(action), || {
-                    self.context(config, identity)
+                    self.condition_context(config, identity)
                 })
         })
     }
@@ -418,18 +428,18 @@ impl AccessRequest {
         )
     }
 
-    fn context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
-        let mut cached = self.details.context.lock();
-        if let Some((_, context)) = cached
+    fn condition_context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
+        let mut cached_context = self.details.cached_context.lock();
+        if let Some((_, context)) = cached_context
             .as_ref()
             .filter(|(cached_identity, _)| Arc::ptr_eq(cached_identity, identity))
         {
             return context.clone();
         }
-        let mut context = self.requester.context(config, identity);
+        let mut context = self.requester.condition_context(config, identity);
         // The operation's condition keys override those from the headers.
         context.retain(|key| !has_prefix(key, self.details.ignored_prefixes));
-        overwrite(&mut context, &self.details.extra_keys);
+        overwrite_condition_keys(&mut context, &self.details.extra_condition_keys);
         context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
         for (name, value) in self
             .object_attributes()
@@ -439,7 +449,7 @@ impl AccessRequest {
             context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
         }
         let context = Arc::new(context);
-        *cached = Some((identity.clone(), context.clone()));
+        *cached_context = Some((identity.clone(), context.clone()));
         context
     }
 }
@@ -451,12 +461,12 @@ impl AccessDetails {
             main_action: self.main_action,
             key: self.key.clone(),
             resource: self.resource.clone(),
-            extra_keys: self.extra_keys.clone(),
+            extra_condition_keys: self.extra_condition_keys.clone(),
             ignored_prefixes: self.ignored_prefixes,
             object: self.object.clone(),
             initiator: self.initiator.clone(),
             prerequisite: self.prerequisite.clone(),
-            context: Mutex::default(),
+            cached_context: Mutex::default(),
         }
     }
 }
@@ -470,18 +480,19 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     /// Number of IAM documents that may refer to object tags.
     #[derive(Default)]
     struct TagPolicyCount(usize);
-    let count =
+    let count_if_uses_tags =
         |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
     let update = |previous: &Arc<TagPolicyCount>, previous_config: &Config| {
         let changes = previous_config
             .identities
             .documents
             .diff(&config.identities.documents);
-        Arc::new(TagPolicyCount(
-            changes.fold(previous.0, |sum, (_, old, new)| {
-                sum + count(new) - count(old)
-            }),
-        ))
+        Arc::new(TagPolicyCount(changes.fold(
+            previous.0,
+            |sum, (_, old_document, new_document)| {
+                sum + count_if_uses_tags(new_document) - count_if_uses_tags(old_document)
+            },
+        )))
     };
     config.derive(update).0 > 0
 }

@@ -1,7 +1,7 @@
 //! A bucket's policy and public access block. The policy is parsed once per version of the bucket's
 //! settings.
 
-use super::stored_policy::{POLICY, StoredPolicy};
+use super::stored_policy::{POLICY_DOCUMENT, StoredPolicy};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tenfour_types::BucketName;
 use tenfour_types::bugs::{Bug, is_planted};
 
 /// Name of the settings document with the public access block.
-pub const PUBLIC_ACCESS: &str = "publicAccessBlock";
+pub const PUBLIC_ACCESS_DOCUMENT: &str = "publicAccessBlock";
 
 /// A bucket's public access block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ pub struct PublicAccess {
 impl PublicAccess {
     /// A new bucket has all four settings on; deleting its block turns them all off.
     pub fn from_settings(settings: &BucketSettings) -> Self {
-        let document = settings.documents.get(PUBLIC_ACCESS);
+        let document = settings.documents.get(PUBLIC_ACCESS_DOCUMENT);
         // A substring match suffices, since the gateway writes this document in a fixed format.
         let is_enabled = |name: &str| {
             document.is_none_or(|text| text.contains(&format!("<{name}>true</{name}>")))
@@ -57,7 +57,7 @@ impl BucketPolicies {
     pub(super) fn for_bucket(bucket: &BucketName, settings: &BucketSettings) -> Option<Arc<Self>> {
         static FIRST_POLICY_SEEN: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> =
             Mutex::new(BTreeMap::new());
-        let text = settings.documents.get(POLICY)?;
+        let text = settings.documents.get(POLICY_DOCUMENT)?;
         let policies = settings.memo.get_or_init(|| Self::parse(text, settings));
         if is_planted(Bug::StalePolicy) {
             return Some(
@@ -72,7 +72,8 @@ impl BucketPolicies {
     }
 
     fn parse(text: &str, settings: &BucketSettings) -> Self {
-        let policy = StoredPolicy::from_settings(settings).and_then(|stored| stored.parse().ok());
+        let policy = StoredPolicy::from_settings(settings)
+            .and_then(|stored_policy| stored_policy.parse().ok());
         Self {
             policy: policy.map(|policy| NamedPolicy {
                 name: "the bucket's policy".to_owned(),
@@ -98,7 +99,7 @@ mod tests {
     fn public_access_is_blocked_until_block_is_removed() {
         let parse = |text: Option<&str>| {
             let documents = text
-                .map(|text| (PUBLIC_ACCESS.to_owned(), text.to_owned()))
+                .map(|text| (PUBLIC_ACCESS_DOCUMENT.to_owned(), text.to_owned()))
                 .into_iter()
                 .collect();
             PublicAccess::from_settings(&BucketSettings {

@@ -5,7 +5,7 @@ use super::bucket_policies::BucketPolicies;
 use crate::actions::PUT_OBJECT;
 use crate::condition_keys;
 use crate::stored_acls;
-use tenfour_access::acl::AclTarget;
+use tenfour_access::acl::AclResource;
 use tenfour_access::{ACCOUNT, Principal, Request, matching_statements};
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, ObjectKey};
@@ -29,7 +29,7 @@ impl LogDelivery {
         target: &Bucket,
         key: &ObjectKey,
     ) -> Self {
-        let settings = config.settings_of(target.id);
+        let settings = config.bucket_settings(target.id);
         let policies = BucketPolicies::for_bucket(&target.name, &settings);
         if policies
             .as_ref()
@@ -59,13 +59,13 @@ impl LogDelivery {
                 .and_then(|policies| policies.policy.as_ref()),
             &request,
         );
-        let grant = stored_acls::bucket_acl(target, &settings).allows(
-            AclTarget::Bucket,
+        let grant = stored_acls::bucket_acl(target, &settings).allow_reason(
+            AclResource::Bucket,
             (&principal, None),
             PUT_OBJECT,
             true,
         );
-        if statements.iter().any(|statement| !statement.allows) {
+        if statements.iter().any(|statement| !statement.is_allow) {
             Self::Denied
         } else if grant.is_some() || !statements.is_empty() {
             Self::Granted

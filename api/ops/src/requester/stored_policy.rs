@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Level;
 
 /// Name of the settings document with the bucket's policy.
-pub const POLICY: &str = "policy";
+pub const POLICY_DOCUMENT: &str = "policy";
 
 /// Gateways below this cluster feature level cannot parse a policy with ids.
 const PRINCIPAL_IDS_LEVEL: Level = Level(4);
@@ -27,7 +27,7 @@ pub struct StoredPolicy<'a> {
 impl<'a> StoredPolicy<'a> {
     /// Returns the bucket's policy, if it has one.
     pub fn from_settings(settings: &'a BucketSettings) -> Option<Self> {
-        let document = settings.documents.get(POLICY)?;
+        let document = settings.documents.get(POLICY_DOCUMENT)?;
         let text_and_ids = document
             .split_once('\0')
             .and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
@@ -38,8 +38,8 @@ impl<'a> StoredPolicy<'a> {
     }
 
     /// Returns the document to store at `feature_level`.
-    pub fn to_document(&self, level: Level) -> String {
-        if self.ids.is_empty() || level < PRINCIPAL_IDS_LEVEL {
+    pub fn to_document(&self, feature_level: Level) -> String {
+        if self.ids.is_empty() || feature_level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();
         }
         format!("{}\0{}", self.text, serde_json::json!(self.ids))

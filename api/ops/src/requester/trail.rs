@@ -32,10 +32,10 @@ pub struct Entry {
 /// The authorization decisions for a request's main resource and for any other objects that the
 /// request accesses.
 #[derive(Default)]
-pub struct AuditTrail(Mutex<State>);
+pub struct AuditTrail(Mutex<TrailState>);
 
 #[derive(Default)]
-struct State {
+struct TrailState {
     /// The latest verdict for each action and resource, in the order in which they were first
     /// decided.
     verdicts: Vec<Verdict>,
@@ -50,12 +50,13 @@ impl AuditTrail {
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
         // A verdict without an action is a denial that was made before any action was evaluated.
-        verdicts.retain(|existing| !existing.action.is_empty());
-        let is_same = |existing: &&mut Verdict| {
-            existing.action == verdict.action && existing.resource == verdict.resource
+        verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
+        let is_same = |recorded_verdict: &&mut Verdict| {
+            recorded_verdict.action == verdict.action
+                && recorded_verdict.resource == verdict.resource
         };
         match verdicts.iter_mut().find(is_same) {
-            Some(existing) => *existing = verdict,
+            Some(recorded_verdict) => *recorded_verdict = verdict,
             None => verdicts.push(verdict),
         }
     }
@@ -63,20 +64,22 @@ impl AuditTrail {
     /// Whether recording this decision would change nothing.
     pub(super) fn contains(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         let verdicts = &self.0.lock().verdicts;
-        verdicts.iter().all(|existing| !existing.action.is_empty())
-            && verdicts.iter().any(|existing| {
-                existing.decision == *decision
-                    && existing.action == action
-                    && existing.resource == resource
+        verdicts
+            .iter()
+            .all(|recorded_verdict| !recorded_verdict.action.is_empty())
+            && verdicts.iter().any(|recorded_verdict| {
+                recorded_verdict.decision == *decision
+                    && recorded_verdict.action == action
+                    && recorded_verdict.resource == resource
             })
     }
 
     /// Starts the trail of another object: the source of a copy, or one key of a multi-object
     /// delete.
     pub(super) fn branch(&self, version_id: Option<&str>) -> Arc<Self> {
-        let state = State {
+        let state = TrailState {
             version_id: version_id.map(str::to_owned),
-            ..State::default()
+            ..TrailState::default()
         };
         let branch = Arc::new(Self(Mutex::new(state)));
         self.0.lock().branches.push(branch.clone());
@@ -93,7 +96,7 @@ impl AuditTrail {
         let state = self.0.lock();
         state
             .entry()
-            .or_else(|| state.branches.iter().find_map(|other| other.first()))
+            .or_else(|| state.branches.iter().find_map(|branch| branch.first()))
     }
 
     /// Returns one entry per resource with a decision, starting with the request's main resource.
@@ -102,12 +105,12 @@ impl AuditTrail {
         state
             .entry()
             .into_iter()
-            .chain(state.branches.iter().filter_map(|other| other.first()))
+            .chain(state.branches.iter().filter_map(|branch| branch.first()))
             .collect()
     }
 }
 
-impl State {
+impl TrailState {
     fn entry(&self) -> Option<Entry> {
         let denial = self
             .verdicts

@@ -3,7 +3,7 @@
 //! Requests never wait for the collector. Spans that the collector does not accept are dropped and
 //! counted.
 
-use super::otlp::{FinishedRequest, message, spans};
+use super::otlp::{FinishedRequest, encode_export_request, encode_spans};
 use super::{Trace, TraceParent};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -29,9 +29,9 @@ pub struct TracingConfig {
     pub endpoint: String,
     /// Fraction of requests to trace, from 0 to 1. Requests that the client marks as sampled are
     /// always traced.
-    pub sample: f64,
+    pub sample_rate: f64,
     /// This gateway's name.
-    pub gateway: String,
+    pub gateway_name: String,
 }
 
 /// An invalid tracing configuration.
@@ -41,9 +41,9 @@ pub enum TracingError {
         "invalid tracing.endpoint = {0:?}: must be the URL of an OTLP/HTTP collector, such as \
          http://127.0.0.1:4318"
     )]
-    Endpoint(String),
+    InvalidEndpoint(String),
     #[error("invalid tracing.sample = {0}: must be the fraction of requests to trace, from 0 to 1")]
-    Sample(String),
+    InvalidSampleRate(String),
 }
 
 /// Traces requests. The default is disabled, and clones share their state.
@@ -67,12 +67,14 @@ struct Shared {
 impl Tracer {
     /// Starts exporting traces on the current runtime, until the last clone is dropped.
     pub fn open(config: TracingConfig) -> Result<Self, TracingError> {
-        if !(0.0..=1.0).contains(&config.sample) {
-            return Err(TracingError::Sample(config.sample.to_string()));
+        if !(0.0..=1.0).contains(&config.sample_rate) {
+            return Err(TracingError::InvalidSampleRate(
+                config.sample_rate.to_string(),
+            ));
         }
         let url = format!("{}/v1/traces", config.endpoint.trim_end_matches('/'));
         let collector = Webhook::new(&url, None)
-            .map_err(|_| TracingError::Endpoint(config.endpoint.clone()))?;
+            .map_err(|_| TracingError::InvalidEndpoint(config.endpoint.clone()))?;
         let shared = Arc::new(Shared {
             config,
             queue: Mutex::default(),
@@ -80,9 +82,9 @@ impl Tracer {
             exported_spans: AtomicU64::new(0),
             dropped_spans: AtomicU64::new(0),
         });
-        let weak = Arc::downgrade(&shared);
+        let weak_shared = Arc::downgrade(&shared);
         tokio::spawn(async move {
-            while let Some(shared) = weak.upgrade() {
+            while let Some(shared) = weak_shared.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, shared.batch_ready.notified()).await;
                 shared.export_queued(&collector).await;
             }
@@ -91,12 +93,15 @@ impl Tracer {
     }
 
     /// Starts a trace if the request is sampled. `get_parent` returns the client's trace context.
-    pub fn start_trace(&self, parent: impl FnOnce() -> Option<TraceParent>) -> Option<Arc<Trace>> {
+    pub fn start_trace(
+        &self,
+        get_parent: impl FnOnce() -> Option<TraceParent>,
+    ) -> Option<Arc<Trace>> {
         let shared = self.0.as_ref()?;
-        let parent = parent();
+        let parent = get_parent();
         let is_traced = match parent {
             Some(parent) => parent.is_sampled,
-            None => rand::random::<f64>() < shared.config.sample,
+            None => rand::random::<f64>() < shared.config.sample_rate,
         };
         is_traced.then(|| Trace::new(parent))
     }
@@ -104,7 +109,7 @@ impl Tracer {
     /// Queues the spans of a finished request.
     pub fn finish_trace(&self, trace: &Trace, request: &FinishedRequest) {
         let Some(shared) = &self.0 else { return };
-        let spans = spans(trace, request);
+        let spans = encode_spans(trace, request);
         let mut queue = shared.queue.lock();
         if queue.len() + spans.len() > QUEUED_SPANS_MAX {
             shared
@@ -142,7 +147,7 @@ impl Shared {
             if batch.is_empty() {
                 return;
             }
-            let message = message(&self.config.gateway, &batch).into();
+            let message = encode_export_request(&self.config.gateway_name, &batch).into();
             let result = timeout(EXPORT_TIMEOUT.scaled(), collector.send(message)).await;
             let reason = match result {
                 Ok(Ok(())) => {
@@ -172,11 +177,11 @@ impl Shared {
 mod tests {
     use super::*;
 
-    fn config(endpoint: &str, sample: f64) -> TracingConfig {
+    fn config(endpoint: &str, sample_rate: f64) -> TracingConfig {
         TracingConfig {
             endpoint: endpoint.into(),
-            sample,
-            gateway: "g".into(),
+            sample_rate,
+            gateway_name: "g".into(),
         }
     }
 
@@ -189,21 +194,25 @@ mod tests {
                 is_sampled,
             })
         };
-        let never_sampling = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
+        let never_sampling_tracer = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
         assert!(
-            never_sampling.start_trace(|| None).is_none()
-                && never_sampling.start_trace(|| parent(false)).is_none()
+            never_sampling_tracer.start_trace(|| None).is_none()
+                && never_sampling_tracer
+                    .start_trace(|| parent(false))
+                    .is_none()
         );
         assert_eq!(
-            never_sampling
+            never_sampling_tracer
                 .start_trace(|| parent(true))
                 .map(|trace| trace.id),
             Some(1)
         );
-        let always_sampling = Tracer::open(config("http://127.0.0.1:1/", 1.0)).unwrap();
+        let always_sampling_tracer = Tracer::open(config("http://127.0.0.1:1/", 1.0)).unwrap();
         assert!(
-            always_sampling.start_trace(|| None).is_some()
-                && always_sampling.start_trace(|| parent(false)).is_none()
+            always_sampling_tracer.start_trace(|| None).is_some()
+                && always_sampling_tracer
+                    .start_trace(|| parent(false))
+                    .is_none()
         );
         assert!(Tracer::default().start_trace(|| parent(true)).is_none());
     }

@@ -16,7 +16,7 @@ pub use parent::{TRACEPARENT, TraceParent};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tenfour_types::{NodeId, ShardIndex, TargetId};
+use tenfour_types::{DiskId, NodeId, ShardIndex};
 
 /// Span error for a disk that responded too slowly, so that the request stopped waiting for it.
 pub const HEDGED_MESSAGE: &str = "late: hedged with other disks";
@@ -33,16 +33,16 @@ pub struct Trace {
     /// Id of the request's root span.
     root_span_id: u64,
     parent_span_id: Option<u64>,
-    started: Instant,
+    started_at: Instant,
     /// Start time in nanoseconds since the Unix epoch.
-    started_nanos: u64,
+    start_unix_nanos: u64,
     children: Mutex<Vec<ChildSpan>>,
 }
 
 /// An operation that a request waited for.
 struct ChildSpan {
     name: &'static str,
-    started: Instant,
+    started_at: Instant,
     duration: Duration,
     /// Set for shard reads and writes.
     shard: Option<ShardLocation>,
@@ -55,22 +55,22 @@ pub struct ShardLocation {
     /// `None` if the disk is not in the cluster map.
     pub node: Option<NodeId>,
     /// The disk that the request was sent to.
-    pub target: TargetId,
+    pub disk: DiskId,
     /// The shard's position in its stripe.
     pub index: ShardIndex,
 }
 
 impl Trace {
     fn new(parent: Option<TraceParent>) -> Arc<Self> {
-        let now = SystemTime::now()
+        let since_epoch = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         Arc::new(Self {
             id: parent.map_or_else(rand::random, |parent| parent.trace_id),
             root_span_id: rand::random(),
             parent_span_id: parent.map(|parent| parent.span_id),
-            started: Instant::now(),
-            started_nanos: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
+            started_at: Instant::now(),
+            start_unix_nanos: u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX),
             children: Mutex::default(),
         })
     }
@@ -109,12 +109,12 @@ pub async fn with_span<F: Future>(name: &'static str, work: F) -> F::Output {
     let Some(trace) = current() else {
         return work.await;
     };
-    let started = Instant::now();
+    let started_at = Instant::now();
     let output = work.await;
     trace.record(ChildSpan {
         name,
-        started,
-        duration: started.elapsed(),
+        started_at,
+        duration: started_at.elapsed(),
         shard: None,
         error: None,
     });
@@ -122,17 +122,17 @@ pub async fn with_span<F: Future>(name: &'static str, work: F) -> F::Output {
 }
 
 /// Records a span for a shard operation that finished or was abandoned.
-pub fn shard(
+pub fn record_shard_span(
     name: &'static str,
-    started: Instant,
+    started_at: Instant,
     describe: impl FnOnce() -> (ShardLocation, Option<String>),
 ) {
     let _ = CURRENT.try_with(|trace| {
         let (shard, error) = describe();
         trace.record(ChildSpan {
             name,
-            started,
-            duration: started.elapsed(),
+            started_at,
+            duration: started_at.elapsed(),
             shard: Some(shard),
             error,
         });
@@ -155,14 +155,14 @@ mod tests {
                 (
                     ShardLocation {
                         node: Some(NodeId(7)),
-                        target: TargetId(70),
+                        disk: DiskId(70),
                         index,
                     },
                     Some("late".to_owned()),
                 )
             };
             let scoped_task = scope(current(), async move {
-                shard("second", Instant::now(), describe);
+                record_shard_span("second", Instant::now(), describe);
             });
             tokio::spawn(scoped_task).await.unwrap();
         };
@@ -173,9 +173,6 @@ mod tests {
             children.iter().map(|child| child.name).collect::<Vec<_>>(),
             ["first", "second"]
         );
-        assert_eq!(
-            children[1].shard.map(|shard| shard.target),
-            Some(TargetId(70))
-        );
+        assert_eq!(children[1].shard.map(|shard| shard.disk), Some(DiskId(70)));
     }
 }

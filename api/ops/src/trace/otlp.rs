@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// OTLP span kinds.
-const INTERNAL: u8 = 1;
-const SERVER: u8 = 2;
-const CLIENT: u8 = 3;
+const SPAN_KIND_INTERNAL: u8 = 1;
+const SPAN_KIND_SERVER: u8 = 2;
+const SPAN_KIND_CLIENT: u8 = 3;
 /// OTLP status code of a failed span.
-const ERROR: u8 = 2;
+const STATUS_CODE_ERROR: u8 = 2;
 /// Paths are truncated to this many bytes, since clients can send long ones, and many spans may
 /// queue for a slow collector.
 const PATH_BYTES_MAX: usize = 1000;
@@ -39,18 +39,18 @@ fn int_attribute(name: &str, value: u64) -> Value {
 }
 
 /// Returns a request's root span, followed by its child spans.
-pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
+pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) -> Vec<Value> {
     let trace_id = format!("{:032x}", trace.id);
-    let span = |(span, parent): (u64, Option<u64>),
-                name: &str,
-                kind: u8,
-                offset: Duration,
-                duration: Duration| {
-        let start_nanos = u128::from(trace.started_nanos) + offset.as_nanos();
+    let encode_span = |(span_id, parent_span_id): (u64, Option<u64>),
+                       name: &str,
+                       kind: u8,
+                       offset: Duration,
+                       duration: Duration| {
+        let start_nanos = u128::from(trace.start_unix_nanos) + offset.as_nanos();
         json!({
             "traceId": trace_id,
-            "spanId": format!("{span:016x}"),
-            "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
+            "spanId": format!("{span_id:016x}"),
+            "parentSpanId": parent_span_id.map_or_else(String::new, |parent| format!("{parent:016x}")),
             "name": name,
             "kind": kind,
             "startTimeUnixNano": start_nanos.to_string(),
@@ -58,45 +58,49 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
         })
     };
     let root_ids = (trace.root_span_id, trace.parent_span_id);
-    let mut request = span(
+    let mut root_span = encode_span(
         root_ids,
-        &finished.operation,
-        SERVER,
+        &finished_request.operation,
+        SPAN_KIND_SERVER,
         Duration::ZERO,
-        finished.duration,
+        finished_request.duration,
     );
-    let path = &finished.path[..finished.path.floor_char_boundary(PATH_BYTES_MAX)];
+    let path = &finished_request.path[..finished_request.path.floor_char_boundary(PATH_BYTES_MAX)];
     let mut attributes = vec![
-        string_attribute("http.request.method", &finished.method),
+        string_attribute("http.request.method", &finished_request.method),
         string_attribute("url.path", path),
-        string_attribute("tenfour.request_id", &finished.request_id),
+        string_attribute("tenfour.request_id", &finished_request.request_id),
     ];
     attributes.extend(
-        finished
+        finished_request
             .status
             .map(|status| int_attribute("http.response.status_code", status.into())),
     );
-    request["attributes"] = attributes.into();
-    if finished.status.is_none_or(|status| status >= 500) {
-        let reason = if finished.status.is_none() {
+    root_span["attributes"] = attributes.into();
+    if finished_request.status.is_none_or(|status| status >= 500) {
+        let reason = if finished_request.status.is_none() {
             "the client disconnected"
         } else {
             ""
         };
-        request["status"] = json!({"code": ERROR, "message": reason});
+        root_span["status"] = json!({"code": STATUS_CODE_ERROR, "message": reason});
     }
     let children = trace.children.lock();
     let child_spans = children.iter().map(|child_span| {
         let ChildSpan {
             name,
-            started,
+            started_at: started,
             duration,
             shard,
             error,
         } = child_span;
-        let kind = if shard.is_some() { CLIENT } else { INTERNAL };
-        let offset = started.saturating_duration_since(trace.started);
-        let mut child = span(
+        let kind = if shard.is_some() {
+            SPAN_KIND_CLIENT
+        } else {
+            SPAN_KIND_INTERNAL
+        };
+        let offset = started.saturating_duration_since(trace.started_at);
+        let mut child_json = encode_span(
             (rand::random(), Some(trace.root_span_id)),
             name,
             kind,
@@ -104,28 +108,28 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
             *duration,
         );
         if let Some(shard) = shard {
-            let node = shard
+            let node_attribute = shard
                 .node
                 .map(|node| int_attribute("tenfour.node", node.0.into()));
-            let disk = [
-                int_attribute("tenfour.disk", shard.target.0.into()),
+            let disk_attributes = [
+                int_attribute("tenfour.disk", shard.disk.0.into()),
                 int_attribute("tenfour.shard", shard.index.get() as u64),
             ];
-            child["attributes"] = node.into_iter().chain(disk).collect();
+            child_json["attributes"] = node_attribute.into_iter().chain(disk_attributes).collect();
         }
         if let Some(reason) = error {
-            child["status"] = json!({"code": ERROR, "message": reason});
+            child_json["status"] = json!({"code": STATUS_CODE_ERROR, "message": reason});
         }
-        child
+        child_json
     });
-    std::iter::once(request).chain(child_spans).collect()
+    std::iter::once(root_span).chain(child_spans).collect()
 }
 
 /// Builds the body of an export request.
-pub(super) fn message(gateway: &str, spans: &[Value]) -> Vec<u8> {
+pub(super) fn encode_export_request(gateway_name: &str, spans: &[Value]) -> Vec<u8> {
     let resource = [
         string_attribute("service.name", "tenfour-gateway"),
-        string_attribute("service.instance.id", gateway),
+        string_attribute("service.instance.id", gateway_name),
     ];
     let scope = json!({"name": "tenfour", "version": env!("CARGO_PKG_VERSION")});
     let message = json!({"resourceSpans": [{
@@ -140,7 +144,7 @@ mod tests {
     use super::super::{ShardLocation, TraceParent};
     use super::*;
     use std::time::Instant;
-    use tenfour_types::{NodeId, ShardIndex, TargetId};
+    use tenfour_types::{DiskId, NodeId, ShardIndex};
 
     #[test]
     fn disk_span_is_a_child_of_its_request() {
@@ -151,17 +155,17 @@ mod tests {
         }));
         let shard = ShardLocation {
             node: Some(NodeId(7)),
-            target: TargetId(70),
+            disk: DiskId(70),
             index: ShardIndex::all().last().unwrap(),
         };
         trace.record(ChildSpan {
             name: "store shard",
-            started: Instant::now(),
+            started_at: Instant::now(),
             duration: Duration::from_millis(200),
             shard: Some(shard),
             error: Some("nobody waited for it any longer".to_owned()),
         });
-        let finished = FinishedRequest {
+        let finished_request = FinishedRequest {
             operation: "PutObject".to_owned(),
             request_id: "00AB".to_owned(),
             method: "PUT".to_owned(),
@@ -169,26 +173,31 @@ mod tests {
             status: Some(200),
             duration: Duration::from_millis(210),
         };
-        let encoded = spans(&trace, &finished);
-        let message: Value = serde_json::from_slice(&message("gateway-1", &encoded)).unwrap();
+        let encoded_spans = encode_spans(&trace, &finished_request);
+        let message: Value =
+            serde_json::from_slice(&encode_export_request("gateway-1", &encoded_spans)).unwrap();
         let spans = &message["resourceSpans"][0]["scopeSpans"][0]["spans"];
-        let (request, disk) = (&spans[0], &spans[1]);
-        assert_eq!(request["traceId"], "000000000000000000000000000000ab");
+        let (request_span, disk_span) = (&spans[0], &spans[1]);
+        assert_eq!(request_span["traceId"], "000000000000000000000000000000ab");
         assert_eq!(
-            (&request["parentSpanId"], &request["kind"]),
-            (&json!("00000000000000cd"), &json!(SERVER))
+            (&request_span["parentSpanId"], &request_span["kind"]),
+            (&json!("00000000000000cd"), &json!(SPAN_KIND_SERVER))
         );
-        assert_eq!(disk["parentSpanId"], request["spanId"]);
-        let time = |name: &str| disk[name].as_str().unwrap().parse::<u64>().unwrap();
+        assert_eq!(disk_span["parentSpanId"], request_span["spanId"]);
+        let timestamp_nanos =
+            |name: &str| disk_span[name].as_str().unwrap().parse::<u64>().unwrap();
         assert_eq!(
-            time("endTimeUnixNano") - time("startTimeUnixNano"),
+            timestamp_nanos("endTimeUnixNano") - timestamp_nanos("startTimeUnixNano"),
             200_000_000
         );
-        let attributes = disk["attributes"].as_array().unwrap();
+        let attributes = disk_span["attributes"].as_array().unwrap();
         assert!(
             attributes.contains(&int_attribute("tenfour.node", 7))
                 && attributes.contains(&int_attribute("tenfour.disk", 70))
         );
-        assert!(request.get("status").is_none() && disk["status"]["code"] == json!(ERROR));
+        assert!(
+            request_span.get("status").is_none()
+                && disk_span["status"]["code"] == json!(STATUS_CODE_ERROR)
+        );
     }
 }

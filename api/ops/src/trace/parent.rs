@@ -29,17 +29,19 @@ impl TraceParent {
                 .then(|| u128::from_str_radix(part, 16).ok())
                 .flatten()
         };
-        let (version, trace, span, flags) = (
+        let (version, trace_id, span_id, flags) = (
             next_hex_field(2)?,
             next_hex_field(32)?,
             next_hex_field(16)?,
             next_hex_field(2)?,
         );
-        let is_valid =
-            version != 0xff && trace != 0 && span != 0 && (version > 0 || parts.next().is_none());
+        let is_valid = version != 0xff
+            && trace_id != 0
+            && span_id != 0
+            && (version > 0 || parts.next().is_none());
         is_valid.then_some(Self {
-            trace_id: trace,
-            span_id: span as u64,
+            trace_id,
+            span_id: span_id as u64,
             is_sampled: flags & 1 == 1,
         })
     }
@@ -51,8 +53,8 @@ mod tests {
 
     #[test]
     fn only_valid_traceparent_headers_parse() {
-        let good = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let parent = TraceParent::parse(good.as_bytes()).unwrap();
+        let valid_header = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let parent = TraceParent::parse(valid_header.as_bytes()).unwrap();
         assert_eq!(
             (parent.trace_id, parent.span_id),
             (
@@ -62,19 +64,20 @@ mod tests {
         );
         assert!(parent.is_sampled);
         assert!(
-            !TraceParent::parse(good.replace("-01", "-00").as_bytes())
+            !TraceParent::parse(valid_header.replace("-01", "-00").as_bytes())
                 .unwrap()
                 .is_sampled
         );
         assert!(
             TraceParent::parse(
-                good.replacen("00-", "cc-", 1)
+                valid_header
+                    .replacen("00-", "cc-", 1)
                     .replace("-01", "-01-more")
                     .as_bytes()
             )
             .is_some()
         );
-        for invalid in [
+        for invalid_header in [
             "",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7",
             "ff-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
@@ -84,7 +87,11 @@ mod tests {
             "00-+bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01-more",
         ] {
-            assert_eq!(TraceParent::parse(invalid.as_bytes()), None, "{invalid}");
+            assert_eq!(
+                TraceParent::parse(invalid_header.as_bytes()),
+                None,
+                "{invalid_header}"
+            );
         }
     }
 }

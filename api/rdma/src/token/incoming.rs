@@ -37,7 +37,7 @@ pub struct TokenSource {
     transfer: Transfer,
     expected: ExpectedChecksums,
     hashers: Option<Hashers>,
-    transient: Option<TransientVerifier>,
+    transient_verifier: Option<TransientVerifier>,
     failure: Option<TransferError>,
 }
 
@@ -52,8 +52,8 @@ pub(super) struct Pull {
     remote: RemoteAddress,
     remaining_bytes: u64,
     requested_bytes: u64,
-    reads: VecDeque<(ForeignCompletion<Buffer>, usize, Permit)>,
-    current: Option<ReceivedChunk>,
+    pending_reads: VecDeque<(ForeignCompletion<Buffer>, usize, Permit)>,
+    current_chunk: Option<ReceivedChunk>,
 }
 
 impl Pull {
@@ -63,56 +63,58 @@ impl Pull {
             remote,
             remaining_bytes: bytes,
             requested_bytes: 0,
-            reads: VecDeque::new(),
-            current: None,
+            pending_reads: VecDeque::new(),
+            current_chunk: None,
         }
     }
 
     /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
-        while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining_bytes > 0 {
-            let bytes = usize::try_from(self.remaining_bytes)
+        while self.pending_reads.len() < CHUNKS_OPEN_MAX && self.remaining_bytes > 0 {
+            let chunk_len = usize::try_from(self.remaining_bytes)
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let allocator = self.connection.allocator();
-            let (buffer, permit) = match allocator.try_lease(bytes) {
-                Some(connection) => connection,
-                None if !self.reads.is_empty() => return Ok(()),
+            let (buffer, permit) = match allocator.try_lease(chunk_len) {
+                Some(lease) => lease,
+                None if !self.pending_reads.is_empty() => return Ok(()),
                 None => {
-                    let leased = allocator.lease(bytes).await;
-                    leased.map_err(|_| {
+                    let lease_result = allocator.lease(chunk_len).await;
+                    lease_result.map_err(|_| {
                         TransferError::Exhausted("no registered memory is available")
                     })?
                 }
             };
-            let source = self.remote.after(self.requested_bytes);
+            let source = self.remote.offset_by(self.requested_bytes);
             let source = source.ok_or_else(|| {
                 TransferError::Failed("the range exceeds the address space".to_owned())
             })?;
-            let read = self
+            let post_result = self
                 .connection
                 .queue_pair()
-                .post_read(buffer, bytes, source)
+                .post_read(buffer, chunk_len, source)
                 .await;
-            let read = read.map_err(|error| TransferError::Failed(error.to_string()))?;
-            self.reads.push_back((read, bytes, permit));
-            self.requested_bytes += bytes as u64;
-            self.remaining_bytes -= bytes as u64;
+            let pending_read =
+                post_result.map_err(|error| TransferError::Failed(error.to_string()))?;
+            self.pending_reads
+                .push_back((pending_read, chunk_len, permit));
+            self.requested_bytes += chunk_len as u64;
+            self.remaining_bytes -= chunk_len as u64;
         }
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<Option<ReceivedChunk>, TransferError> {
+    async fn next_received_chunk(&mut self) -> Result<Option<ReceivedChunk>, TransferError> {
         self.post_reads().await?;
-        let Some((read, ..)) = self.reads.front_mut() else {
+        let Some((pending_read, ..)) = self.pending_reads.front_mut() else {
             return Ok(None);
         };
         // Leave the READ queued until it completes, since this future may be dropped meanwhile.
-        let read = read.done().await;
-        let Some((_, bytes, permit)) = self.reads.pop_front() else {
+        let read_result = pending_read.wait().await;
+        let Some((_, bytes, permit)) = self.pending_reads.pop_front() else {
             return Ok(None);
         };
-        let buffer = read.map_err(|error| TransferError::Failed(error.to_string()))?;
+        let buffer = read_result.map_err(|error| TransferError::Failed(error.to_string()))?;
         Ok(Some(ReceivedChunk {
             buffer,
             permit,
@@ -147,7 +149,12 @@ impl TokenSource {
 
     fn new(transfer: Transfer, size: u64, expected: ExpectedChecksums) -> Self {
         let mut kinds = expected.stored_kinds.clone();
-        kinds.extend(expected.checksum.as_ref().map(|declared| declared.kind));
+        kinds.extend(
+            expected
+                .checksum
+                .as_ref()
+                .map(|declared_checksum| declared_checksum.kind),
+        );
         kinds.sort_unstable();
         kinds.dedup();
         let transient = expected.transient.clone().map(TransientVerifier::new);
@@ -157,7 +164,7 @@ impl TokenSource {
             transfer,
             expected,
             hashers: Some(Hashers::new(kinds)),
-            transient,
+            transient_verifier: transient,
             failure: None,
         }
     }
@@ -169,8 +176,8 @@ impl TokenSource {
         let Transfer::Pull(pull) = &mut self.transfer else {
             return;
         };
-        while let Some((mut read, ..)) = pull.reads.pop_front() {
-            let _ = read.done().await;
+        while let Some((mut pending_read, ..)) = pull.pending_reads.pop_front() {
+            let _ = pending_read.wait().await;
         }
     }
 
@@ -190,27 +197,27 @@ impl Source for TokenSource {
         self.size
     }
 
-    async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        if self.bytes_read == self.size || into.is_empty() {
+    async fn read(&mut self, output: &mut [u8]) -> Result<usize, SourceError> {
+        if self.bytes_read == self.size || output.is_empty() {
             return Ok(0);
         }
-        let current = match &mut self.transfer {
+        let current_chunk = match &mut self.transfer {
             Transfer::Staged(chunk) => chunk,
             Transfer::Pull(pull) => {
-                if pull.current.is_none() {
-                    match pull.next().await {
-                        Ok(chunk) => pull.current = chunk,
+                if pull.current_chunk.is_none() {
+                    match pull.next_received_chunk().await {
+                        Ok(chunk) => pull.current_chunk = chunk,
                         Err(failure) => {
                             self.failure = Some(failure);
                             return Err(SourceError::Truncated);
                         }
                     }
                 }
-                &mut pull.current
+                &mut pull.current_chunk
             }
         };
-        let bytes = copy_chunk(current, into);
-        let data = into.get(..bytes).unwrap_or_default();
+        let bytes = copy_chunk(current_chunk, output);
+        let data = output.get(..bytes).unwrap_or_default();
         if data.is_empty() {
             return Err(SourceError::Truncated);
         }
@@ -218,8 +225,8 @@ impl Source for TokenSource {
         if let Some(hashers) = &mut self.hashers {
             hashers.update(data);
         }
-        if let Some(check) = &mut self.transient {
-            check.update(data);
+        if let Some(verifier) = &mut self.transient_verifier {
+            verifier.update(data);
         }
         Ok(data.len())
     }
@@ -244,16 +251,16 @@ impl Source for TokenSource {
         if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        if let Some(check) = self.transient.take() {
-            check.finish(|_| {
+        if let Some(verifier) = self.transient_verifier.take() {
+            verifier.finish(|_| {
                 Err(SourceError::Malformed(
                     "trailers are not supported over RDMA".into(),
                 ))
             })?;
         }
         match &self.expected.checksum {
-            Some(declared) if !checksums.contains(declared) => {
-                Err(SourceError::ChecksumMismatch(name(declared.kind)))
+            Some(declared_checksum) if !checksums.contains(declared_checksum) => {
+                Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)))
             }
             _ => Ok(BodySummary {
                 etag: digests.etag,

@@ -40,8 +40,8 @@ use tenfour_ops::counters::TokenCounters;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
-    Admits, DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PairAddress, Pool, Provider,
-    Tunables,
+    DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PeerAccess, Pool, Provider,
+    QueuePairAddress, Tunables,
 };
 use tenfour_types::Scaled;
 use tenfour_types::native::Retry;
@@ -128,23 +128,25 @@ pub enum TransferError {
 
 impl From<TransferError> for Rejection {
     fn from(error: TransferError) -> Self {
-        let text = error.to_string();
+        let message = error.to_string();
         match error {
-            TransferError::Invalid(_) => Rejection::new("InvalidRDMAToken", text).with_status(400),
-            TransferError::NotSupported(_) => Rejection::new("RDMANotSupported", text)
+            TransferError::Invalid(_) => {
+                Rejection::new("InvalidRDMAToken", message).with_status(400)
+            }
+            TransferError::NotSupported(_) => Rejection::new("RDMANotSupported", message)
                 .with_status(501)
-                .header(REPLY, "501"),
-            TransferError::Failed(_) => Rejection::new("RDMATransferFailed", text)
+                .with_header(REPLY, "501"),
+            TransferError::Failed(_) => Rejection::new("RDMATransferFailed", message)
                 .with_status(500)
                 .with_retry(Retry::Later),
             TransferError::Exhausted(_) => slow_down(),
             TransferError::TooLarge { .. } => {
-                Rejection::new("EntityTooLarge", text).with_status(413)
+                Rejection::new("EntityTooLarge", message).with_status(413)
             }
             TransferError::NoSuchTransfer => {
-                Rejection::new("NoSuchRDMASession", text).with_status(404)
+                Rejection::new("NoSuchRDMASession", message).with_status(404)
             }
-            TransferError::WrongCookie => Rejection::new("AccessDenied", text),
+            TransferError::WrongCookie => Rejection::new("AccessDenied", message),
         }
     }
 }
@@ -158,7 +160,9 @@ impl From<ForeignError> for TransferError {
                 tracing::warn!(%error, "failed to connect to a client's queue pair");
                 Self::Exhausted("the RDMA device cannot create more queue pairs")
             }
-            ForeignError::State | ForeignError::OtherDomain => Self::Failed(error.to_string()),
+            ForeignError::InvalidState | ForeignError::OtherDomain => {
+                Self::Failed(error.to_string())
+            }
         }
     }
 }
@@ -166,13 +170,13 @@ impl From<ForeignError> for TransferError {
 /// Serves RDMA descriptors; one per gateway.
 pub struct TokenService {
     config: TokenConfig,
-    device: tokio::sync::Mutex<Device>,
+    device_state: tokio::sync::Mutex<DeviceState>,
     sessions: Arc<Sessions>,
     /// Set once the device has been opened.
     pool: Mutex<Option<Pool>>,
 }
 
-enum Device {
+enum DeviceState {
     Closed,
     Failed(Instant, String),
     /// The open device, and when its presence was last checked.
@@ -191,7 +195,7 @@ impl TokenService {
         let sessions = Sessions::new(config.sessions_max, config.idle_timeout.scaled());
         Self {
             config,
-            device: tokio::sync::Mutex::new(Device::Closed),
+            device_state: tokio::sync::Mutex::new(DeviceState::Closed),
             sessions,
             pool: Mutex::default(),
         }
@@ -217,11 +221,11 @@ impl TokenService {
     /// Returns the reason if this gateway can serve no descriptors at all.
     pub fn unavailable_reason(&self) -> Option<String> {
         if self.config.memory_bytes == 0 {
-            let text = "RDMA transfers are disabled on this gateway (see rdma_listen and \
+            let message = "RDMA transfers are disabled on this gateway (see rdma_listen and \
                  rdma_token_memory): send the body over HTTP.";
-            return Some(text.to_owned());
+            return Some(message.to_owned());
         }
-        let reason = Provider::Verbs.available().err()?;
+        let reason = Provider::Verbs.check_available().err()?;
         Some(format!(
             "This gateway cannot transfer bodies over RDMA, {reason}: send the body over HTTP."
         ))
@@ -232,23 +236,23 @@ impl TokenService {
         if let Some(reason) = self.unavailable_reason() {
             return Err(TransferError::NotSupported(reason));
         }
-        let mut device = self.device.lock().await;
+        let mut device_state = self.device_state.lock().await;
         // When a NIC recovers from a fault, its device is removed and a new one appears.
-        if let Device::Open(open_device, checked_at) = &mut *device
+        if let DeviceState::Open(open_device, checked_at) = &mut *device_state
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
             *checked_at = Instant::now();
-            if open_device.domain.is_gone() {
+            if open_device.domain.is_device_removed() {
                 tracing::warn!("the RDMA device for header-controlled transfers was removed");
-                *device = Device::Closed;
+                *device_state = DeviceState::Closed;
             }
         }
-        match &*device {
-            Device::Open(open_device, _) => return Ok(open_device.clone()),
-            Device::Failed(failed_at, reason) if failed_at.elapsed() < REOPEN_INTERVAL => {
+        match &*device_state {
+            DeviceState::Open(open_device, _) => return Ok(open_device.clone()),
+            DeviceState::Failed(failed_at, reason) if failed_at.elapsed() < REOPEN_INTERVAL => {
                 return Err(TransferError::NotSupported(reason.clone()));
             }
-            Device::Failed(..) | Device::Closed => {}
+            DeviceState::Failed(..) | DeviceState::Closed => {}
         }
         let config = ForeignConfig {
             name: "tokens".to_owned(),
@@ -264,7 +268,7 @@ impl TokenService {
                 *self.pool.lock() = Some(domain.pool().clone());
                 let users = ConnectedUsers::new(user_share_units(domain.pool()));
                 let open_device = Arc::new(OpenDevice { domain, users });
-                *device = Device::Open(open_device.clone(), Instant::now());
+                *device_state = DeviceState::Open(open_device.clone(), Instant::now());
                 Ok(open_device)
             }
             Err(error) => {
@@ -276,7 +280,7 @@ impl TokenService {
                     "This gateway cannot transfer bodies over RDMA: {error}. Send the body over \
                      HTTP."
                 );
-                *device = Device::Failed(Instant::now(), reason.clone());
+                *device_state = DeviceState::Failed(Instant::now(), reason.clone());
                 Err(TransferError::NotSupported(reason))
             }
         }
@@ -295,7 +299,7 @@ impl TokenService {
         );
         let queue_pair = open_device
             .domain
-            .queue_pair(Admits::None, Some(&request.queue_pair.gid))?;
+            .create_queue_pair(PeerAccess::None, Some(&request.queue_pair.gid))?;
         queue_pair
             .connect(peer_address(
                 &request.queue_pair,
@@ -303,7 +307,10 @@ impl TokenService {
                 request.psn,
             )?)
             .await?;
-        let (local, allocator) = (queue_pair.local(), open_device.allocator(&user_connection));
+        let (local_address, allocator) = (
+            queue_pair.local_address(),
+            open_device.allocator(&user_connection),
+        );
         let session = self.sessions.add_connection(Connection::new(
             owner,
             queue_pair,
@@ -313,8 +320,8 @@ impl TokenService {
         ));
         Ok(Connected {
             session,
-            queue_pair: queue_pair_token(&local),
-            psn: Psn::new(local.psn),
+            queue_pair: queue_pair_token(&local_address),
+            psn: Psn::new(local_address.psn),
         })
     }
 
@@ -345,8 +352,8 @@ impl TokenService {
             Route::DcTarget { number, gid, lid } => (number, gid, lid),
         };
         if owner.is_empty() {
-            let text = "RDMA transfers require a signed request: send the body over HTTP.";
-            return Err(TransferError::NotSupported(text.to_owned()));
+            let message = "RDMA transfers require a signed request: send the body over HTTP.";
+            return Err(TransferError::NotSupported(message.to_owned()));
         }
         let open_device = self.open_device().await?;
         let (user_connection, permit) = (
@@ -359,7 +366,7 @@ impl TokenService {
             gid,
             lid,
         };
-        let queue_pair = open_device.domain.reach(&target).await.map_err(|error| match error {
+        let queue_pair = open_device.domain.connect_dc_target(&target).await.map_err(|error| match error {
             // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
                 "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. \
@@ -404,11 +411,11 @@ impl TokenService {
     ) -> Result<(), DeliverError> {
         let connection = self.connection_for(owner, memory).await?;
         if bytes > memory.bytes {
-            let text = format!(
+            let message = format!(
                 "The range has {bytes} bytes, but the descriptor's buffer has {}.",
                 memory.bytes
             );
-            return Err(TransferError::Invalid(text).into());
+            return Err(TransferError::Invalid(message).into());
         }
         outgoing::deliver(
             body,
@@ -433,7 +440,7 @@ impl OpenDevice {
     fn allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
         ClientAllocator::new(
             self.domain.pool().clone(),
-            Some(user_connection.memory.clone()),
+            Some(user_connection.memory_permits.clone()),
         )
     }
 }
@@ -441,16 +448,16 @@ impl OpenDevice {
 /// Converts a client's token to the address of its queue pair.
 fn peer_address(
     token: &QueuePairToken,
-    number: u32,
+    queue_pair_number: u32,
     psn: Psn,
-) -> Result<PairAddress, TransferError> {
-    if !(1..1 << 24).contains(&number) {
+) -> Result<QueuePairAddress, TransferError> {
+    if !(1..1 << 24).contains(&queue_pair_number) {
         return Err(TransferError::Invalid(
             "The descriptor's queue pair number must be a non-zero 24-bit value.".to_owned(),
         ));
     }
-    Ok(PairAddress {
-        number,
+    Ok(QueuePairAddress {
+        number: queue_pair_number,
         gid: token.gid,
         psn: psn.get(),
         port: token.port,
@@ -459,6 +466,11 @@ fn peer_address(
 }
 
 /// Builds the token that describes the local queue pair to a client.
-fn queue_pair_token(local: &PairAddress) -> QueuePairToken {
-    QueuePairToken::new(local.number, local.gid, local.port, local.lid)
+fn queue_pair_token(local_address: &QueuePairAddress) -> QueuePairToken {
+    QueuePairToken::new(
+        local_address.number,
+        local_address.gid,
+        local_address.port,
+        local_address.lid,
+    )
 }

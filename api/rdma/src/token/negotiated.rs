@@ -3,23 +3,23 @@
 use super::super::memory::{ClientAllocator, Permit};
 use super::super::users::UserConnection;
 use std::time::{Duration, Instant};
-use tenfour_rdma::{Buffer, Exposed, ForeignPair, RemoteAddress};
+use tenfour_rdma::{Buffer, ExposedMemory, ForeignPair, RemoteAddress};
 use tenfour_types::rdma_token::control::Prepare;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// A transfer that was prepared but has not run yet.
 pub(super) struct PendingTransfer {
     pub(super) owner: String,
-    pub(super) negotiated: NegotiatedTransfer,
+    pub(super) transfer: NegotiatedTransfer,
     pub(super) expires_at: Instant,
 }
 
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
-    pub(super) prepare: Prepare,
+    pub(super) params: Prepare,
     /// Declared before the queue pair to which the buffer is exposed, so that the buffer is dropped
     /// first.
-    pub(super) staging: Option<(Exposed<Buffer>, Permit)>,
+    pub(super) staging: Option<(ExposedMemory<Buffer>, Permit)>,
     pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
     pub(super) client_buffer: RemoteAddress,
@@ -39,6 +39,6 @@ impl PendingTransfer {
     }
 
     pub(super) fn is_expired(&self, now: Instant) -> bool {
-        now >= self.expires_at || self.negotiated.queue_pair.is_broken()
+        now >= self.expires_at || self.transfer.queue_pair.is_broken()
     }
 }

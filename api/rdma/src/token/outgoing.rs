@@ -30,7 +30,7 @@ impl From<DeliverError> for Rejection {
     fn from(error: DeliverError) -> Self {
         match error {
             DeliverError::Read(error) => error.into(),
-            DeliverError::Transfer(rejection) => rejection.into(),
+            DeliverError::Transfer(error) => error.into(),
         }
     }
 }
@@ -47,7 +47,7 @@ pub(super) async fn deliver(
     if bytes == 0 {
         return Ok(());
     }
-    let mut writer = Writer {
+    let mut writer = ClientMemoryWriter {
         queue_pair,
         destination,
         allocator,
@@ -64,7 +64,7 @@ pub(super) async fn deliver(
     write_result
 }
 
-struct Writer<'a> {
+struct ClientMemoryWriter<'a> {
     queue_pair: &'a ForeignPair,
     destination: RemoteAddress,
     allocator: &'a ClientAllocator,
@@ -80,18 +80,18 @@ struct Writer<'a> {
 struct Chunk {
     buffer: Buffer,
     permit: Permit,
-    filled: usize,
+    filled_bytes: usize,
     offset: u64,
 }
 
-impl Writer<'_> {
+impl ClientMemoryWriter<'_> {
     async fn write(&mut self, body: &mut dyn BodyStream) -> Result<(), DeliverError> {
         while let Some(data) = body.next().await {
             self.push(&data?).await?;
         }
         if self.copied_bytes != self.total_bytes {
-            let text = "the object has fewer bytes than expected".to_owned();
-            return Err(ReadError::Unavailable(text).into());
+            let message = "the object has fewer bytes than expected".to_owned();
+            return Err(ReadError::Unavailable(message).into());
         }
         while self.wait_oldest().await? {}
         Ok(())
@@ -102,20 +102,23 @@ impl Writer<'_> {
             let mut chunk = match self.chunk.take() {
                 Some(chunk) => chunk,
                 None if self.copied_bytes == self.total_bytes => {
-                    let text = "the object has more bytes than expected".to_owned();
-                    return Err(ReadError::Unavailable(text).into());
+                    let message = "the object has more bytes than expected".to_owned();
+                    return Err(ReadError::Unavailable(message).into());
                 }
                 None => self.next_chunk().await?,
             };
-            let space = chunk.buffer.get_mut(chunk.filled..).unwrap_or_default();
-            let (head, rest) = data.split_at(data.len().min(space.len()));
-            if let Some(space) = space.get_mut(..head.len()) {
+            let free_space = chunk
+                .buffer
+                .get_mut(chunk.filled_bytes..)
+                .unwrap_or_default();
+            let (head, rest) = data.split_at(data.len().min(free_space.len()));
+            if let Some(space) = free_space.get_mut(..head.len()) {
                 space.copy_from_slice(head);
             }
-            chunk.filled += head.len();
+            chunk.filled_bytes += head.len();
             self.copied_bytes += head.len() as u64;
             data = rest;
-            if chunk.filled < chunk.buffer.len() {
+            if chunk.filled_bytes < chunk.buffer.len() {
                 self.chunk = Some(chunk);
             } else {
                 self.post(chunk).await?;
@@ -127,29 +130,29 @@ impl Writer<'_> {
     /// Leases the next chunk. Waits for other clients to free memory only if none of this
     /// transfer's own WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
-        let bytes = usize::try_from(self.total_bytes - self.copied_bytes)
+        let chunk_len = usize::try_from(self.total_bytes - self.copied_bytes)
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
         let offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < CHUNKS_OPEN_MAX
-                && let Some((buffer, permit)) = self.allocator.try_lease(bytes)
+                && let Some((buffer, permit)) = self.allocator.try_lease(chunk_len)
             {
                 return Ok(Chunk {
                     buffer,
                     permit,
-                    filled: 0,
+                    filled_bytes: 0,
                     offset,
                 });
             }
             if !self.wait_oldest().await? {
-                let leased = self.allocator.lease(bytes).await;
-                let (buffer, permit) = leased
+                let lease_result = self.allocator.lease(chunk_len).await;
+                let (buffer, permit) = lease_result
                     .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
                 return Ok(Chunk {
                     buffer,
                     permit,
-                    filled: 0,
+                    filled_bytes: 0,
                     offset,
                 });
             }
@@ -159,7 +162,7 @@ impl Writer<'_> {
     async fn post(&mut self, chunk: Chunk) -> Result<(), TransferError> {
         let destination = self
             .destination
-            .after(chunk.offset)
+            .offset_by(chunk.offset)
             .ok_or_else(|| transfer_failed(OperationError::LocalProtection))?;
         let immediate = self
             .immediate
@@ -178,13 +181,13 @@ impl Writer<'_> {
         let Some((completion, _)) = self.pending_writes.front_mut() else {
             return Ok(false);
         };
-        let result = completion.done().await;
+        let result = completion.wait().await;
         self.pending_writes.pop_front();
         result.map(|()| true).map_err(transfer_failed)
     }
 }
 
-impl Drop for Writer<'_> {
+impl Drop for ClientMemoryWriter<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
     /// that was cancelled while being posted has already closed the queue pair.
     fn drop(&mut self) {

@@ -20,14 +20,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// All sessions of a gateway.
 pub(super) struct Sessions {
-    table: Mutex<Table>,
+    table: Mutex<SessionTable>,
     permits: Arc<Semaphore>,
     idle_timeout: Duration,
     weak_self: Weak<Self>,
 }
 
 #[derive(Default)]
-struct Table {
+struct SessionTable {
     connections: HashMap<SessionId, Arc<Connection>>,
     transfers: HashMap<SessionId, PendingTransfer>,
     has_sweeper: bool,
@@ -109,20 +109,20 @@ impl Drop for ConnectionGuard {
             && let Some((id, sessions)) = &self.registration
             && let Some(sessions) = sessions.upgrade()
         {
-            let removed = sessions.table.lock().connections.remove(id);
-            drop(removed);
+            let removed_connection = sessions.table.lock().connections.remove(id);
+            drop(removed_connection);
         }
     }
 }
 
 impl Sessions {
-    pub(super) fn new(limit: usize, idle_timeout: Duration) -> Arc<Self> {
-        let permits = Arc::new(Semaphore::new(limit));
-        Arc::new_cyclic(|this| Self {
+    pub(super) fn new(max_sessions: usize, idle_timeout: Duration) -> Arc<Self> {
+        let permits = Arc::new(Semaphore::new(max_sessions));
+        Arc::new_cyclic(|weak_self| Self {
             table: Mutex::default(),
             permits,
             idle_timeout,
-            weak_self: this.clone(),
+            weak_self: weak_self.clone(),
         })
     }
 
@@ -169,7 +169,7 @@ impl Sessions {
     }
 
     pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
-        let removed = {
+        let removed_connection = {
             let mut table = self.table.lock();
             let is_owner = table
                 .connections
@@ -181,9 +181,9 @@ impl Sessions {
                 None
             }
         };
-        if let Some(removed) = removed {
+        if let Some(removed_connection) = removed_connection {
             // This fails any request that is still using the connection.
-            removed.queue_pair.close();
+            removed_connection.queue_pair.close();
         }
     }
 
@@ -201,7 +201,7 @@ impl Sessions {
         }
     }
 
-    fn ensure_sweeper(&self, table: &mut Table) {
+    fn ensure_sweeper(&self, table: &mut SessionTable) {
         if !std::mem::replace(&mut table.has_sweeper, true) {
             tokio::spawn(run_sweeper(self.weak_self.clone()));
         }
@@ -210,16 +210,16 @@ impl Sessions {
     /// Removes expired and broken sessions. Returns whether any sessions remain.
     fn sweep(&self) -> bool {
         let now = Instant::now();
-        let (mut connections, mut transfers) = (Vec::new(), Vec::new());
+        let (mut expired_connections, mut expired_transfers) = (Vec::new(), Vec::new());
         let has_sessions = {
             let mut table = self.table.lock();
-            connections.extend(table.connections.extract_if(|_, connection| {
+            expired_connections.extend(table.connections.extract_if(|_, connection| {
                 let usage = connection.usage.lock();
                 usage.active_requests == 0
                     && (connection.queue_pair.is_broken()
                         || now.duration_since(usage.last_used) >= self.idle_timeout)
             }));
-            transfers.extend(
+            expired_transfers.extend(
                 table
                     .transfers
                     .extract_if(|_, transfer| transfer.is_expired(now)),
@@ -228,7 +228,7 @@ impl Sessions {
             table.has_sweeper = has_sessions;
             has_sessions
         };
-        let closed_count = connections.len() + transfers.len();
+        let closed_count = expired_connections.len() + expired_transfers.len();
         if closed_count > 0 {
             tracing::debug!(ended = closed_count, "closed idle RDMA sessions");
         }

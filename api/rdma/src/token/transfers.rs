@@ -13,7 +13,7 @@ use super::negotiated::{NegotiatedTransfer, PendingTransfer, SessionPermits};
 use super::{DeliverError, TokenService, TransferError, outgoing, peer_address, queue_pair_token};
 use std::time::{Duration, Instant};
 use tenfour_ops::transfer::BodyStream;
-use tenfour_rdma::{Admits, RemoteAddress};
+use tenfour_rdma::{PeerAccess, RemoteAddress};
 use tenfour_types::Scaled;
 use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
@@ -21,11 +21,11 @@ use tokio::time::{sleep, timeout};
 
 /// A queue pair is kept this long after its transfer, so that it can acknowledge the client's WRITE
 /// again if the first acknowledgement was lost.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIME: Duration = Duration::from_secs(2);
 
 impl TokenService {
     /// Prepares a transfer for a user who has already been authorized.
-    pub async fn prepare(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
+    pub async fn params(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
         let device = self.open_device().await?;
         let max_bytes = user_share_bytes(device.domain.pool()) as u64;
         if prepare.op == Op::Put && prepare.bytes > max_bytes {
@@ -37,33 +37,33 @@ impl TokenService {
         );
         let allocator = device.allocator(&user_connection);
         let remote_access = if prepare.op == Op::Put {
-            Admits::WriteOnly
+            PeerAccess::WriteOnly
         } else {
-            Admits::None
+            PeerAccess::None
         };
         let queue_pair = device
             .domain
-            .queue_pair(remote_access, Some(&prepare.queue_pair.gid))?;
-        let (local, mut staging) = (queue_pair.local(), None);
-        let mut token = queue_pair_token(&local);
+            .create_queue_pair(remote_access, Some(&prepare.queue_pair.gid))?;
+        let (local_address, mut staging) = (queue_pair.local_address(), None);
+        let mut token = queue_pair_token(&local_address);
         if prepare.op == Op::Put {
             let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
-            let leased = allocator.lease(bytes).await;
-            let (buffer, permit) = leased
+            let lease_result = allocator.lease(bytes).await;
+            let (buffer, permit) = lease_result
                 .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
             queue_pair.post_receive().map_err(transfer_failed)?;
-            let exposed = queue_pair.expose_to_write(buffer)?;
-            let RemoteAddress { address, key } = exposed.place();
+            let exposed_buffer = queue_pair.expose_for_write(buffer)?;
+            let RemoteAddress { address, key } = exposed_buffer.remote_address();
             token = QueuePairToken {
                 key,
                 address,
                 bytes: prepare.bytes,
                 ..token
             };
-            staging = Some((exposed, permit));
+            staging = Some((exposed_buffer, permit));
         }
-        let negotiated = NegotiatedTransfer {
-            prepare,
+        let negotiated_transfer = NegotiatedTransfer {
+            params: prepare,
             staging,
             queue_pair,
             allocator,
@@ -77,42 +77,46 @@ impl TokenService {
         let expires_at = Instant::now() + self.config.ready_timeout.scaled();
         let session = self.sessions.add_transfer(PendingTransfer {
             owner: owner.to_owned(),
-            negotiated,
+            transfer: negotiated_transfer,
             expires_at,
         });
         Ok(Connected {
             session,
             queue_pair: token,
-            psn: Psn::new(local.psn),
+            psn: Psn::new(local_address.psn),
         })
     }
 
     /// Connects the local queue pair once the client's queue pair is ready. Removes the transfer
     /// from the table, whatever the result.
-    pub async fn ready(
+    pub async fn mark_ready(
         &self,
         owner: &str,
-        ready: &Ready,
+        ready_request: &Ready,
     ) -> Result<NegotiatedTransfer, TransferError> {
         let transfer = self
             .sessions
-            .take_transfer(owner, ready.session)
+            .take_transfer(owner, ready_request.session)
             .ok_or(TransferError::NoSuchTransfer)?;
-        let mut negotiated = transfer.negotiated;
-        if negotiated.prepare.cookie != ready.cookie {
+        let mut negotiated_transfer = transfer.transfer;
+        if negotiated_transfer.params.cookie != ready_request.cookie {
             return Err(TransferError::WrongCookie);
         }
-        let prepare = &negotiated.prepare;
-        let number = ready.queue_pair.unwrap_or(prepare.queue_pair.number);
-        negotiated
+        let params = &negotiated_transfer.params;
+        let queue_pair_number = ready_request.queue_pair.unwrap_or(params.queue_pair.number);
+        negotiated_transfer
             .queue_pair
-            .connect(peer_address(&prepare.queue_pair, number, prepare.psn)?)
+            .connect(peer_address(
+                &params.queue_pair,
+                queue_pair_number,
+                params.psn,
+            )?)
             .await?;
-        negotiated.client_buffer = RemoteAddress {
-            address: ready.address,
-            key: ready.key,
+        negotiated_transfer.client_buffer = RemoteAddress {
+            address: ready_request.address,
+            key: ready_request.key,
         };
-        Ok(negotiated)
+        Ok(negotiated_transfer)
     }
 
     /// Cancels a transfer, if it exists and belongs to this user.
@@ -123,8 +127,8 @@ impl TokenService {
 
 impl NegotiatedTransfer {
     /// Returns the negotiated parameters.
-    pub fn prepare(&self) -> &Prepare {
-        &self.prepare
+    pub fn params(&self) -> &Prepare {
+        &self.params
     }
 
     /// Waits for the client's WRITE, then revokes its access, so that the data can no longer
@@ -133,35 +137,35 @@ impl NegotiatedTransfer {
         &mut self,
         expected: ExpectedChecksums,
     ) -> Result<TokenSource, TransferError> {
-        let arrival_result = timeout(self.write_timeout, self.queue_pair.arrival()).await;
+        let arrival_result = timeout(self.write_timeout, self.queue_pair.next_arrival()).await;
         let arrival_result = arrival_result.map_err(|_| {
             TransferError::Failed("timed out waiting for the client's write".to_owned())
         })?;
         let arrival = arrival_result.map_err(transfer_failed)?;
-        if arrival.value != self.prepare.cookie || u64::from(arrival.bytes) != self.prepare.bytes {
-            let text = format!(
+        if arrival.value != self.params.cookie || u64::from(arrival.bytes) != self.params.bytes {
+            let message = format!(
                 "received {} bytes with the immediate data {:08x}, but expected {} bytes with the \
                  cookie",
-                arrival.bytes, arrival.value, self.prepare.bytes
+                arrival.bytes, arrival.value, self.params.bytes
             );
-            return Err(TransferError::Failed(text));
+            return Err(TransferError::Failed(message));
         }
-        let (exposed, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
-        let buffer = exposed.end();
+        let (exposed_buffer, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
+        let buffer = exposed_buffer.revoke();
         let buffer = buffer.ok_or_else(|| {
             TransferError::Failed("the device did not release the memory".to_owned())
         })?;
         Ok(TokenSource::staged(
             buffer,
             permit,
-            self.prepare.bytes,
+            self.params.bytes,
             expected,
         ))
     }
 
     /// Writes `bytes` of an object into the client's memory. The last WRITE carries the cookie.
     pub async fn deliver(&self, body: &mut dyn BodyStream, bytes: u64) -> Result<(), DeliverError> {
-        let cookie = Some(self.prepare.cookie);
+        let cookie = Some(self.params.cookie);
         outgoing::deliver(
             body,
             bytes,
@@ -180,7 +184,7 @@ impl NegotiatedTransfer {
             ..
         } = self;
         tokio::spawn(async move {
-            sleep(LINGER.scaled()).await;
+            sleep(LINGER_TIME.scaled()).await;
             drop((queue_pair, permits));
         });
     }

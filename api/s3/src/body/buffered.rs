@@ -58,7 +58,7 @@ impl From<BodyError> for Rejection {
 #[derive(Default)]
 pub struct BodyState {
     error: OnceLock<BodyError>,
-    memory: OnceLock<OwnedSemaphorePermit>,
+    memory_permit: OnceLock<OwnedSemaphorePermit>,
 }
 
 impl BodyState {
@@ -67,8 +67,8 @@ impl BodyState {
     }
 
     async fn reserve(&self, budget: &MemoryBudget, bytes: u64) -> Result<(), BodyError> {
-        let memory = budget.acquire(bytes).await.ok_or(BodyError::NoMemory)?;
-        let _ = self.memory.set(memory);
+        let memory_permit = budget.acquire(bytes).await.ok_or(BodyError::NoMemory)?;
+        let _ = self.memory_permit.set(memory_permit);
         Ok(())
     }
 }
@@ -78,7 +78,7 @@ impl BodyState {
 pub struct Limits {
     pub max_bytes: u64,
     /// Maximum number of `<` characters, which bounds the number of XML elements.
-    pub tags_max: usize,
+    pub xml_tags_max: usize,
     /// The shared budget from which memory is reserved.
     pub budget: MemoryBudget,
 }
@@ -103,21 +103,21 @@ where
 {
     let state = Arc::<BodyState>::default();
     let shared_state = state.clone();
-    let received = async move {
-        let bytes = receive(body, &limits, &shared_state, &progress).await;
-        let bytes = bytes.and_then(|bytes| {
+    let receive_future = async move {
+        let receive_result = receive(body, &limits, &shared_state, &progress).await;
+        let verify_result = receive_result.and_then(|bytes| {
             if !is_aws_chunked {
                 verify(&bytes, &expected, &[])?;
             }
             Ok(bytes)
         });
-        if let Err(error) = &bytes {
+        if let Err(error) = &verify_result {
             let _ = shared_state.error.set(error.clone());
         }
-        bytes.map(Frame::data)
+        verify_result.map(Frame::data)
     };
     (
-        s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(received))),
+        s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(receive_future))),
         state,
     )
 }
@@ -141,10 +141,10 @@ where
     let mut tag_count = 0;
     let mut bytes = Vec::new();
     loop {
-        let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
+        let next_frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
         let frame = timeout_at(
             deadline,
-            slow_client_guard.wait(progress.unless_evicted(frame)),
+            slow_client_guard.wait(progress.unless_evicted(next_frame)),
         )
         .await
         .ok()
@@ -163,12 +163,12 @@ where
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
         tag_count += data.iter().filter(|&&byte| byte == b'<').count();
-        if tag_count > limits.tags_max {
+        if tag_count > limits.xml_tags_max {
             return Err(
                 SourceError::Malformed("the request body has too many elements".into()).into(),
             );
         }
-        if state.memory.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
+        if state.memory_permit.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
             state.reserve(&limits.budget, max_bytes).await?;
             slow_client_guard = slow_client_guard.with_shortage(limits.budget.shortage().clone());
             bytes.reserve_exact(
@@ -179,7 +179,7 @@ where
         }
         bytes.extend_from_slice(&data);
     }
-    if state.memory.get().is_none() {
+    if state.memory_permit.get().is_none() {
         state.reserve(&limits.budget, bytes.len() as u64).await?;
     }
     progress.mark_drained();
@@ -192,30 +192,30 @@ pub fn verify(
     expected: &ExpectedDigests,
     trailers: &[(String, String)],
 ) -> Result<(), SourceError> {
-    if let Some(declared) = expected.md5 {
+    if let Some(declared_md5) = expected.md5 {
         let mut md5 = Md5::new();
         md5.update(bytes);
-        if md5.finish() != declared {
+        if md5.finish() != declared_md5 {
             return Err(SourceError::Md5Mismatch);
         }
     }
     let trailing_checksum = expected
-        .trailer
+        .trailer_kind
         .map(|kind| trailer_checksum(kind, trailers))
         .transpose()?;
-    if let Some(declared) = expected.checksum.as_ref().or(trailing_checksum.as_ref()) {
-        let mut hasher = Hasher::new(declared.kind);
+    if let Some(declared_checksum) = expected.checksum.as_ref().or(trailing_checksum.as_ref()) {
+        let mut hasher = Hasher::new(declared_checksum.kind);
         hasher.update(bytes);
-        if hasher.finish() != *declared {
-            return Err(SourceError::ChecksumMismatch(name(declared.kind)));
+        if hasher.finish() != *declared_checksum {
+            return Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)));
         }
     }
-    let Some(declared) = expected.transient.clone() else {
+    let Some(declared_checksum) = expected.transient.clone() else {
         return Ok(());
     };
-    let mut check = TransientVerifier::new(declared);
-    check.update(bytes);
-    check.finish(|kind| transient_trailer_checksum(kind, trailers))
+    let mut verifier = TransientVerifier::new(declared_checksum);
+    verifier.update(bytes);
+    verifier.finish(|kind| transient_trailer_checksum(kind, trailers))
 }
 
 #[cfg(test)]
@@ -230,36 +230,36 @@ mod tests {
         max_bytes: u64,
         headers: &[(&'static str, &'static str)],
     ) -> Result<Bytes, BodyError> {
-        let map: HeaderMap = headers
+        let header_map: HeaderMap = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
         let full_body = Full::new(Bytes::from_static(text.as_bytes()));
         let limits = Limits {
             max_bytes,
-            tags_max: 0,
+            xml_tags_max: 0,
             budget: MemoryBudget::new(1 << 20),
         };
         let (body, state) = verified_body(
             full_body,
             limits,
-            ExpectedDigests::from_headers(&map).unwrap(),
+            ExpectedDigests::from_headers(&header_map).unwrap(),
             false,
             BodyProgress::default(),
         );
-        let read = body.collect().await.map(Collected::to_bytes);
-        assert_eq!(read.is_err(), state.error().is_some());
-        read.map_err(|_| state.error().unwrap().clone())
+        let result = body.collect().await.map(Collected::to_bytes);
+        assert_eq!(result.is_err(), state.error().is_some());
+        result.map_err(|_| state.error().unwrap().clone())
     }
 
     #[tokio::test]
     async fn memory_is_held_until_state_is_dropped() {
         let budget = MemoryBudget::new(2 << 10);
-        let open = || {
+        let open_body = || {
             let full_body = Full::new(Bytes::from_static(b"hello"));
             let limits = Limits {
                 max_bytes: 2 << 10,
-                tags_max: 0,
+                xml_tags_max: 0,
                 budget: budget.clone(),
             };
             verified_body(
@@ -270,10 +270,10 @@ mod tests {
                 BodyProgress::default(),
             )
         };
-        let (body, state) = open();
-        let (other, other_state) = open();
+        let (body, state) = open_body();
+        let (other_body, other_state) = open_body();
         body.collect().await.unwrap();
-        other.collect().await.unwrap();
+        other_body.collect().await.unwrap();
         assert_eq!(budget.free_bytes(), 0);
         drop((state, other_state));
         assert_eq!(budget.free_bytes(), 2 << 10);
@@ -285,10 +285,10 @@ mod tests {
         let budget = MemoryBudget::new(max_bytes).with_timeout(Duration::from_secs(60));
         let limits = Limits {
             max_bytes,
-            tags_max: 0,
+            xml_tags_max: 0,
             budget: budget.clone(),
         };
-        let open = |body| {
+        let open_body = |body| {
             verified_body(
                 body,
                 limits.clone(),
@@ -300,37 +300,37 @@ mod tests {
         let stalled_after = |bytes| {
             let first_frame =
                 futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
-            let sent = futures::StreamExt::chain(first_frame, futures::stream::pending());
-            open(s3s::Body::http_body_unsync(StreamBody::new(sent)))
+            let frames = futures::StreamExt::chain(first_frame, futures::stream::pending());
+            open_body(s3s::Body::http_body_unsync(StreamBody::new(frames)))
         };
         let (unbudgeted_body, _state) = stalled_after(UNBUDGETED_BYTES);
         assert!(futures::poll!(pin!(unbudgeted_body.collect())).is_pending());
         assert_eq!(budget.free_bytes(), max_bytes);
-        let (stalled, state) = stalled_after(UNBUDGETED_BYTES + 1);
-        let stalled = async move {
-            stalled.collect().await.unwrap_err();
+        let (stalled_body, state) = stalled_after(UNBUDGETED_BYTES + 1);
+        let stalled_request = async move {
+            stalled_body.collect().await.unwrap_err();
             assert_eq!(state.error(), Some(&SourceError::TimedOut.into()));
         };
-        let other = async {
-            let (other, _state) = open(s3s::Body::from("hello".to_owned()));
-            assert_eq!(other.collect().await.unwrap().to_bytes(), "hello");
+        let other_request = async {
+            let (other_body, _state) = open_body(s3s::Body::from("hello".to_owned()));
+            assert_eq!(other_body.collect().await.unwrap().to_bytes(), "hello");
         };
-        futures::join!(stalled, other);
+        futures::join!(stalled_request, other_request);
     }
 
     #[tokio::test]
     async fn body_is_returned_as_one_frame() {
-        const BYTES: usize = 100_000;
+        const BODY_BYTES: usize = 100_000;
         let frames =
             std::iter::repeat_with(|| Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"a"))));
-        let sent = StreamBody::new(futures::stream::iter(frames.take(BYTES)));
+        let stream_body = StreamBody::new(futures::stream::iter(frames.take(BODY_BYTES)));
         let limits = Limits {
             max_bytes: 1 << 20,
-            tags_max: 0,
+            xml_tags_max: 0,
             budget: MemoryBudget::new(1 << 20),
         };
         let (mut body, _state) = verified_body(
-            sent,
+            stream_body,
             limits,
             ExpectedDigests::default(),
             false,
@@ -344,7 +344,7 @@ mod tests {
                 .into_data()
                 .unwrap()
                 .len(),
-            BYTES
+            BODY_BYTES
         );
         assert!(body.frame().await.is_none());
     }
@@ -357,16 +357,26 @@ mod tests {
                 .unwrap(),
             "hello world"
         );
-        let mismatch = read("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
-        assert_eq!(mismatch, Err(SourceError::ChecksumMismatch("crc32").into()));
-        let md5 = "x-amz-checksum-md5";
-        assert!(
-            read("hello world", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")])
-                .await
-                .is_ok()
+        let mismatch_result = read("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
+        assert_eq!(
+            mismatch_result,
+            Err(SourceError::ChecksumMismatch("crc32").into())
         );
-        let mismatch = read("hello", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
-        assert_eq!(mismatch, Err(SourceError::ChecksumMismatch("md5").into()));
+        let md5_header = "x-amz-checksum-md5";
+        assert!(
+            read(
+                "hello world",
+                11,
+                &[(md5_header, "XrY7u+Ae7tCTyyK7j1rNww==")]
+            )
+            .await
+            .is_ok()
+        );
+        let mismatch_result = read("hello", 11, &[(md5_header, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
+        assert_eq!(
+            mismatch_result,
+            Err(SourceError::ChecksumMismatch("md5").into())
+        );
         let missing_trailer = read(
             "hello world",
             11,
@@ -380,8 +390,9 @@ mod tests {
             ),
             "{missing_trailer:?}"
         );
-        let mismatch = read("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
-        assert_eq!(mismatch, Err(SourceError::Md5Mismatch.into()));
+        let mismatch_result =
+            read("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
+        assert_eq!(mismatch_result, Err(SourceError::Md5Mismatch.into()));
         assert!(matches!(
             read("hello world", 10, &[]).await,
             Err(BodyError::Source(SourceError::Malformed(_)))

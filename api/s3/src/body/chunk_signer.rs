@@ -14,7 +14,7 @@ pub struct WrongSignature;
 
 /// The start of the signature chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seed {
+pub struct SeedSignature {
     /// `date/region/service/aws4_request`.
     pub scope: String,
     /// The verified signature of the request's headers.
@@ -47,7 +47,7 @@ impl ChunkVerifier {
     }
 
     /// Starts a chunk with the given signature.
-    pub fn begin_chunk(&mut self, signature: &str) {
+    pub fn start_chunk(&mut self, signature: &str) {
         signature.clone_into(&mut self.expected_signature);
     }
 
@@ -90,9 +90,9 @@ impl ChunkVerifier {
     }
 
     fn verify(&self, string_to_sign: &str, signature: &str) -> Result<String, WrongSignature> {
-        let provided = hex::decode(signature).map_err(|_| WrongSignature)?;
+        let signature_bytes = hex::decode(signature).map_err(|_| WrongSignature)?;
         self.key
-            .verify(string_to_sign.as_bytes(), &provided)
+            .verify(string_to_sign.as_bytes(), &signature_bytes)
             .then(|| signature.to_owned())
             .ok_or(WrongSignature)
     }

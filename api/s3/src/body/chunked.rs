@@ -19,7 +19,7 @@ pub enum FramingError {
     #[error("invalid aws-chunked body: {0}")]
     Malformed(&'static str),
     #[error("the signature of a chunk or of the trailers does not match")]
-    Signature,
+    WrongSignature,
     /// The body ended before its last chunk.
     #[error("the body is truncated")]
     Truncated,
@@ -27,7 +27,7 @@ pub enum FramingError {
 
 impl From<WrongSignature> for FramingError {
     fn from(_: WrongSignature) -> Self {
-        Self::Signature
+        Self::WrongSignature
     }
 }
 
@@ -45,7 +45,7 @@ pub enum Step {
 
 enum State {
     /// Reading a chunk header line.
-    Line(Vec<u8>),
+    ChunkHeader(Vec<u8>),
     /// Reading chunk data, with this many bytes left.
     Data(u64),
     /// Reading the CRLF after the data, with this many bytes left.
@@ -58,7 +58,7 @@ enum State {
 /// A streaming `aws-chunked` decoder.
 pub struct Decoder {
     state: State,
-    signer: Option<ChunkVerifier>,
+    verifier: Option<ChunkVerifier>,
     trailers: Vec<(String, String)>,
     expects_trailers: bool,
 }
@@ -66,10 +66,10 @@ pub struct Decoder {
 impl Decoder {
     /// Chunks are unsigned if `verifier` is `None`. With `expects_trailers`, signed trailers must
     /// follow.
-    pub fn new(signer: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
+    pub fn new(verifier: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
         Self {
-            state: State::Line(Vec::new()),
-            signer,
+            state: State::ChunkHeader(Vec::new()),
+            verifier,
             trailers: Vec::new(),
             expects_trailers,
         }
@@ -79,21 +79,21 @@ impl Decoder {
     pub fn step(&mut self, frame: &mut Bytes) -> Result<Step, FramingError> {
         loop {
             match &mut self.state {
-                State::Line(line) => {
+                State::ChunkHeader(line) => {
                     if !take_line(frame, line)? {
                         return Ok(Step::NeedInput);
                     }
                     let line = std::mem::take(line);
-                    self.begin_chunk(&line)?;
+                    self.start_chunk(&line)?;
                 }
                 State::Data(remaining) => {
-                    let available = usize::try_from(*remaining)
+                    let available_bytes = usize::try_from(*remaining)
                         .unwrap_or(usize::MAX)
                         .min(frame.len());
-                    return Ok(if available == 0 {
+                    return Ok(if available_bytes == 0 {
                         Step::NeedInput
                     } else {
-                        Step::Data(available)
+                        Step::Data(available_bytes)
                     });
                 }
                 State::AfterData(remaining) => {
@@ -108,7 +108,7 @@ impl Decoder {
                     frame.advance(1);
                     *remaining -= 1;
                     if *remaining == 0 {
-                        self.state = State::Line(Vec::new());
+                        self.state = State::ChunkHeader(Vec::new());
                     }
                 }
                 State::Trailers(bytes) => {
@@ -129,8 +129,8 @@ impl Decoder {
         let State::Data(remaining) = &mut self.state else {
             return Err(FramingError::Malformed("unexpected chunk data"));
         };
-        if let Some(signer) = &mut self.signer {
-            signer.update(bytes);
+        if let Some(verifier) = &mut self.verifier {
+            verifier.update(bytes);
         }
         *remaining = remaining.saturating_sub(bytes.len() as u64);
         if *remaining == 0 {
@@ -154,9 +154,9 @@ impl Decoder {
         &self.trailers
     }
 
-    fn begin_chunk(&mut self, line: &[u8]) -> Result<(), FramingError> {
-        let malformed = FramingError::Malformed("a chunk's size is not hexadecimal");
-        let text = std::str::from_utf8(line).map_err(|_| malformed.clone())?;
+    fn start_chunk(&mut self, line: &[u8]) -> Result<(), FramingError> {
+        let size_error = FramingError::Malformed("a chunk's size is not hexadecimal");
+        let text = std::str::from_utf8(line).map_err(|_| size_error.clone())?;
         let (size, extension) = text
             .split_once(';')
             .map_or((text, None), |(size, rest)| (size, Some(rest)));
@@ -166,12 +166,12 @@ impl Decoder {
         let size = u64::from_str_radix(size, 16)
             .ok()
             .filter(|_| is_hex)
-            .ok_or(malformed)?;
-        if let Some(signer) = &mut self.signer {
+            .ok_or(size_error)?;
+        if let Some(verifier) = &mut self.verifier {
             let signature =
                 extension.and_then(|extension| extension.strip_prefix("chunk-signature="));
-            signer
-                .begin_chunk(signature.ok_or(FramingError::Malformed("a chunk has no signature"))?);
+            verifier
+                .start_chunk(signature.ok_or(FramingError::Malformed("a chunk has no signature"))?);
         }
         if size > 0 {
             self.state = State::Data(size);
@@ -183,8 +183,8 @@ impl Decoder {
     }
 
     fn end_chunk(&mut self) -> Result<(), FramingError> {
-        if let Some(signer) = &mut self.signer {
-            signer.end_chunk()?;
+        if let Some(verifier) = &mut self.verifier {
+            verifier.end_chunk()?;
         }
         Ok(())
     }
@@ -209,12 +209,12 @@ impl Decoder {
             }
         }
         self.trailers.sort();
-        match (&self.signer, signature) {
-            (Some(signer), Some(signature)) => {
-                Ok(signer.verify_trailers(&self.trailers, &signature)?)
+        match (&self.verifier, signature) {
+            (Some(verifier), Some(signature)) => {
+                Ok(verifier.verify_trailers(&self.trailers, &signature)?)
             }
-            (Some(_), None) if self.expects_trailers => Err(FramingError::Signature),
-            (Some(_), None) if !self.trailers.is_empty() => Err(FramingError::Signature),
+            (Some(_), None) if self.expects_trailers => Err(FramingError::WrongSignature),
+            (Some(_), None) if !self.trailers.is_empty() => Err(FramingError::WrongSignature),
             _ => Ok(()),
         }
     }
@@ -260,14 +260,14 @@ mod tests {
         let mut data = Vec::new();
         let mut split_points: Vec<usize> = split_points
             .iter()
-            .map(|cut| cut % (body.len() + 1))
+            .map(|split_point| split_point % (body.len() + 1))
             .collect();
         split_points.extend([0, body.len()]);
         split_points.sort_unstable();
         for bounds in split_points.windows(2) {
             let mut frame = Bytes::copy_from_slice(&body[bounds[0]..bounds[1]]);
-            while let Step::Data(available) = decoder.step(&mut frame)? {
-                let chunk = frame.split_to(available);
+            while let Step::Data(available_bytes) = decoder.step(&mut frame)? {
+                let chunk = frame.split_to(available_bytes);
                 data.extend_from_slice(&chunk);
                 decoder.consume(&chunk)?;
             }
@@ -278,7 +278,7 @@ mod tests {
 
     /// The worked example of the S3 documentation: 65,536 + 1,024 bytes of 'a'.
     fn aws_example() -> (ChunkVerifier, Vec<u8>) {
-        let signer = ChunkVerifier::new(
+        let verifier = ChunkVerifier::new(
             "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
             "20130524T000000Z",
             "20130524/us-east-1/s3/aws4_request",
@@ -303,14 +303,14 @@ mod tests {
             body.extend(std::iter::repeat_n(b'a', size));
             body.extend(b"\r\n");
         }
-        (signer, body)
+        (verifier, body)
     }
 
     #[test]
     fn aws_example_signed_chunks_are_verified() {
-        let (signer, body) = aws_example();
+        let (verifier, body) = aws_example();
         let (data, trailers) = decode(
-            Decoder::new(Some(signer), false),
+            Decoder::new(Some(verifier), false),
             &body,
             &[5, 70_000, 66_000],
         )
@@ -323,10 +323,10 @@ mod tests {
     fn changed_byte_is_detected() {
         let (_, body) = aws_example();
         for offset in [100, 65_536 + 150, body.len() - 10] {
-            let (signer, mut body) = aws_example();
+            let (verifier, mut body) = aws_example();
             body[offset] ^= 1;
             assert!(
-                decode(Decoder::new(Some(signer), false), &body, &[]).is_err(),
+                decode(Decoder::new(Some(verifier), false), &body, &[]).is_err(),
                 "{offset}"
             );
         }
@@ -334,27 +334,27 @@ mod tests {
 
     #[test]
     fn missing_signature_or_final_chunk_is_detected() {
-        let (signer, body) = aws_example();
-        let truncated = decode(
-            Decoder::new(Some(signer), false),
+        let (verifier, body) = aws_example();
+        let truncated_result = decode(
+            Decoder::new(Some(verifier), false),
             &body[..body.len() - 90],
             &[],
         );
-        assert_eq!(truncated, Err(FramingError::Truncated));
-        let (signer, _) = aws_example();
-        let unsigned = decode(
-            Decoder::new(Some(signer), false),
+        assert_eq!(truncated_result, Err(FramingError::Truncated));
+        let (verifier, _) = aws_example();
+        let unsigned_result = decode(
+            Decoder::new(Some(verifier), false),
             b"3\r\nabc\r\n0\r\n\r\n",
             &[],
         );
         assert_eq!(
-            unsigned,
+            unsigned_result,
             Err(FramingError::Malformed("a chunk has no signature"))
         );
-        let (signer, body) = aws_example();
+        let (verifier, body) = aws_example();
         assert_eq!(
-            decode(Decoder::new(Some(signer), true), &body, &[]),
-            Err(FramingError::Signature)
+            decode(Decoder::new(Some(verifier), true), &body, &[]),
+            Err(FramingError::WrongSignature)
         );
     }
 
@@ -362,43 +362,44 @@ mod tests {
     fn signed_trailers_are_verified() {
         let secret = "secret";
         let (date, scope) = ("20261123T000000Z", "20261123/r/s3/aws4_request");
-        let body = |tamper: bool| {
-            let signer = ChunkVerifier::new(secret, date, scope, "00");
-            let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
-            let empty = sha256_hex(b"");
-            let chunk = |previous: &str, data: &[u8]| {
+        let build_body = |tamper: bool| {
+            let verifier = ChunkVerifier::new(secret, date, scope, "00");
+            let sign = |text: String| hex::encode(verifier.key().sign(text.as_bytes()));
+            let empty_hash = sha256_hex(b"");
+            let sign_chunk = |previous_signature: &str, data: &[u8]| {
                 sign(format!(
-                    "AWS4-HMAC-SHA256-PAYLOAD\n{date}\n{scope}\n{previous}\n{empty}\n{}",
+                    "AWS4-HMAC-SHA256-PAYLOAD\n{date}\n{scope}\n{previous_signature}\n{empty_hash}\n{}",
                     sha256_hex(data)
                 ))
             };
-            let first = chunk("00", b"abc");
-            let last = chunk(&first, b"");
-            let trailer = sign(format!(
-                "AWS4-HMAC-SHA256-TRAILER\n{date}\n{scope}\n{last}\n{}",
+            let first_signature = sign_chunk("00", b"abc");
+            let last_signature = sign_chunk(&first_signature, b"");
+            let trailer_signature = sign(format!(
+                "AWS4-HMAC-SHA256-TRAILER\n{date}\n{scope}\n{last_signature}\n{}",
                 sha256_hex(b"x-amz-checksum-crc32:NSRBwg==\n")
             ));
             let value = if tamper { "AAAAAA==" } else { "NSRBwg==" };
             format!(
-                "3;chunk-signature={first}\r\nabc\r\n0;chunk-signature={last}\r\nx-amz-checksum-crc32:{value}\r\nx-amz-trailer-signature:{trailer}\r\n\r\n"
+                "3;chunk-signature={first_signature}\r\nabc\r\n0;chunk-signature={last_signature}\r\nx-amz-checksum-crc32:{value}\r\nx-amz-trailer-signature:{trailer_signature}\r\n\r\n"
             )
         };
-        let decoder = || Decoder::new(Some(ChunkVerifier::new(secret, date, scope, "00")), true);
-        let (data, trailers) = decode(decoder(), body(false).as_bytes(), &[]).unwrap();
+        let new_decoder =
+            || Decoder::new(Some(ChunkVerifier::new(secret, date, scope, "00")), true);
+        let (data, trailers) = decode(new_decoder(), build_body(false).as_bytes(), &[]).unwrap();
         assert_eq!(data, b"abc");
         assert_eq!(
             trailers,
             [("x-amz-checksum-crc32".to_owned(), "NSRBwg==".to_owned())]
         );
         assert_eq!(
-            decode(decoder(), body(true).as_bytes(), &[]),
-            Err(FramingError::Signature)
+            decode(new_decoder(), build_body(true).as_bytes(), &[]),
+            Err(FramingError::WrongSignature)
         );
     }
 
     proptest! {
         #[test]
-        fn unsigned_chunks_survive_any_cut(chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..300), 0..5), cuts in proptest::collection::vec(any::<usize>(), 0..12)) {
+        fn unsigned_chunks_decode_for_any_frame_split(chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..300), 0..5), cuts in proptest::collection::vec(any::<usize>(), 0..12)) {
             let mut body = Vec::new();
             for chunk in &chunks {
                 body.extend(format!("{:X}\r\n", chunk.len()).bytes());
@@ -412,15 +413,15 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic_or_loop(body in proptest::collection::vec(any::<u8>(), 0..400), cuts in proptest::collection::vec(any::<usize>(), 0..5)) {
+        fn decoder_never_panics_or_loops(body in proptest::collection::vec(any::<u8>(), 0..400), cuts in proptest::collection::vec(any::<usize>(), 0..5)) {
             let _ = decode(Decoder::new(None, false), &body, &cuts);
         }
     }
 
     #[test]
     fn oversized_chunks_and_lines_are_rejected_without_buffering() {
-        let huge = b"FFFFFFFFFFFFFFFFF\r\n";
-        assert!(decode(Decoder::new(None, false), huge, &[]).is_err());
+        let oversized_header = b"FFFFFFFFFFFFFFFFF\r\n";
+        assert!(decode(Decoder::new(None, false), oversized_header, &[]).is_err());
         assert!(decode(Decoder::new(None, false), b"+5\r\nabcde\r\n0\r\n\r\n", &[]).is_err());
         assert!(decode(Decoder::new(None, false), &[b'0'; 1000], &[]).is_err());
         let mut decoder = Decoder::new(None, false);

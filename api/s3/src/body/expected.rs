@@ -14,7 +14,7 @@ use tenfour_ops::transient::{TransientChecksum, TransientKind};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// Prefix of checksum headers.
-const PREFIX: &str = "x-amz-checksum-";
+const CHECKSUM_HEADER_PREFIX: &str = "x-amz-checksum-";
 /// Suffixes of headers that have the prefix but carry no checksum.
 const NON_CHECKSUM_SUFFIXES: [&str; 3] = ["algorithm", "mode", "type"];
 
@@ -26,28 +26,30 @@ pub struct ExpectedDigests {
     /// The value of an `x-amz-checksum-*` header.
     pub checksum: Option<Checksum>,
     /// The algorithm of the checksum announced as a trailer.
-    pub trailer: Option<ChecksumKind>,
+    pub trailer_kind: Option<ChecksumKind>,
     /// The algorithm in `x-amz-sdk-checksum-algorithm`. Its checksum is computed and stored even if
     /// no value is given.
-    pub algorithm: Option<ChecksumKind>,
+    pub sdk_algorithm: Option<ChecksumKind>,
     /// A checksum in a header or trailer that is verified, but not stored with the object.
     pub transient: Option<TransientChecksum>,
 }
 
 /// A checksum algorithm, either stored with objects or only verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum Algorithm {
     Stored(ChecksumKind),
     Transient(TransientKind),
 }
 
-impl Kind {
+impl Algorithm {
     fn parse(name: &str) -> Option<Self> {
-        let transient = || TransientKind::parse(name).map(Self::Transient);
-        checksum::kind(name).map(Self::Stored).or_else(transient)
+        let parse_transient = || TransientKind::parse(name).map(Self::Transient);
+        checksum::parse_kind(name)
+            .map(Self::Stored)
+            .or_else(parse_transient)
     }
 
-    fn bytes(self) -> usize {
+    fn digest_len(self) -> usize {
         match self {
             Self::Stored(kind) => kind.bytes(),
             Self::Transient(kind) => kind.digest_len(),
@@ -57,26 +59,29 @@ impl Kind {
 
 impl ExpectedDigests {
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
-        let (header_checksum, trailer, sdk_algorithm) = (
-            checksum_header(headers)?,
-            trailer(headers)?,
+        let (header_checksum, trailer_algorithm, sdk_algorithm) = (
+            parse_checksum_header(headers)?,
+            parse_trailer_header(headers)?,
             parse_sdk_algorithm(headers)?,
         );
-        if header_checksum.is_some() && trailer.is_some() {
+        if header_checksum.is_some() && trailer_algorithm.is_some() {
             return Err(multiple_checksums_error());
         }
         match (
             sdk_algorithm,
-            header_checksum.as_ref().map(|(kind, _)| *kind).or(trailer),
+            header_checksum
+                .as_ref()
+                .map(|(kind, _)| *kind)
+                .or(trailer_algorithm),
         ) {
             (Some(sdk_algorithm), Some(kind)) if sdk_algorithm != kind => {
-                return Err(invalid(
+                return Err(invalid_request(
                     "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm \
                      of the checksum provided.",
                 ));
             }
-            (Some(Kind::Transient(_)), None) => {
-                return Err(invalid(
+            (Some(Algorithm::Transient(_)), None) => {
+                return Err(invalid_request(
                     "x-amz-sdk-checksum-algorithm specified, but no corresponding \
                      x-amz-checksum-* or x-amz-trailer headers were found.",
                 ));
@@ -84,18 +89,18 @@ impl ExpectedDigests {
             _ => {}
         }
         let mut expected = Self {
-            md5: md5(headers)?,
+            md5: parse_content_md5(headers)?,
             ..Self::default()
         };
         match header_checksum {
-            Some((Kind::Stored(kind), value)) => {
+            Some((Algorithm::Stored(kind), value)) => {
                 expected.checksum = Some(Checksum {
                     kind,
                     value,
                     parts: None,
                 });
             }
-            Some((Kind::Transient(kind), value)) => {
+            Some((Algorithm::Transient(kind), value)) => {
                 expected.transient = Some(TransientChecksum {
                     kind,
                     value: Some(value),
@@ -103,15 +108,15 @@ impl ExpectedDigests {
             }
             None => {}
         }
-        match trailer {
-            Some(Kind::Stored(kind)) => expected.trailer = Some(kind),
-            Some(Kind::Transient(kind)) => {
+        match trailer_algorithm {
+            Some(Algorithm::Stored(kind)) => expected.trailer_kind = Some(kind),
+            Some(Algorithm::Transient(kind)) => {
                 expected.transient = Some(TransientChecksum { kind, value: None });
             }
             None => {}
         }
-        if let Some(Kind::Stored(kind)) = sdk_algorithm {
-            expected.algorithm = Some(kind);
+        if let Some(Algorithm::Stored(kind)) = sdk_algorithm {
+            expected.sdk_algorithm = Some(kind);
         }
         Ok(expected)
     }
@@ -124,7 +129,7 @@ impl ExpectedDigests {
         // In CompleteMultipartUpload, the checksum header covers the object and not this body.
         reject_transient(headers)?;
         Ok(Self {
-            md5: md5(headers)?,
+            md5: parse_content_md5(headers)?,
             ..Self::default()
         })
     }
@@ -134,13 +139,13 @@ impl ExpectedDigests {
         self.checksum
             .as_ref()
             .map(|checksum| checksum.kind)
-            .or(self.trailer)
-            .or(self.algorithm)
+            .or(self.trailer_kind)
+            .or(self.sdk_algorithm)
     }
 
     /// Whether a checksum is expected in a trailer.
-    pub fn awaits_trailer(&self) -> bool {
-        self.trailer.is_some()
+    pub fn expects_trailer(&self) -> bool {
+        self.trailer_kind.is_some()
             || self
                 .transient
                 .as_ref()
@@ -151,9 +156,9 @@ impl ExpectedDigests {
 /// Rejects verify-only checksums on a request without object data. These checksums can be verified
 /// only while object data is streamed.
 pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
-    match values(headers).find(|(name, _)| checksum::kind(name).is_none()) {
-        Some((name, _)) => Err(invalid(format!(
-            "{PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored \
+    match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
+        Some((name, _)) => Err(invalid_request(format!(
+            "{CHECKSUM_HEADER_PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored \
              with objects: CRC32, CRC32C, CRC64NVME, SHA1 or SHA256."
         ))),
         None => Ok(()),
@@ -161,14 +166,16 @@ pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
 }
 
 fn multiple_checksums_error() -> Rejection {
-    invalid("Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.")
+    invalid_request(
+        "Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.",
+    )
 }
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidRequest, text)
+fn invalid_request(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidRequest, message)
 }
 
-fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
+fn parse_content_md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
     let Some(value) = headers.get("content-md5") else {
         return Ok(None);
     };
@@ -185,32 +192,33 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
 }
 
 /// Returns the headers that carry a checksum, with the prefix removed.
-fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
-    let prefixed = headers
-        .iter()
-        .filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
-    prefixed.filter(|(kind, value)| !NON_CHECKSUM_SUFFIXES.contains(kind) && !value.is_empty())
+fn checksum_headers(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
+    let prefixed_headers = headers.iter().filter_map(|(name, value)| {
+        Some((name.as_str().strip_prefix(CHECKSUM_HEADER_PREFIX)?, value))
+    });
+    prefixed_headers
+        .filter(|(kind, value)| !NON_CHECKSUM_SUFFIXES.contains(kind) && !value.is_empty())
 }
 
-fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejection> {
-    let mut values = values(headers);
-    let Some((name, value)) = values.next() else {
+fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u8>)>, Rejection> {
+    let mut checksum_values = checksum_headers(headers);
+    let Some((name, value)) = checksum_values.next() else {
         return Ok(None);
     };
-    if values.next().is_some() {
+    if checksum_values.next().is_some() {
         return Err(multiple_checksums_error());
     }
-    let kind = Kind::parse(name).ok_or_else(|| {
-        invalid(format!(
-            "The checksum algorithm of the header {PREFIX}{name} is not supported. Use another \
+    let kind = Algorithm::parse(name).ok_or_else(|| {
+        invalid_request(format!(
+            "The checksum algorithm of the header {CHECKSUM_HEADER_PREFIX}{name} is not supported. Use another \
              algorithm."
         ))
     })?;
-    let value = decode(value.as_bytes(), kind.bytes());
+    let value = decode(value.as_bytes(), kind.digest_len());
     let value = value.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::BadDigest,
-            format!("Value for {PREFIX}{name} header is invalid."),
+            format!("Value for {CHECKSUM_HEADER_PREFIX}{name} header is invalid."),
         )
     })?;
     Ok(Some((kind, value)))
@@ -240,7 +248,7 @@ pub fn to_header_value(checksum: &Checksum) -> String {
         .map_or(value.clone(), |parts| format!("{value}-{parts}"))
 }
 
-fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
+fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejection> {
     let Some(value) = headers
         .get("x-amz-trailer")
         .filter(|value| !value.is_empty())
@@ -252,24 +260,27 @@ fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
-    match text.strip_prefix(PREFIX).and_then(Kind::parse) {
+    match text
+        .strip_prefix(CHECKSUM_HEADER_PREFIX)
+        .and_then(Algorithm::parse)
+    {
         Some(kind) => Ok(Some(kind)),
-        None => Err(invalid(
+        None => Err(invalid_request(
             "The value specified in the x-amz-trailer header is not supported",
         )),
     }
 }
 
-fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
+fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejection> {
     let Some(value) = headers
         .get("x-amz-sdk-checksum-algorithm")
         .filter(|value| !value.is_empty())
     else {
         return Ok(None);
     };
-    match Kind::parse(value.to_str().unwrap_or_default()) {
+    match Algorithm::parse(value.to_str().unwrap_or_default()) {
         Some(kind) => Ok(Some(kind)),
-        None => Err(invalid(
+        None => Err(invalid_request(
             "Value for x-amz-sdk-checksum-algorithm header is invalid.",
         )),
     }
@@ -294,7 +305,7 @@ pub fn transient_trailer_checksum(
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
     parse_trailer_value(
-        &format!("{PREFIX}{}", kind.name()),
+        &format!("{CHECKSUM_HEADER_PREFIX}{}", kind.name()),
         kind.name(),
         kind.digest_len(),
         trailers,
@@ -304,7 +315,7 @@ pub fn transient_trailer_checksum(
 fn parse_trailer_value(
     header: &str,
     name: &str,
-    bytes: usize,
+    expected_len: usize,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
     let value = trailers
@@ -314,7 +325,7 @@ fn parse_trailer_value(
     let value = value.ok_or_else(|| {
         SourceError::Malformed(format!("the declared trailer {header} is missing"))
     })?;
-    decode(value.as_bytes(), bytes).ok_or_else(|| {
+    decode(value.as_bytes(), expected_len).ok_or_else(|| {
         SourceError::Malformed(format!("the trailing {name} is not a valid checksum"))
     })
 }
@@ -418,10 +429,11 @@ mod tests {
                 (None, Some(checksum))
             );
         }
-        let with_trailer = parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
-        assert!(with_trailer.awaits_trailer());
+        let digests_with_trailer =
+            parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
+        assert!(digests_with_trailer.expects_trailer());
         assert_eq!(
-            with_trailer.transient,
+            digests_with_trailer.transient,
             Some(TransientChecksum {
                 kind: TransientKind::Xxhash128,
                 value: None
@@ -431,7 +443,7 @@ mod tests {
             parse_headers(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(),
             "BadDigest"
         );
-        for rejected in [
+        for invalid_headers in [
             vec![("x-amz-checksum-blake3", "AAAA")],
             vec![
                 ("x-amz-checksum-sha512", &sha512),
@@ -444,17 +456,17 @@ mod tests {
             vec![("x-amz-sdk-checksum-algorithm", "XXHASH3")],
         ] {
             assert_eq!(
-                parse_headers(&rejected).unwrap_err(),
+                parse_headers(&invalid_headers).unwrap_err(),
                 "InvalidRequest",
-                "{rejected:?}"
+                "{invalid_headers:?}"
             );
         }
-        let settings = [
+        let non_checksum_headers = [
             ("x-amz-checksum-algorithm", "SHA512"),
             ("x-amz-checksum-type", "COMPOSITE"),
         ];
         assert_eq!(
-            parse_headers(&settings).unwrap(),
+            parse_headers(&non_checksum_headers).unwrap(),
             ExpectedDigests::default()
         );
     }

@@ -64,10 +64,11 @@ impl FileScanner {
     }
 
     /// Returns an upper bound on the file size, given that the body has `unread_bytes` more bytes.
-    pub fn size_max(&self, unread: u64) -> u64 {
+    pub fn size_max(&self, unread_bytes: u64) -> u64 {
         let received_bytes = self.emitted_bytes + self.pending.len() as u64;
         self.size().unwrap_or(
-            (received_bytes + unread).saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64),
+            (received_bytes + unread_bytes)
+                .saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64),
         )
     }
 }
@@ -86,13 +87,13 @@ mod tests {
         ] {
             let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
             for chunk_bytes in 1..=body.len() {
-                let (mut scanner, mut read) = (FileScanner::new(b"--x"), Vec::new());
+                let (mut scanner, mut output) = (FileScanner::new(b"--x"), Vec::new());
                 assert!(scanner.size_max(body.len() as u64) >= file.len() as u64);
                 for chunk in body.chunks(chunk_bytes) {
-                    read.extend(scanner.push(chunk));
-                    assert_eq!(scanner.size().is_some(), read.len() == file.len());
+                    output.extend(scanner.push(chunk));
+                    assert_eq!(scanner.size().is_some(), output.len() == file.len());
                 }
-                assert_eq!(read, file);
+                assert_eq!(output, file);
             }
         }
     }

@@ -21,9 +21,9 @@ pub struct IdleConnections {
 
 impl IdleConnections {
     /// Adds a connection, which is notified when it is evicted.
-    pub fn insert(&mut self, idle_key: Instant, connection: Arc<Notify>) -> IdleKey {
+    pub fn insert(&mut self, idle_since: Instant, connection: Arc<Notify>) -> IdleKey {
         self.next_sequence += 1;
-        let idle_key = (idle_key, self.next_sequence);
+        let idle_key = (idle_since, self.next_sequence);
         self.connections.insert(idle_key, connection);
         idle_key
     }
@@ -48,7 +48,7 @@ impl IdleConnections {
 /// Clients that have stalled in the middle of a request body.
 pub struct IdleSenders {
     grace: Duration,
-    senders: Mutex<IdleConnections>,
+    connections: Mutex<IdleConnections>,
 }
 
 impl IdleSenders {
@@ -56,7 +56,7 @@ impl IdleSenders {
     pub fn new(grace: Duration) -> Self {
         Self {
             grace,
-            senders: Mutex::default(),
+            connections: Mutex::default(),
         }
     }
 
@@ -65,14 +65,17 @@ impl IdleSenders {
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace).await;
         let eviction = Arc::<Notify>::default();
-        let key = self.senders.lock().insert(Instant::now(), eviction.clone());
+        let key = self
+            .connections
+            .lock()
+            .insert(Instant::now(), eviction.clone());
         let _guard = IdleGuard { senders: self, key };
         eviction.notified().await;
     }
 
     /// Removes and returns the longest idle sender.
     pub fn pop_longest_idle(&self) -> Option<Arc<Notify>> {
-        self.senders.lock().pop_longest_idle()
+        self.connections.lock().pop_longest_idle()
     }
 }
 
@@ -84,6 +87,6 @@ struct IdleGuard<'a> {
 
 impl Drop for IdleGuard<'_> {
     fn drop(&mut self) {
-        self.senders.senders.lock().remove(self.key);
+        self.senders.connections.lock().remove(self.key);
     }
 }

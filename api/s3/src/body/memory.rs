@@ -13,7 +13,7 @@ const UNIT_BYTES: u64 = 1 << 10;
 /// How long a body waits for memory before it is rejected.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a body has waited this long, slow senders are evicted to free memory.
-const SHORTAGE_AFTER: Duration = Duration::from_millis(500);
+const SHORTAGE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Memory shared by all buffered bodies.
 #[derive(Clone)]
@@ -56,7 +56,7 @@ impl MemoryBudget {
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
         let acquire_future = self.shortage.track_wait(
-            SHORTAGE_AFTER.scaled(),
+            SHORTAGE_THRESHOLD.scaled(),
             self.semaphore.clone().acquire_many_owned(units),
         );
         timeout(self.acquire_timeout, acquire_future)
@@ -73,9 +73,9 @@ mod tests {
     #[tokio::test]
     async fn budget_is_shared_and_acquire_times_out() {
         let budget = MemoryBudget::new(10 << 10).with_timeout(Duration::from_millis(30));
-        let large = budget.acquire((9 << 10) + 1).await.unwrap();
+        let large_permit = budget.acquire((9 << 10) + 1).await.unwrap();
         assert!(budget.acquire(1).await.is_none());
-        drop(large);
+        drop(large_permit);
         assert!(budget.acquire(1).await.is_some());
         assert!(budget.acquire(u64::MAX).await.is_none());
     }

@@ -5,7 +5,7 @@
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
 //! signature, digest and checksum in the request matched, and the body ended where expected.
 
-use super::chunk_signer::{ChunkVerifier, Seed};
+use super::chunk_signer::{ChunkVerifier, SeedSignature};
 use super::chunked::{Decoder, FramingError, Step};
 use super::expected::{ExpectedDigests, trailer_checksum, transient_trailer_checksum};
 use super::form_file::FileScanner;
@@ -41,7 +41,7 @@ pub enum Framing {
     /// aws-chunked, with every chunk signed.
     SignedChunks {
         /// Whether signed trailers must follow.
-        trailers: bool,
+        has_trailers: bool,
     },
 }
 
@@ -51,7 +51,7 @@ pub struct RawBody {
     body: Arc<Mutex<Option<Incoming>>>,
     payload: Payload,
     /// Seed of the chunk signature chain.
-    seed: Option<Seed>,
+    seed: Option<SeedSignature>,
     progress: BodyProgress,
 }
 
@@ -60,7 +60,7 @@ impl RawBody {
     pub fn new(
         body: Incoming,
         payload: Payload,
-        seed: Option<Seed>,
+        seed: Option<SeedSignature>,
         progress: BodyProgress,
     ) -> Self {
         Self {
@@ -94,18 +94,21 @@ impl RawBody {
         amz_date: &str,
         stored_kinds: &[ChecksumKind],
     ) -> Option<BodySource<Incoming>> {
-        let framing = match &self.payload.framing {
+        let decoder = match &self.payload.framing {
             Framing::Plain => None,
             Framing::UnsignedChunks => Some(Decoder::new(None, false)),
-            Framing::SignedChunks { trailers } => {
+            Framing::SignedChunks {
+                has_trailers: trailers,
+            } => {
                 let seed = self.seed.as_ref()?;
-                let signer = ChunkVerifier::new(secret_key, amz_date, &seed.scope, &seed.signature);
-                Some(Decoder::new(Some(signer), *trailers))
+                let verifier =
+                    ChunkVerifier::new(secret_key, amz_date, &seed.scope, &seed.signature);
+                Some(Decoder::new(Some(verifier), *trailers))
             }
         };
         let (size, sha256) = (self.payload.size, self.payload.sha256);
         let mut source =
-            BodySource::new(self.take()?, size, sha256, framing, expected, stored_kinds);
+            BodySource::new(self.take()?, size, sha256, decoder, expected, stored_kinds);
         source.progress = self.progress.clone();
         Some(source)
     }
@@ -127,23 +130,25 @@ impl BodySource<Incoming> {
     /// [`SourceError::TooLong`], and a smaller one with [`SourceError::Truncated`].
     pub fn from_form(
         file: FormFile,
-        sizes: &RangeInclusive<u64>,
+        size_range: &RangeInclusive<u64>,
         expected: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
         let FormFile {
-            initial_data: first,
+            initial_data,
             scanner,
             body,
             progress,
         } = file;
-        let size = scanner.size_max(body.size_hint().lower()).min(*sizes.end());
+        let size = scanner
+            .size_max(body.size_hint().lower())
+            .min(*size_range.end());
         let is_eof = body.is_end_stream();
         let source = Self::new(body, size, None, None, expected, stored_kinds);
         Self {
-            frame: first,
+            frame: initial_data,
             scanner: Some(scanner),
-            size_min: *sizes.start(),
+            size_min: *size_range.start(),
             is_eof,
             progress,
             ..source
@@ -157,7 +162,7 @@ pub struct BodySource<B> {
     size: u64,
     bytes_read: u64,
     frame: Bytes,
-    framing: Option<Decoder>,
+    decoder: Option<Decoder>,
     /// Set for form uploads. `size` is an upper bound until the scanner finds the end of the file.
     scanner: Option<FileScanner>,
     size_min: u64,
@@ -166,7 +171,7 @@ pub struct BodySource<B> {
     slow_client_guard: SlowClientGuard,
     expected: ExpectedDigests,
     hashers: Option<Hashers>,
-    transient: Option<TransientVerifier>,
+    transient_verifier: Option<TransientVerifier>,
     sha256: Option<(DigestContext, [u8; 32])>,
 }
 
@@ -179,7 +184,7 @@ where
         body: B,
         size: u64,
         sha256: Option<[u8; 32]>,
-        framing: Option<Decoder>,
+        decoder: Option<Decoder>,
         expected: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
@@ -192,13 +197,13 @@ where
             size,
             bytes_read: 0,
             frame: Bytes::new(),
-            framing,
+            decoder,
             scanner: None,
             size_min: 0,
             is_eof: false,
             progress: BodyProgress::default(),
             slow_client_guard: SlowClientGuard::for_object(),
-            transient: expected.transient.clone().map(TransientVerifier::new),
+            transient_verifier: expected.transient.clone().map(TransientVerifier::new),
             expected,
             hashers: Some(Hashers::new(kinds)),
             sha256: sha256.map(|expected| (DigestContext::new(&SHA256), expected)),
@@ -209,16 +214,16 @@ where
     /// at the end of the body.
     async fn wait_for_data(&mut self) -> Result<usize, SourceError> {
         loop {
-            let available = match &mut self.framing {
+            let available_bytes = match &mut self.decoder {
                 None => self.frame.len(),
                 Some(decoder) => match decoder.step(&mut self.frame).map_err(framing_error)? {
-                    Step::Data(available) => available,
+                    Step::Data(available_bytes) => available_bytes,
                     Step::NeedInput => 0,
                     Step::End => return Ok(0),
                 },
             };
-            if available > 0 || self.is_eof {
-                return Ok(available);
+            if available_bytes > 0 || self.is_eof {
+                return Ok(available_bytes);
             }
             self.next_frame().await?;
         }
@@ -226,10 +231,10 @@ where
 
     async fn next_frame(&mut self) -> Result<(), SourceError> {
         let body = &mut self.body;
-        let frame = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
+        let frame_future = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
         let frame = self
             .slow_client_guard
-            .wait(self.progress.unless_evicted(frame))
+            .wait(self.progress.unless_evicted(frame_future))
             .await
             .flatten();
         match frame.ok_or(SourceError::TimedOut)? {
@@ -248,7 +253,7 @@ where
             None => {
                 self.is_eof = true;
                 self.progress.mark_drained();
-                self.framing
+                self.decoder
                     .as_mut()
                     .map_or(Ok(()), Decoder::finish)
                     .map_err(framing_error)
@@ -270,19 +275,19 @@ where
         {
             return Err(SourceError::SignatureMismatch);
         }
-        if let Some(declared) = &self.expected.checksum {
-            verify_checksum(declared, &checksums)?;
+        if let Some(declared_checksum) = &self.expected.checksum {
+            verify_checksum(declared_checksum, &checksums)?;
         }
         let trailers = self
-            .framing
+            .decoder
             .as_ref()
             .map(Decoder::trailers)
             .unwrap_or_default();
-        if let Some(kind) = self.expected.trailer {
+        if let Some(kind) = self.expected.trailer_kind {
             verify_checksum(&trailer_checksum(kind, trailers)?, &checksums)?;
         }
-        if let Some(check) = self.transient.take() {
-            check.finish(|kind| transient_trailer_checksum(kind, trailers))?;
+        if let Some(verifier) = self.transient_verifier.take() {
+            verifier.finish(|kind| transient_trailer_checksum(kind, trailers))?;
         }
         Ok(BodySummary {
             etag: digests.etag,
@@ -291,16 +296,22 @@ where
     }
 }
 
-fn verify_checksum(declared: &Checksum, computed: &[Checksum]) -> Result<(), SourceError> {
-    if computed.iter().any(|computed| computed == declared) {
+fn verify_checksum(
+    declared_checksum: &Checksum,
+    computed_checksums: &[Checksum],
+) -> Result<(), SourceError> {
+    if computed_checksums
+        .iter()
+        .any(|checksum| checksum == declared_checksum)
+    {
         return Ok(());
     }
-    Err(SourceError::ChecksumMismatch(name(declared.kind)))
+    Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)))
 }
 
 fn framing_error(error: FramingError) -> SourceError {
     match error {
-        FramingError::Signature => SourceError::SignatureMismatch,
+        FramingError::WrongSignature => SourceError::SignatureMismatch,
         FramingError::Truncated => SourceError::Truncated,
         FramingError::Malformed(_) => SourceError::Malformed(error.to_string()),
     }
@@ -333,30 +344,30 @@ where
         if remaining == 0 {
             return Ok(0);
         }
-        let available = self.wait_for_data().await?;
-        if available == 0 {
+        let available_bytes = self.wait_for_data().await?;
+        if available_bytes == 0 {
             return Err(SourceError::Truncated);
         }
-        if available as u64 > remaining {
+        if available_bytes as u64 > remaining {
             return Err(SourceError::TooLong);
         }
-        let chunk = self.frame.split_to(available.min(buffer.len()));
-        let (filled, _) = buffer.split_at_mut(chunk.len());
-        filled.copy_from_slice(&chunk);
-        if let Some(decoder) = &mut self.framing {
-            decoder.consume(filled).map_err(framing_error)?;
+        let chunk = self.frame.split_to(available_bytes.min(buffer.len()));
+        let (output, _) = buffer.split_at_mut(chunk.len());
+        output.copy_from_slice(&chunk);
+        if let Some(decoder) = &mut self.decoder {
+            decoder.consume(output).map_err(framing_error)?;
         }
         if let Some(hashers) = &mut self.hashers {
-            hashers.update(filled);
+            hashers.update(output);
         }
-        if let Some(check) = &mut self.transient {
-            check.update(filled);
+        if let Some(verifier) = &mut self.transient_verifier {
+            verifier.update(output);
         }
         if let Some((sha256, _)) = &mut self.sha256 {
-            sha256.update(&*filled);
+            sha256.update(&*output);
         }
-        self.bytes_read += filled.len() as u64;
-        Ok(filled.len())
+        self.bytes_read += output.len() as u64;
+        Ok(output.len())
     }
 
     fn wants_md5(&self) -> bool {
@@ -408,7 +419,9 @@ mod tests {
 
     type FrameResult = Result<Frame<Bytes>, std::io::Error>;
 
-    fn body(parts: &[&str]) -> StreamBody<futures::stream::Iter<std::vec::IntoIter<FrameResult>>> {
+    fn body_from_frames(
+        parts: &[&str],
+    ) -> StreamBody<futures::stream::Iter<std::vec::IntoIter<FrameResult>>> {
         let frames = parts
             .iter()
             .map(|part| Ok(Frame::data(Bytes::copy_from_slice(part.as_bytes()))))
@@ -423,7 +436,7 @@ mod tests {
         loop {
             match source.read(&mut buffer).await? {
                 0 => break,
-                read => data.extend_from_slice(&buffer[..read]),
+                len => data.extend_from_slice(&buffer[..len]),
             }
         }
         let md5 = Some(<md5::Md5 as md5::Digest>::digest(&data).into());
@@ -437,24 +450,25 @@ mod tests {
         Ok((data, summary))
     }
 
-    fn expected(headers: &[(&'static str, &str)]) -> ExpectedDigests {
-        let mut map = HeaderMap::new();
+    fn expected_digests(headers: &[(&'static str, &str)]) -> ExpectedDigests {
+        let mut header_map = HeaderMap::new();
         for (name, value) in headers {
-            map.insert(*name, value.parse().unwrap());
+            header_map.insert(*name, value.parse().unwrap());
         }
-        ExpectedDigests::from_headers(&map).unwrap()
+        ExpectedDigests::from_headers(&header_map).unwrap()
     }
 
     #[tokio::test]
     async fn plain_bytes_pass_and_are_hashed() {
         let md5 = STANDARD.encode(hex::decode("5eb63bbbe01eeed093cb22bb8f5acdc3").unwrap());
-        let declared = expected(&[("content-md5", &md5), ("x-amz-checksum-crc32", "DUoRhQ==")]);
+        let digests =
+            expected_digests(&[("content-md5", &md5), ("x-amz-checksum-crc32", "DUoRhQ==")]);
         let source = BodySource::new(
-            body(&["hello", " wor", "ld"]),
+            body_from_frames(&["hello", " wor", "ld"]),
             11,
             None,
             None,
-            declared,
+            digests,
             &[ChecksumKind::Crc64Nvme],
         );
         let (bytes, summary) = drain(source).await.unwrap();
@@ -465,50 +479,52 @@ mod tests {
 
     #[tokio::test]
     async fn every_mismatch_is_detected() {
-        let run = |parts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
+        let read_body = |parts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
             drain(BodySource::new(
-                body(parts),
+                body_from_frames(parts),
                 size,
                 sha256,
                 None,
-                expected(headers),
+                expected_digests(headers),
                 &[],
             ))
         };
         assert_eq!(
-            run(&["hell"], 5, None, &[]).await.unwrap_err(),
+            read_body(&["hell"], 5, None, &[]).await.unwrap_err(),
             SourceError::Truncated
         );
         assert_eq!(
-            run(&["hello", "!"], 5, None, &[]).await.unwrap_err(),
+            read_body(&["hello", "!"], 5, None, &[]).await.unwrap_err(),
             SourceError::TooLong
         );
         assert_eq!(
-            run(&["hello!"], 5, None, &[]).await.unwrap_err(),
+            read_body(&["hello!"], 5, None, &[]).await.unwrap_err(),
             SourceError::TooLong
         );
         assert_eq!(
-            run(&["hello"], 5, Some([0; 32]), &[]).await.unwrap_err(),
+            read_body(&["hello"], 5, Some([0; 32]), &[])
+                .await
+                .unwrap_err(),
             SourceError::SignatureMismatch
         );
         let md5 = STANDARD.encode([0; 16]);
         assert_eq!(
-            run(&["hello"], 5, None, &[("content-md5", &md5)])
+            read_body(&["hello"], 5, None, &[("content-md5", &md5)])
                 .await
                 .unwrap_err(),
             SourceError::Md5Mismatch
         );
-        for (kind, bytes) in [
+        for (kind, digest_len) in [
             ("crc32", 4),
             ("crc32c", 4),
             ("crc64nvme", 8),
             ("sha1", 20),
             ("sha256", 32),
         ] {
-            let value = STANDARD.encode(vec![0; bytes]);
-            let name = header(tenfour_ops::checksum::kind(kind).unwrap());
+            let value = STANDARD.encode(vec![0; digest_len]);
+            let name = header(tenfour_ops::checksum::parse_kind(kind).unwrap());
             assert_eq!(
-                run(&["hello"], 5, None, &[(name, &value)])
+                read_body(&["hello"], 5, None, &[(name, &value)])
                     .await
                     .unwrap_err(),
                 SourceError::ChecksumMismatch(kind)
@@ -517,9 +533,9 @@ mod tests {
         for kind in TransientKind::ALL {
             let header: &'static str = format!("x-amz-checksum-{}", kind.name()).leak();
             let value = STANDARD.encode(vec![0; kind.digest_len()]);
-            let mismatch = run(&["hello"], 5, None, &[(header, &value)]).await;
+            let result = read_body(&["hello"], 5, None, &[(header, &value)]).await;
             assert_eq!(
-                mismatch.unwrap_err(),
+                result.unwrap_err(),
                 SourceError::ChecksumMismatch(kind.name())
             );
         }
@@ -527,93 +543,104 @@ mod tests {
 
     #[tokio::test]
     async fn trailing_checksum_is_verified() {
-        let run = |trailer: &str, announced: &str| {
+        let read_body = |trailer: &str, announced_trailer: &str| {
             let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer}\r\n\r\n");
-            let declared = expected(&[("x-amz-trailer", announced)]);
+            let digests = expected_digests(&[("x-amz-trailer", announced_trailer)]);
             drain(BodySource::new(
-                body(&[&text]),
+                body_from_frames(&[&text]),
                 11,
                 None,
                 Some(Decoder::new(None, false)),
-                declared,
+                digests,
                 &[],
             ))
         };
-        let crc32 = "x-amz-checksum-crc32";
-        let xxhash64 = "x-amz-checksum-xxhash64";
+        let crc32_header = "x-amz-checksum-crc32";
+        let xxhash64_header = "x-amz-checksum-xxhash64";
         assert!(
-            run("x-amz-checksum-xxhash64:RatnNLIeaWg=", xxhash64)
+            read_body("x-amz-checksum-xxhash64:RatnNLIeaWg=", xxhash64_header)
                 .await
                 .is_ok()
         );
         assert_eq!(
-            run("x-amz-checksum-xxhash64:AAAAAAAAAAA=", xxhash64)
+            read_body("x-amz-checksum-xxhash64:AAAAAAAAAAA=", xxhash64_header)
                 .await
                 .unwrap_err(),
             SourceError::ChecksumMismatch("xxhash64")
         );
-        let (bytes, summary) = run("x-amz-checksum-crc32:DUoRhQ==", crc32).await.unwrap();
+        let (bytes, summary) = read_body("x-amz-checksum-crc32:DUoRhQ==", crc32_header)
+            .await
+            .unwrap();
         assert_eq!(
             (bytes.as_slice(), summary.checksums.len()),
             (b"hello world".as_slice(), 1)
         );
         assert_eq!(
-            run("x-amz-checksum-crc32:AAAAAA==", crc32)
+            read_body("x-amz-checksum-crc32:AAAAAA==", crc32_header)
                 .await
                 .unwrap_err(),
             SourceError::ChecksumMismatch("crc32")
         );
         assert!(matches!(
-            run("", crc32).await.unwrap_err(),
+            read_body("", crc32_header).await.unwrap_err(),
             SourceError::Malformed(_)
         ));
         assert!(matches!(
-            run("x-amz-checksum-crc32:AAA", crc32).await.unwrap_err(),
+            read_body("x-amz-checksum-crc32:AAA", crc32_header)
+                .await
+                .unwrap_err(),
             SourceError::Malformed(_)
         ));
     }
 
     #[tokio::test]
     async fn chunked_length_mismatch_is_rejected() {
-        let run = |text: &str, size| {
+        let read_body = |text: &str, size| {
             drain(BodySource::new(
-                body(&[text]),
+                body_from_frames(&[text]),
                 size,
                 None,
                 Some(Decoder::new(None, false)),
-                expected(&[]),
+                expected_digests(&[]),
                 &[],
             ))
         };
         assert_eq!(
-            run("5\r\nhello\r\n0\r\n\r\n", 6).await.unwrap_err(),
+            read_body("5\r\nhello\r\n0\r\n\r\n", 6).await.unwrap_err(),
             SourceError::Truncated
         );
         assert_eq!(
-            run("5\r\nhello\r\n0\r\n\r\n", 4).await.unwrap_err(),
+            read_body("5\r\nhello\r\n0\r\n\r\n", 4).await.unwrap_err(),
             SourceError::TooLong
         );
         assert_eq!(
-            run("5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n", 5)
+            read_body("5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n", 5)
                 .await
                 .unwrap_err(),
             SourceError::TooLong
         );
         assert_eq!(
-            run("5\r\nhel", 5).await.unwrap_err(),
+            read_body("5\r\nhel", 5).await.unwrap_err(),
             SourceError::Truncated
         );
         assert_eq!(
-            run("5\r\nhello\r\n", 5).await.unwrap_err(),
+            read_body("5\r\nhello\r\n", 5).await.unwrap_err(),
             SourceError::Truncated
         );
-        assert!(run("0\r\n\r\n", 0).await.is_ok());
+        assert!(read_body("0\r\n\r\n", 0).await.is_ok());
     }
 
     #[tokio::test]
     async fn stalled_client_times_out() {
         let stalled_body = StreamBody::new(futures::stream::pending::<FrameResult>());
-        let mut source = BodySource::new(Box::pin(stalled_body), 5, None, None, expected(&[]), &[]);
+        let mut source = BodySource::new(
+            Box::pin(stalled_body),
+            5,
+            None,
+            None,
+            expected_digests(&[]),
+            &[],
+        );
         source.slow_client_guard = SlowClientGuard::new(Duration::from_millis(5), Duration::ZERO);
         assert_eq!(drain(source).await.unwrap_err(), SourceError::TimedOut);
     }
@@ -623,16 +650,23 @@ mod tests {
         let limiter = ConnectionLimiter::without_grace(1);
         let permit = limiter.acquire().await;
         let stalled_body = StreamBody::new(futures::stream::pending::<FrameResult>());
-        let mut source = BodySource::new(Box::pin(stalled_body), 5, None, None, expected(&[]), &[]);
+        let mut source = BodySource::new(
+            Box::pin(stalled_body),
+            5,
+            None,
+            None,
+            expected_digests(&[]),
+            &[],
+        );
         source.slow_client_guard = SlowClientGuard::new(Duration::from_secs(3600), Duration::ZERO);
         source.progress = permit.body_progress();
-        let drained = async {
-            let drained = drain(source).await;
+        let drain_future = async {
+            let result = drain(source).await;
             drop(permit);
-            drained
+            result
         };
-        let joined = futures::future::join(drained, limiter.acquire());
-        let (result, _permit) = timeout(Duration::from_secs(60), joined)
+        let joined_future = futures::future::join(drain_future, limiter.acquire());
+        let (result, _permit) = timeout(Duration::from_secs(60), joined_future)
             .await
             .expect("the idle sender was not evicted");
         assert_eq!(result.unwrap_err(), SourceError::TimedOut);

@@ -38,7 +38,7 @@ impl BodyProgress {
         };
         tokio::select! {
             biased;
-            future = future => Some(future),
+            output = future => Some(output),
             () = idle_senders.wait_for_eviction() => None,
         }
     }

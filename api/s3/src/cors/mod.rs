@@ -5,9 +5,9 @@
 
 mod rules;
 
-pub use rules::{CorsRules, DOCUMENT, validate};
+pub use rules::{CORS_DOCUMENT, CorsRules, validate};
 
-use crate::errors::{self, Rejection, custom};
+use crate::errors::{self, Rejection, custom_rejection};
 use crate::request::host;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD,
@@ -34,7 +34,7 @@ const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
 /// Maximum number of headers in a preflight. Each is compared with all of a bucket's rules, and
 /// preflights are unauthenticated.
-const HEADERS_MAX: usize = 100;
+const PREFLIGHT_HEADERS_MAX: usize = 100;
 
 /// Maximum age of the cached rules used for a preflight.
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ impl Cors {
 
     /// Handles a preflight request, which is never signed.
     pub async fn preflight(&self, parts: &Parts) -> Result<HttpResponse, Rejection> {
-        let bad_request = |text: String| custom("BadRequest", 400, text);
+        let bad_request = |message: String| custom_rejection("BadRequest", 400, message);
         let Some(origin) = parts.headers.get(ORIGIN) else {
             return Err(bad_request(
                 "Insufficient information. Origin request header needed.".to_owned(),
@@ -76,32 +76,33 @@ impl Cors {
         };
         let method = header_str(&parts.headers, &ACCESS_CONTROL_REQUEST_METHOD);
         if !METHODS.contains(&method.unwrap_or_default()) {
-            let text = format!(
+            let message = format!(
                 "Invalid Access-Control-Request-Method: {}",
                 method.unwrap_or("null")
             );
-            return Err(bad_request(text));
+            return Err(bad_request(message));
         }
-        let (method, requested) = (
+        let (method, header_names) = (
             method.unwrap_or_default(),
             requested_headers(&parts.headers)?,
         );
-        let target = host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref());
-        let Some((bucket, _)) = target else {
-            return Err(not_enabled());
+        let bucket_and_path =
+            host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref());
+        let Some((bucket, _)) = bucket_and_path else {
+            return Err(not_enabled_error());
         };
         let build_response = |rules: Option<Arc<CorsRules>>| {
-            let rules = rules.ok_or_else(not_enabled)?;
-            let rule = rules.find(origin.to_str().unwrap_or_default(), method, &requested);
+            let rules = rules.ok_or_else(not_enabled_error)?;
+            let rule = rules.find(origin.to_str().unwrap_or_default(), method, &header_names);
             let mut response = HttpResponse::new(Body::empty());
-            rule.ok_or_else(not_allowed)?
+            rule.ok_or_else(not_allowed_error)?
                 .add_headers(response.headers_mut(), origin);
-            if !requested.is_empty()
-                && let Ok(allowed) = HeaderValue::from_str(&requested.join(", "))
+            if !header_names.is_empty()
+                && let Ok(allowed_headers) = HeaderValue::from_str(&header_names.join(", "))
             {
                 response
                     .headers_mut()
-                    .insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+                    .insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed_headers);
             }
             Ok(response)
         };
@@ -162,8 +163,8 @@ impl Cors {
 
     fn rules(&self, bucket: &BucketName) -> Option<Arc<CorsRules>> {
         let config = self.backend.config();
-        let bucket = config.buckets.get(bucket)?.id;
-        CorsRules::for_bucket(config.settings.get(&bucket)?)
+        let bucket_id = config.buckets.get(bucket)?.id;
+        CorsRules::for_bucket(config.settings.get(&bucket_id)?)
     }
 }
 
@@ -186,16 +187,16 @@ fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
             .map(str::trim)
             .filter(|name| !name.is_empty());
         header_names.extend(names.map(str::to_ascii_lowercase));
-        if header_names.len() > HEADERS_MAX {
-            return Err(not_allowed());
+        if header_names.len() > PREFLIGHT_HEADERS_MAX {
+            return Err(not_allowed_error());
         }
     }
     Ok(header_names)
 }
 
-fn not_enabled() -> Rejection {
+fn not_enabled_error() -> Rejection {
     let status = StatusCode::FORBIDDEN.as_u16();
-    custom(
+    custom_rejection(
         "AccessForbidden",
         status,
         "CORSResponse: CORS is not enabled for this bucket.",
@@ -203,11 +204,11 @@ fn not_enabled() -> Rejection {
 }
 
 /// The text matches Amazon's, including the misspelling, because tools search for it.
-fn not_allowed() -> Rejection {
-    let text = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of \
+fn not_allowed_error() -> Rejection {
+    let message = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of \
          Origin, request method / Access-Control-Request-Method or Access-Control-Request-Headers \
          are not whitelisted by the resource's CORS spec.";
-    custom("AccessForbidden", StatusCode::FORBIDDEN.as_u16(), text)
+    custom_rejection("AccessForbidden", StatusCode::FORBIDDEN.as_u16(), message)
 }
 
 #[cfg(test)]
@@ -216,7 +217,7 @@ mod tests {
 
     #[test]
     fn too_many_requested_headers_are_rejected() {
-        let requested = |count: usize| {
+        let parse_headers = |count: usize| {
             let mut headers = HeaderMap::new();
             headers.insert(
                 ACCESS_CONTROL_REQUEST_HEADERS,
@@ -224,9 +225,12 @@ mod tests {
             );
             requested_headers(&headers)
         };
-        assert_eq!(requested(HEADERS_MAX).unwrap(), vec!["x-a"; HEADERS_MAX]);
         assert_eq!(
-            requested(HEADERS_MAX + 1).unwrap_err().code(),
+            parse_headers(PREFLIGHT_HEADERS_MAX).unwrap(),
+            vec!["x-a"; PREFLIGHT_HEADERS_MAX]
+        );
+        assert_eq!(
+            parse_headers(PREFLIGHT_HEADERS_MAX + 1).unwrap_err().code(),
             "AccessForbidden"
         );
     }

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 
 /// Name of the CORS document in a bucket's settings.
-pub const DOCUMENT: &str = "cors";
+pub const CORS_DOCUMENT: &str = "cors";
 
 const RULES_MAX: usize = 100;
-const ID_MAX: usize = 255;
-const ANY: &str = "*";
+const ID_CHARS_MAX: usize = 255;
+const WILDCARD: &str = "*";
 
 /// The rules of a bucket.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ struct Rule {
     /// Patterns of the allowed request headers, in lower case.
     allowed_headers: Vec<String>,
     /// Response headers for requests that match this rule.
-    headers: Vec<(HeaderName, HeaderValue)>,
+    response_headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 /// A rule that allows a request.
@@ -42,7 +42,7 @@ pub struct RuleMatch<'a> {
 impl CorsRules {
     /// Returns a bucket's rules, if it has any.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
-        let text = settings.documents.get(DOCUMENT)?;
+        let text = settings.documents.get(CORS_DOCUMENT)?;
         Some(settings.memo.get_or_init(|| Self::parse(text)))
     }
 
@@ -75,7 +75,7 @@ impl CorsRules {
                 && headers.iter().all(is_allowed);
             is_match.then_some(RuleMatch {
                 rule,
-                is_wildcard: origin_pattern == ANY,
+                is_wildcard: origin_pattern == WILDCARD,
             })
         })
     }
@@ -83,7 +83,7 @@ impl CorsRules {
 
 impl Rule {
     fn new(config: CORSRule) -> Self {
-        let exposed = config
+        let exposed_headers = config
             .expose_headers
             .as_ref()
             .filter(|names| !names.is_empty());
@@ -94,7 +94,7 @@ impl Rule {
             ),
             (
                 ACCESS_CONTROL_EXPOSE_HEADERS,
-                exposed.map(|names| names.join(", ")),
+                exposed_headers.map(|names| names.join(", ")),
             ),
             (
                 ACCESS_CONTROL_MAX_AGE,
@@ -109,7 +109,7 @@ impl Rule {
             .map(|pattern| pattern.to_ascii_lowercase())
             .collect();
         Self {
-            headers: response_headers.collect(),
+            response_headers: response_headers.collect(),
             allowed_headers,
             config,
         }
@@ -120,7 +120,10 @@ impl RuleMatch<'_> {
     /// Adds the rule's CORS headers to a response.
     pub fn add_headers(&self, headers: &mut HeaderMap, origin: &HeaderValue) {
         if self.is_wildcard {
-            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static(ANY));
+            headers.insert(
+                ACCESS_CONTROL_ALLOW_ORIGIN,
+                HeaderValue::from_static(WILDCARD),
+            );
         } else {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
             headers.insert(
@@ -128,7 +131,7 @@ impl RuleMatch<'_> {
                 HeaderValue::from_static("true"),
             );
         }
-        for (name, value) in &self.rule.headers {
+        for (name, value) in &self.rule.response_headers {
             headers.insert(name, value.clone());
         }
     }
@@ -148,38 +151,39 @@ fn wildcard_matches(pattern: &str, text: &str) -> bool {
 
 /// Validates a CORS configuration as S3 does.
 pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
-    let malformed = || {
-        let text = "The XML you provided was not well-formed or did not validate against our published \
+    let malformed_xml = || {
+        let message = "The XML you provided was not well-formed or did not validate against our published \
              schema";
-        Err(errors::rejection(S3ErrorCode::MalformedXML, text))
+        Err(errors::rejection(S3ErrorCode::MalformedXML, message))
     };
     if config.cors_rules.is_empty() {
-        return malformed();
+        return malformed_xml();
     }
-    let invalid = |text: String| Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
+    let invalid_request =
+        |message: String| Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     if config.cors_rules.len() > RULES_MAX {
-        return invalid(format!(
+        return invalid_request(format!(
             "The number of CORS rules should not exceed allowed limit of {RULES_MAX} rules."
         ));
     }
     for rule in &config.cors_rules {
         if rule.allowed_methods.is_empty() || rule.allowed_origins.is_empty() {
-            return malformed();
+            return malformed_xml();
         }
         if rule
             .id
             .as_ref()
-            .is_some_and(|id| id.chars().count() > ID_MAX)
+            .is_some_and(|id| id.chars().count() > ID_CHARS_MAX)
         {
-            let text = format!("ID length should not exceed allowed limit of {ID_MAX}");
-            return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
+            let message = format!("ID length should not exceed allowed limit of {ID_CHARS_MAX}");
+            return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
         }
         if let Some(method) = rule
             .allowed_methods
             .iter()
             .find(|method| !super::METHODS.contains(&method.as_str()))
         {
-            return invalid(format!(
+            return invalid_request(format!(
                 "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
             ));
         }
@@ -192,24 +196,26 @@ pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
                 .iter()
                 .find(|pattern| pattern.matches('*').count() > 1)
             {
-                return invalid(format!(
+                return invalid_request(format!(
                     "{element} \"{pattern}\" can not have more than one wildcard."
                 ));
             }
         }
         for name in rule.expose_headers.iter().flatten() {
             if name.contains('*') {
-                let text = "We currently do not support wildcard for ExposeHeader.";
-                return invalid(format!("ExposeHeader \"{name}\" contains wildcard. {text}"));
+                let hint = "We currently do not support wildcard for ExposeHeader.";
+                return invalid_request(format!(
+                    "ExposeHeader \"{name}\" contains wildcard. {hint}"
+                ));
             }
             if name.parse::<HeaderName>().is_err() {
-                return invalid(format!(
+                return invalid_request(format!(
                     "ExposeHeader \"{name}\" contains invalid character."
                 ));
             }
         }
         if rule.max_age_seconds.is_some_and(|seconds| seconds < 0) {
-            return invalid("MaxAgeSeconds must not be negative.".to_owned());
+            return invalid_request("MaxAgeSeconds must not be negative.".to_owned());
         }
     }
     Ok(())
@@ -219,16 +225,16 @@ pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
 mod tests {
     use super::*;
 
-    fn texts(texts: &[&str]) -> Vec<String> {
+    fn to_strings(texts: &[&str]) -> Vec<String> {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
     fn rule(origins: &[&str], methods: &[&str], headers: &[&str]) -> CORSRule {
         CORSRule {
-            allowed_origins: texts(origins),
-            allowed_methods: texts(methods),
-            allowed_headers: Some(texts(headers)),
-            expose_headers: Some(texts(&["ETag", "x-amz-version-id"])),
+            allowed_origins: to_strings(origins),
+            allowed_methods: to_strings(methods),
+            allowed_headers: Some(to_strings(headers)),
+            expose_headers: Some(to_strings(&["ETag", "x-amz-version-id"])),
             id: None,
             max_age_seconds: Some(300),
         }
@@ -248,36 +254,37 @@ mod tests {
             ),
             rule(&["*"], &["GET"], &[]),
         ]);
-        let response_headers = |origin: &str, method, requested: &[&str]| {
+        let response_headers = |origin: &str, method, requested_headers: &[&str]| {
             let mut headers = HeaderMap::new();
             rules
-                .find(origin, method, &texts(requested))?
+                .find(origin, method, &to_strings(requested_headers))?
                 .add_headers(&mut headers, &origin.parse().unwrap());
             Some(headers)
         };
-        let page = "https://a.example.com";
-        let put = response_headers(page, "PUT", &["x-amz-date", "content-type"]).unwrap();
+        let page_origin = "https://a.example.com";
+        let put_headers =
+            response_headers(page_origin, "PUT", &["x-amz-date", "content-type"]).unwrap();
         for (name, value) in [
-            (ACCESS_CONTROL_ALLOW_ORIGIN, page),
+            (ACCESS_CONTROL_ALLOW_ORIGIN, page_origin),
             (ACCESS_CONTROL_ALLOW_METHODS, "GET, PUT"),
             (ACCESS_CONTROL_EXPOSE_HEADERS, "ETag, x-amz-version-id"),
             (ACCESS_CONTROL_MAX_AGE, "300"),
         ] {
-            assert_eq!(put[&name], value, "{name}");
+            assert_eq!(put_headers[&name], value, "{name}");
         }
-        assert_eq!(put[ACCESS_CONTROL_ALLOW_CREDENTIALS], "true");
-        let get = response_headers("http://other", "GET", &[]).unwrap();
-        assert_eq!(get[ACCESS_CONTROL_ALLOW_ORIGIN], "*");
-        assert!(!get.contains_key(ACCESS_CONTROL_ALLOW_CREDENTIALS));
-        for (origin, method, requested) in [
+        assert_eq!(put_headers[ACCESS_CONTROL_ALLOW_CREDENTIALS], "true");
+        let get_headers = response_headers("http://other", "GET", &[]).unwrap();
+        assert_eq!(get_headers[ACCESS_CONTROL_ALLOW_ORIGIN], "*");
+        assert!(!get_headers.contains_key(ACCESS_CONTROL_ALLOW_CREDENTIALS));
+        for (origin, method, requested_headers) in [
             ("http://other", "PUT", &[][..]),
             ("https://example.com", "PUT", &[]),
             ("https://.example.com.evil", "PUT", &[]),
-            (page, "DELETE", &[]),
-            (page, "PUT", &["authorization"]),
+            (page_origin, "DELETE", &[]),
+            (page_origin, "PUT", &["authorization"]),
         ] {
             assert!(
-                response_headers(origin, method, requested).is_none(),
+                response_headers(origin, method, requested_headers).is_none(),
                 "{origin} {method}"
             );
         }
@@ -317,7 +324,7 @@ mod tests {
             ]),
             None
         );
-        for (config, code, text) in [
+        for (config, code, expected_message) in [
             (vec![], "MalformedXML", "well-formed"),
             (vec![rule(&["*"], &[], &[])], "MalformedXML", "well-formed"),
             (
@@ -342,7 +349,7 @@ mod tests {
             ),
             (
                 vec![CORSRule {
-                    expose_headers: Some(texts(&["*"])),
+                    expose_headers: Some(to_strings(&["*"])),
                     ..rule(&["*"], &["GET"], &[])
                 }],
                 "InvalidRequest",
@@ -359,7 +366,7 @@ mod tests {
         ] {
             let (actual_code, message) = validation_error(config).unwrap();
             assert!(
-                actual_code == code && message.contains(text),
+                actual_code == code && message.contains(expected_message),
                 "{actual_code}: {message}"
             );
         }

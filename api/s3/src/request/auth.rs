@@ -2,7 +2,7 @@
 
 pub mod conditions;
 
-use super::headers::{joined_values, refuse_unsupported};
+use super::headers::{joined_values, reject_unsupported};
 use super::subresource::reject_unknown_subresource;
 use super::{host, normalize};
 use crate::errors::{self, to_s3_error};
@@ -78,13 +78,13 @@ impl AccessCheck {
 #[async_trait::async_trait]
 impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
-        let requester = requester(context);
+        let requester = resolve_requester(context);
         self.key_usage.record(&requester, "s3");
         // Use the headers as the client sent them, because normalization hides some stored headers
         // from the library.
         let original_headers = normalize::cloned_original_headers(context.extensions_mut());
         let operation = context.s3_op().name();
-        refuse_unsupported(context.headers()).map_err(to_s3_error)?;
+        reject_unsupported(context.headers()).map_err(to_s3_error)?;
         host::check_list_buckets(operation, context.headers(), context.uri())
             .map_err(to_s3_error)?;
         reject_unknown_subresource(operation, context.uri().query()).map_err(to_s3_error)?;
@@ -94,7 +94,7 @@ impl S3Access for AccessCheck {
         if operation == "CreateBucket" {
             return Ok(());
         }
-        let bucket = bucket_name(bucket).map_err(to_s3_error)?;
+        let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
         let headers = original_headers
             .as_ref()
             .unwrap_or_else(|| context.headers());
@@ -145,7 +145,7 @@ impl S3Access for AccessCheck {
 
 /// Returns the requester, from the signature that the library verified either now or before the
 /// request was rewritten.
-fn requester(context: &mut S3AccessContext<'_>) -> Requester {
+fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signer = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())
     });
@@ -161,7 +161,7 @@ fn requester(context: &mut S3AccessContext<'_>) -> Requester {
 }
 
 /// Validates a bucket name.
-pub fn bucket_name(name: &str) -> Result<BucketName, errors::Rejection> {
+pub fn parse_bucket_name(name: &str) -> Result<BucketName, errors::Rejection> {
     BucketName::new(name)
         .map_err(|error| errors::rejection(S3ErrorCode::InvalidBucketName, error.to_string()))
 }

@@ -42,9 +42,8 @@ fn lookup_secret_key(config: &Config, access_key: &str) -> Option<SecretKey> {
         Some(user) => user
             .enabled
             .then(|| SecretKey::from(user.secret_key.clone())),
-        None if sessions::is_session_key(access_key) => {
-            sessions::keys(config).map(|keys| SecretKey::from(keys.secret_key(access_key)))
-        }
+        None if sessions::is_session_key(access_key) => sessions::session_keyring(config)
+            .map(|keyring| SecretKey::from(keyring.secret_key(access_key))),
         None => None,
     }
 }
@@ -57,8 +56,8 @@ impl S3Auth for SecretKeyProvider {
         }
         let config = self.refresher.refresh().await.map_err(to_s3_error)?;
         lookup_secret_key(&config, access_key).ok_or_else(|| {
-            let text = "The AWS Access Key Id you provided does not exist in our records.";
-            to_s3_error(errors::rejection(S3ErrorCode::InvalidAccessKeyId, text))
+            let message = "The AWS Access Key Id you provided does not exist in our records.";
+            to_s3_error(errors::rejection(S3ErrorCode::InvalidAccessKeyId, message))
         })
     }
 }

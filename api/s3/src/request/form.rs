@@ -57,9 +57,9 @@ impl PendingUpload {
 
 /// The error for a body that is not a form.
 pub fn malformed_form_error() -> Rejection {
-    let text = "The body of your POST request is not well-formed multipart/form-data with a field named \
+    let message = "The body of your POST request is not well-formed multipart/form-data with a field named \
          'file'.";
-    errors::rejection(S3ErrorCode::MalformedPOSTRequest, text)
+    errors::rejection(S3ErrorCode::MalformedPOSTRequest, message)
 }
 
 /// Reads the fields of a form.
@@ -108,7 +108,7 @@ pub async fn receive(
 }
 
 /// Builds a placeholder request that s3s routes to PostObject, with `upload` in its extensions.
-pub fn placeholder(mut parts: Parts, upload: FormUpload) -> Request<Body> {
+pub fn placeholder_request(mut parts: Parts, upload: FormUpload) -> Request<Body> {
     const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
                         --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
     parts.headers.insert(
@@ -137,14 +137,14 @@ impl<'a> Form<'a> {
     /// Parses the fields before the file. Returns `None` if the input is malformed or ends before
     /// the file starts.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (boundary, mut rest) = split(bytes.trim_ascii_start(), b"\r\n")?;
+        let (boundary, mut rest) = split_once(bytes.trim_ascii_start(), b"\r\n")?;
         if boundary.len() > BOUNDARY_BYTES_MAX || !boundary.starts_with(b"--") {
             return None;
         }
         let separator = [b"\r\n", boundary, b"\r\n"].concat();
         let mut fields = Fields::new();
         for _ in 0..=FIELDS_MAX {
-            let (headers, content) = split(rest, b"\r\n\r\n")?;
+            let (headers, content) = split_once(rest, b"\r\n\r\n")?;
             let mut headers = std::str::from_utf8(headers)
                 .ok()?
                 .lines()
@@ -161,9 +161,9 @@ impl<'a> Form<'a> {
                     file: content,
                 });
             }
-            let (value, next) = split(content, &separator)?;
+            let (value, remainder) = split_once(content, &separator)?;
             fields.insert(name, std::str::from_utf8(value).ok()?.to_owned());
-            rest = next;
+            rest = remainder;
         }
         None
     }
@@ -171,11 +171,11 @@ impl<'a> Form<'a> {
 
 /// Substitutes `${filename}` in all fields. Returns `None` if the result would be too large.
 fn substitute_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
-    let count: usize = fields
+    let placeholder_count: usize = fields
         .values()
         .map(|value| value.matches(FILE_NAME_PLACEHOLDER).count())
         .sum();
-    if count * file_name.len() > FIELDS_BYTES_MAX {
+    if placeholder_count * file_name.len() > FIELDS_BYTES_MAX {
         return None;
     }
     for value in fields.values_mut() {
@@ -185,7 +185,7 @@ fn substitute_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
 }
 
 /// Splits `bytes` around the first occurrence of `separator`.
-fn split<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     let offset = memchr::memmem::find(bytes, separator)?;
     Some((&bytes[..offset], &bytes[offset + separator.len()..]))
 }
@@ -208,11 +208,11 @@ impl<'a> DispositionParameters<'a> {
                 }
             };
             parameters.push((name.trim(), value));
-            let (gap, next) = remainder.split_once(';').unwrap_or((remainder, ""));
+            let (gap, next_parameters) = remainder.split_once(';').unwrap_or((remainder, ""));
             if !gap.trim().is_empty() {
                 return None;
             }
-            rest = next;
+            rest = next_parameters;
         }
         Some(Self(parameters))
     }
@@ -229,7 +229,7 @@ impl<'a> DispositionParameters<'a> {
         let path = match self.get("filename*") {
             // Prefer `filename*` (`utf-8''a%20b`): .NET sends both, and base64-encodes a non-ASCII
             // `filename`.
-            Some(encoded) => percent_decode(encoded.splitn(3, '\'').nth(2)?, false)?,
+            Some(encoded_name) => percent_decode(encoded_name.splitn(3, '\'').nth(2)?, false)?,
             None => self.get("filename").unwrap_or_default().to_owned(),
         };
         path.rsplit(['/', '\\']).next().map(str::to_owned)
@@ -263,14 +263,17 @@ mod tests {
 
     /// Returns the `key` field of `FORM`, with `file_disposition` as the file's disposition
     /// parameters.
-    fn key(file: &str) -> Option<String> {
-        let form = FORM.replace("name=\"file\"; filename=\"C:\\b\\c d.png\"", file);
+    fn parsed_key(file_disposition: &str) -> Option<String> {
+        let form = FORM.replace(
+            "name=\"file\"; filename=\"C:\\b\\c d.png\"",
+            file_disposition,
+        );
         Form::parse(form.as_bytes())?.fields.remove("key")
     }
 
     #[test]
     fn all_client_filename_styles_are_parsed() {
-        for (file, expected) in [
+        for (file_disposition, expected) in [
             // .NET, Go, and current and old browsers.
             (
                 "name=file; filename=x.png; filename*=utf-8''x.png",
@@ -288,14 +291,18 @@ mod tests {
             (r#"name="file"; filename="""#, "a/"),
             (r#"name="file""#, "a/"),
         ] {
-            assert_eq!(key(file).as_deref(), Some(expected), "{file}");
+            assert_eq!(
+                parsed_key(file_disposition).as_deref(),
+                Some(expected),
+                "{file_disposition}"
+            );
         }
-        for file in [
+        for file_disposition in [
             r#"name="file"; filename="a"#,
             r#"name="file"; filename="a"b""#,
             "name=file; filename",
         ] {
-            assert_eq!(key(file), None, "{file}");
+            assert_eq!(parsed_key(file_disposition), None, "{file_disposition}");
         }
     }
 
@@ -308,11 +315,11 @@ mod tests {
         for length in 0..FORM.find("name=\"file\"").unwrap() {
             assert_eq!(Form::parse(&FORM.as_bytes()[..length]), None, "{length}");
         }
-        let long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
-        assert_eq!(Form::parse(long_boundary.as_bytes()), None);
-        let long_key = FORM
+        let form_with_long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
+        assert_eq!(Form::parse(form_with_long_boundary.as_bytes()), None);
+        let form_with_long_key = FORM
             .replace("c d.png", &"n".repeat(1000))
             .replace("a/", &FILE_NAME_PLACEHOLDER.repeat(1000));
-        assert_eq!(Form::parse(long_key.as_bytes()), None);
+        assert_eq!(Form::parse(form_with_long_key.as_bytes()), None);
     }
 }

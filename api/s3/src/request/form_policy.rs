@@ -27,15 +27,15 @@ enum Condition {
         value: String,
         is_prefix: bool,
     },
-    Size(u64, u64),
+    ContentLengthRange(u64, u64),
 }
 
 /// Checks the fields of a form for `bucket` against the form's policy, if there is one. Returns the
 /// allowed range of file sizes.
 pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
-    let (mut min, mut max) = (0, PUT_BYTES_MAX);
+    let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {
-        return Ok(min..=max);
+        return Ok(min_bytes..=max_bytes);
     };
     let (expiration, conditions) = parse(policy)?;
     if OffsetDateTime::now_utc() >= expiration {
@@ -44,7 +44,9 @@ pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rej
     let mut covered_fields = Vec::new();
     for condition in &conditions {
         match condition {
-            Condition::Size(lower, upper) => (min, max) = (min.max(*lower), max.min(*upper)),
+            Condition::ContentLengthRange(lower, upper) => {
+                (min_bytes, max_bytes) = (min_bytes.max(*lower), max_bytes.min(*upper));
+            }
             Condition::Field {
                 name,
                 value,
@@ -85,14 +87,14 @@ pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rej
         .find(|name| !is_exempt(name) && !covered_fields.contains(name))
     {
         Some(name) => Err(access_denied_error(&format!("Extra input fields: {name}"))),
-        None => Ok(min..=max),
+        None => Ok(min_bytes..=max_bytes),
     }
 }
 
-fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
-    let encoded: String = encoded.split_ascii_whitespace().collect();
+fn parse(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
+    let encoded_policy: String = encoded_policy.split_ascii_whitespace().collect();
     let json = STANDARD
-        .decode(encoded)
+        .decode(encoded_policy)
         .map_err(|_| invalid_policy_error("Invalid base64 encoding."))?;
     let policy: Value = serde_json::from_slice(&to_strict_json(&json))
         .map_err(|error| invalid_policy_error(&format!("Invalid JSON: {error}.")))?;
@@ -106,8 +108,9 @@ fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
     let conditions = conditions
         .ok_or_else(|| invalid_policy_error("'conditions' must be a list."))?
         .iter();
-    let parse_entry = |raw| {
-        condition(raw).ok_or_else(|| invalid_policy_error(&format!("Invalid condition: {raw}")))
+    let parse_entry = |condition_json| {
+        parse_condition(condition_json)
+            .ok_or_else(|| invalid_policy_error(&format!("Invalid condition: {condition_json}")))
     };
     Ok((
         expiration,
@@ -118,51 +121,54 @@ fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
 /// Converts a policy to strict JSON by removing S3's extensions: trailing commas and the `\$`
 /// escape.
 fn to_strict_json(json: &[u8]) -> Vec<u8> {
-    let mut strict = Vec::with_capacity(json.len());
+    let mut strict_json = Vec::with_capacity(json.len());
     let (mut in_string, mut rest) = (false, json);
     while let [byte, tail @ ..] = rest {
         rest = tail;
         match (*byte, tail) {
             (b'\\', [b'$', ..]) => {}
-            (b'\\', [escaped, tail @ ..]) => {
-                strict.extend([b'\\', *escaped]);
+            (b'\\', [escaped_byte, tail @ ..]) => {
+                strict_json.extend([b'\\', *escaped_byte]);
                 rest = tail;
             }
             (b',', _) if !in_string && matches!(tail.trim_ascii_start(), [b']' | b'}', ..]) => {}
             (byte, _) => {
                 in_string ^= byte == b'"';
-                strict.push(byte);
+                strict_json.push(byte);
             }
         }
     }
-    strict
+    strict_json
 }
 
-fn condition(raw: &Value) -> Option<Condition> {
-    let field = |name: &str, value, is_prefix| {
+fn parse_condition(condition_json: &Value) -> Option<Condition> {
+    let field_condition = |name: &str, value, is_prefix| {
         let name = name.strip_prefix('$').unwrap_or(name).to_ascii_lowercase();
         Some(Condition::Field {
             name,
-            value: text(value)?,
+            value: scalar_to_string(value)?,
             is_prefix,
         })
     };
-    if let Some(object) = raw.as_object() {
+    if let Some(object) = condition_json.as_object() {
         let (name, value) = object.iter().next().filter(|_| object.len() == 1)?;
-        return field(name, value, false);
+        return field_condition(name, value, false);
     }
-    let [operator, first, second] = raw.as_array()?.as_slice() else {
+    let [operator, first, second] = condition_json.as_array()?.as_slice() else {
         return None;
     };
     match operator.as_str()?.to_ascii_lowercase().as_str() {
-        "eq" => field(first.as_str()?, second, false),
-        "starts-with" => field(first.as_str()?, second, true),
-        "content-length-range" => Some(Condition::Size(parse_size(first)?, parse_size(second)?)),
+        "eq" => field_condition(first.as_str()?, second, false),
+        "starts-with" => field_condition(first.as_str()?, second, true),
+        "content-length-range" => Some(Condition::ContentLengthRange(
+            parse_size(first)?,
+            parse_size(second)?,
+        )),
         _ => None,
     }
 }
 
-fn text(value: &Value) -> Option<String> {
+fn scalar_to_string(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
@@ -172,7 +178,7 @@ fn text(value: &Value) -> Option<String> {
 
 /// Parses a non-negative integer, which may be quoted or written as a float.
 fn parse_size(value: &Value) -> Option<u64> {
-    let number: f64 = text(value)?.trim().parse().ok()?;
+    let number: f64 = scalar_to_string(value)?.trim().parse().ok()?;
     (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
 }
 

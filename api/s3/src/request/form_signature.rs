@@ -15,7 +15,7 @@ use tenfour_types::sigv4::{ALGORITHM, SigningKey};
 use time::{Duration, OffsetDateTime};
 
 /// Maximum age of a SigV4 form, whatever its policy says (the S3 limit).
-const AGE_MAX: Duration = Duration::days(7);
+const FORM_AGE_MAX: Duration = Duration::days(7);
 
 /// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant
 /// time.
@@ -30,16 +30,16 @@ pub async fn verify(
         let signature =
             hex::decode(required_field(fields, "x-amz-signature")?.trim()).unwrap_or_default();
         let policy = required_field(fields, "policy")?;
-        let (access_key, scope) = credential(fields, rules)?;
-        let secret_key = secret_key(secret_provider, access_key).await?;
+        let (access_key, scope) = parse_credential(fields, rules)?;
+        let secret_key = fetch_secret_key(secret_provider, access_key).await?;
         let key = SigningKey::for_scope(secret_key.expose(), &scope.join("/"));
         let is_valid = key.verify(policy.as_bytes(), &signature);
         (access_key, secret_key, is_valid)
     } else if has_any(&["signature", "awsaccesskeyid"]) {
         if rules.sigv2 == SigV2::Off {
-            let text =
+            let message =
                 "SigV2 is disabled (`sigv2 = \"off\"`): sign the form with AWS4-HMAC-SHA256.";
-            return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
+            return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
         }
         let signature = STANDARD
             .decode(required_field(fields, "signature")?.trim())
@@ -48,7 +48,7 @@ pub async fn verify(
             required_field(fields, "AWSAccessKeyId")?.trim(),
             required_field(fields, "policy")?,
         );
-        let secret_key = secret_key(secret_provider, access_key).await?;
+        let secret_key = fetch_secret_key(secret_provider, access_key).await?;
         let key = hmac::Key::new(
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
             secret_key.expose().as_bytes(),
@@ -59,9 +59,12 @@ pub async fn verify(
         return Ok(Requester::anonymous());
     };
     if !is_valid {
-        let text = "The signature does not match the policy of this form. Check your secret key and \
+        let message = "The signature does not match the policy of this form. Check your secret key and \
              signing method.";
-        return Err(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
+        return Err(errors::rejection(
+            S3ErrorCode::SignatureDoesNotMatch,
+            message,
+        ));
     }
     let condition_keys =
         form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
@@ -82,7 +85,7 @@ pub fn required_field<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rej
 }
 
 /// Returns the access key and credential scope of a SigV4 form.
-fn credential<'a>(
+fn parse_credential<'a>(
     fields: &'a Fields,
     rules: &RequestRules,
 ) -> Result<(&'a str, [&'a str; 4]), Rejection> {
@@ -103,16 +106,18 @@ fn credential<'a>(
         access_key,
     ] = parts[..]
     else {
-        let text = "The x-amz-credential field is malformed; expecting \"<access \
+        let message = "The x-amz-credential field is malformed; expecting \"<access \
              key>/YYYYMMDD/<region>/s3/aws4_request\".";
-        return Err(invalid_argument(text.to_owned()));
+        return Err(invalid_argument(message.to_owned()));
     };
     if region != rules.region {
-        let text = format!(
+        let message = format!(
             "The region '{region}' in x-amz-credential is wrong; expecting '{}'.",
             rules.region
         );
-        return Err(invalid_argument(text).header(errors::BUCKET_REGION_HEADER, &rules.region));
+        return Err(
+            invalid_argument(message).with_header(errors::BUCKET_REGION_HEADER, &rules.region)
+        );
     }
     let date = dates::parse(required_field(fields, "x-amz-date")?);
     let date = date.ok_or_else(|| {
@@ -120,18 +125,22 @@ fn credential<'a>(
     })?;
     // The signing key is derived for `day`, so that date has to be recent too.
     let key_date = dates::parse(&format!("{day}T120000Z"));
-    let is_recent =
-        |date: OffsetDateTime, slack| (OffsetDateTime::now_utc() - date).abs() <= AGE_MAX + slack;
+    let is_recent = |date: OffsetDateTime, slack| {
+        (OffsetDateTime::now_utc() - date).abs() <= FORM_AGE_MAX + slack
+    };
     if !is_recent(date, Duration::ZERO)
         || !key_date.is_some_and(|date| is_recent(date, Duration::DAY))
     {
-        let text = "The form was signed more than seven days from the server's time.";
-        return Err(errors::rejection(S3ErrorCode::RequestTimeTooSkewed, text));
+        let message = "The form was signed more than seven days from the server's time.";
+        return Err(errors::rejection(
+            S3ErrorCode::RequestTimeTooSkewed,
+            message,
+        ));
     }
     Ok((access_key, [day, region, service, terminator]))
 }
 
-async fn secret_key(
+async fn fetch_secret_key(
     secret_provider: &impl S3Auth,
     access_key: &str,
 ) -> Result<SecretKey, Rejection> {
@@ -144,6 +153,6 @@ async fn secret_key(
     })
 }
 
-fn invalid_argument(text: String) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, text)
+fn invalid_argument(message: String) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }

@@ -83,16 +83,16 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
     reject_duplicates(&parts.headers)?;
     reject_s3_control(parts)?;
     let signature = signature_kind(parts, &query, rules)?;
-    hoisted::merge(&mut parts.headers, &parts.method, &query, &signature)?;
+    hoisted::merge_query_headers(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(context) = parts.extensions.get::<RequestContext>() {
         // Policies must see the same values as the operation.
-        let canonical = normalize::canonicalize_headers(&parts.headers).map(|headers| {
-            let mut canonical = parts.clone();
-            canonical.headers = headers;
-            canonical
+        let canonical_parts = normalize::canonicalize_headers(&parts.headers).map(|headers| {
+            let mut canonical_parts = parts.clone();
+            canonical_parts.headers = headers;
+            canonical_parts
         });
-        let effective_parts = canonical.as_ref().unwrap_or(parts);
+        let effective_parts = canonical_parts.as_ref().unwrap_or(parts);
         context.set_condition_source(HttpConditions::new(
             effective_parts,
             &signature,
@@ -120,17 +120,17 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
             XML_BYTES_MAX
         };
         return match length {
-            Some(length) if length > max_bytes => Err(too_large(max_bytes)),
-            None if signature == SignatureKind::Form => Err(missing_length()),
+            Some(length) if length > max_bytes => Err(too_large_error(max_bytes)),
+            None if signature == SignatureKind::Form => Err(missing_length_error()),
             _ => Ok(AdmittedRequest {
                 signature,
                 payload: None,
             }),
         };
     }
-    let payload = payload(&parts.headers, &signature, length)?;
+    let payload = parse_payload(&parts.headers, &signature, length)?;
     if payload.size > PUT_BYTES_MAX {
-        return Err(too_large(PUT_BYTES_MAX));
+        return Err(too_large_error(PUT_BYTES_MAX));
     }
     Ok(AdmittedRequest {
         signature,
@@ -143,9 +143,9 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
 fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id")
     {
-        let text = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging \
+        let message = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging \
              and PutBucketTagging.";
-        return Err(errors::rejection(S3ErrorCode::MethodNotAllowed, text));
+        return Err(errors::rejection(S3ErrorCode::MethodNotAllowed, message));
     }
     Ok(())
 }
@@ -172,15 +172,15 @@ fn may_be_anonymous(
     }
 }
 
-fn too_large(max_bytes: u64) -> Rejection {
-    let text = format!(
+fn too_large_error(max_bytes: u64) -> Rejection {
+    let message = format!(
         "Your proposed upload exceeds the maximum allowed size of {max_bytes} bytes for this \
          request."
     );
-    errors::rejection(S3ErrorCode::EntityTooLarge, text)
+    errors::rejection(S3ErrorCode::EntityTooLarge, message)
 }
 
-fn missing_length() -> Rejection {
+fn missing_length_error() -> Rejection {
     errors::rejection(
         S3ErrorCode::MissingContentLength,
         "You must provide the Content-Length HTTP header.",
@@ -193,8 +193,8 @@ fn reject_duplicates(headers: &HeaderMap) -> Result<(), Rejection> {
         .find(|&&name| headers.get_all(name).iter().count() > 1)
     {
         Some(name) => {
-            let text = format!("The header {name} was sent more than once.");
-            Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+            let message = format!("The header {name} was sent more than once.");
+            Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
         }
         None => Ok(()),
     }
@@ -217,7 +217,7 @@ pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Reje
     if name.is_empty() || name.contains('%') || host::is_virtual_hosted(&parts.headers, rules) {
         return Ok(());
     }
-    auth::bucket_name(name).map(drop)
+    auth::parse_bucket_name(name).map(drop)
 }
 
 /// Whether the request is an S3-over-RDMA control request.
@@ -229,10 +229,10 @@ pub fn is_rdma_control(parts: &Parts, rules: &RequestRules) -> bool {
 }
 
 fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Rejection> {
-    number(headers, header::CONTENT_LENGTH.as_str())
+    parse_numeric_header(headers, header::CONTENT_LENGTH.as_str())
 }
 
-fn number(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Rejection> {
+fn parse_numeric_header(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Rejection> {
     let Some(value) = headers.get(name) else {
         return Ok(None);
     };
@@ -249,12 +249,12 @@ fn number(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Rejection> {
     }
 }
 
-fn payload(
+fn parse_payload(
     headers: &HeaderMap,
     signature: &SignatureKind,
     length: Option<u64>,
 ) -> Result<Payload, Rejection> {
-    let (framing, sha256) = framing(headers)?;
+    let (framing, sha256) = parse_framing(headers)?;
     let allows_chunks = match signature {
         SignatureKind::Header(_) => true,
         // Nothing is signed, so unsigned chunks bypass no signature.
@@ -262,42 +262,47 @@ fn payload(
         _ => false,
     };
     if framing != Framing::Plain && !allows_chunks {
-        let text = "Chunked payloads must be authenticated by the Authorization header.";
-        return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
+        let message = "Chunked payloads must be authenticated by the Authorization header.";
+        return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
     let size = match framing {
         Framing::Plain => length,
-        _ => number(headers, "x-amz-decoded-content-length")?,
+        _ => parse_numeric_header(headers, "x-amz-decoded-content-length")?,
     };
     Ok(Payload {
-        size: size.ok_or_else(missing_length)?,
+        size: size.ok_or_else(missing_length_error)?,
         framing,
         sha256,
     })
 }
 
-fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection> {
+fn parse_framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection> {
     let Some(value) = headers.get("x-amz-content-sha256") else {
         return Ok((Framing::Plain, None));
     };
     Ok(match value.to_str().unwrap_or_default() {
         "UNSIGNED-PAYLOAD" => (Framing::Plain, None),
         "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => (Framing::UnsignedChunks, None),
-        "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" => (Framing::SignedChunks { trailers: false }, None),
+        "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" => (
+            Framing::SignedChunks {
+                has_trailers: false,
+            },
+            None,
+        ),
         "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => {
-            (Framing::SignedChunks { trailers: true }, None)
+            (Framing::SignedChunks { has_trailers: true }, None)
         }
         text if text.starts_with("STREAMING-AWS4-ECDSA") => {
-            let text = "Signatures of version 4A are not supported; sign with AWS4-HMAC-SHA256.";
-            return Err(errors::rejection(S3ErrorCode::NotImplemented, text));
+            let message = "Signatures of version 4A are not supported; sign with AWS4-HMAC-SHA256.";
+            return Err(errors::rejection(S3ErrorCode::NotImplemented, message));
         }
         text => {
             let mut sha256 = [0; 32];
             if hex::decode_to_slice(text, &mut sha256).is_err() {
-                let text = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, \
+                let message = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, \
                      STREAMING-UNSIGNED-PAYLOAD-TRAILER, STREAMING-AWS4-HMAC-SHA256-PAYLOAD, \
                      STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER, or a valid sha256 value.";
-                return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
+                return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
             }
             (Framing::Plain, Some(sha256))
         }
@@ -312,10 +317,10 @@ mod tests {
 
     #[test]
     fn body_length_is_required_and_bounded() {
-        let signed =
+        let authorization_header =
             authorization("host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer");
-        let put = |headers: &[(&str, &str)]| {
-            let all_headers: Vec<_> = [("authorization", signed.as_str())]
+        let admit_put = |headers: &[(&str, &str)]| {
+            let all_headers: Vec<_> = [("authorization", authorization_header.as_str())]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
@@ -323,55 +328,65 @@ mod tests {
                 .map_err(|error| error.code().to_owned())
         };
         assert_eq!(
-            put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(),
+            admit_put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(),
             "MissingContentLength"
         );
-        let chunked = [
+        let chunked_headers = [
             ("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"),
             ("content-length", "9"),
         ];
-        assert_eq!(put(&chunked).unwrap_err(), "MissingContentLength");
-        let chunked = [
-            chunked[0],
-            chunked[1],
+        assert_eq!(
+            admit_put(&chunked_headers).unwrap_err(),
+            "MissingContentLength"
+        );
+        let chunked_headers = [
+            chunked_headers[0],
+            chunked_headers[1],
             ("x-amz-decoded-content-length", "5"),
         ];
-        let payload = put(&chunked).unwrap().payload.unwrap();
+        let payload = admit_put(&chunked_headers).unwrap().payload.unwrap();
         assert_eq!(
             (payload.size, payload.framing),
             (5, Framing::UnsignedChunks)
         );
         assert_eq!(
-            put(&[("content-length", "5368709121")]).unwrap_err(),
+            admit_put(&[("content-length", "5368709121")]).unwrap_err(),
             "EntityTooLarge"
         );
         assert_eq!(
-            put(&[
+            admit_put(&[
                 ("content-length", "5"),
                 ("x-amz-content-sha256", "nonsense")
             ])
             .unwrap_err(),
             "InvalidArgument"
         );
-        let ecdsa = "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD";
+        let ecdsa_payload = "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD";
         assert_eq!(
-            put(&[("content-length", "5"), ("x-amz-content-sha256", ecdsa)]).unwrap_err(),
+            admit_put(&[
+                ("content-length", "5"),
+                ("x-amz-content-sha256", ecdsa_payload)
+            ])
+            .unwrap_err(),
             "NotImplemented"
         );
-        let post = parts(
+        let post_request = parts(
             "POST",
             "/b?delete",
-            &[("authorization", &signed), ("content-length", "4194305")],
+            &[
+                ("authorization", &authorization_header),
+                ("content-length", "4194305"),
+            ],
         );
-        assert_eq!(rejection_code(&post, SigV2::Off), "EntityTooLarge");
-        let form = [("content-type", "multipart/form-data; boundary=x")];
+        assert_eq!(rejection_code(&post_request, SigV2::Off), "EntityTooLarge");
+        let form_headers = [("content-type", "multipart/form-data; boundary=x")];
         assert_eq!(
-            rejection_code(&parts("POST", "/b", &form), SigV2::Off),
+            rejection_code(&parts("POST", "/b", &form_headers), SigV2::Off),
             "MissingContentLength"
         );
-        let form = [form[0], ("content-length", "6000000000")];
+        let form_headers = [form_headers[0], ("content-length", "6000000000")];
         assert_eq!(
-            rejection_code(&parts("POST", "/b", &form), SigV2::Off),
+            rejection_code(&parts("POST", "/b", &form_headers), SigV2::Off),
             "EntityTooLarge"
         );
     }
@@ -386,7 +401,7 @@ mod tests {
                 && is_admitted("HEAD", "/bucket/k", &[("content-length", "0")])
         );
         assert!(is_admitted("PUT", "/bucket/k", &[("content-length", "5")]));
-        let chunked = |kind| {
+        let chunked_headers = |kind| {
             [
                 ("content-length", "9"),
                 ("x-amz-decoded-content-length", "5"),
@@ -396,12 +411,12 @@ mod tests {
         assert!(is_admitted(
             "PUT",
             "/bucket/k",
-            &chunked("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
+            &chunked_headers("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
         ));
         assert!(!is_admitted(
             "PUT",
             "/bucket/k",
-            &chunked("STREAMING-AWS4-HMAC-SHA256-PAYLOAD")
+            &chunked_headers("STREAMING-AWS4-HMAC-SHA256-PAYLOAD")
         ));
         for (method, uri) in [
             ("GET", "/bucket/k"),
@@ -422,12 +437,15 @@ mod tests {
 
     #[test]
     fn object_payloads_are_distinguished_from_other_bodies() {
-        let signed = authorization("host;x-amz-copy-source");
+        let authorization_header = authorization("host;x-amz-copy-source");
         let is_object_payload = |method: &str, uri: &str, headers: &[(&str, &str)]| {
-            let all_headers: Vec<_> = [("authorization", signed.as_str()), ("content-length", "3")]
-                .into_iter()
-                .chain(headers.iter().copied())
-                .collect();
+            let all_headers: Vec<_> = [
+                ("authorization", authorization_header.as_str()),
+                ("content-length", "3"),
+            ]
+            .into_iter()
+            .chain(headers.iter().copied())
+            .collect();
             admit(&mut parts(method, uri, &all_headers), &rules(SigV2::Off))
                 .unwrap()
                 .payload

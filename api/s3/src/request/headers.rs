@@ -1,27 +1,27 @@
 //! Extracts the request headers that are stored with an object, and re-exports the check for
 //! unsupported ones.
 
-pub use super::unsupported::check_headers as refuse_unsupported;
+pub use super::unsupported::check_headers as reject_unsupported;
 use crate::encoded_words;
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
 use tenfour_access::acl_request::{AclError, RequestedAcl, is_acl_header};
-use tenfour_ops::headers::{USER_PREFIX, is_stored, validate};
+use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored, validate};
 use tenfour_types::Headers;
 
 /// Returns the headers to store with an object.
 pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
-    let mut stored = Headers::default();
+    let mut headers_to_store = Headers::default();
     for name in headers.keys().filter(|name| is_stored(name.as_str())) {
-        let Some(value) = value(headers, name)? else {
+        let Some(value) = stored_value(headers, name)? else {
             continue;
         };
-        stored.0.push((name.as_str().to_owned(), value));
+        headers_to_store.0.push((name.as_str().to_owned(), value));
     }
-    validate(&stored)?;
-    Ok(stored)
+    validate(&headers_to_store)?;
+    Ok(headers_to_store)
 }
 
 /// Returns a header's values for authorization, joined as they would be stored. Invalid UTF-8 is
@@ -32,17 +32,17 @@ pub fn joined_values(headers: &HeaderMap, name: &str) -> Option<String> {
         .iter()
         .map(|value| String::from_utf8_lossy(value.as_bytes()));
     let first = values.next()?.into_owned();
-    Some(values.fold(first, |joined, value| {
-        if joined.is_empty() {
+    Some(values.fold(first, |joined_text, value| {
+        if joined_text.is_empty() {
             value.into()
         } else {
-            joined + "," + &value
+            joined_text + "," + &value
         }
     }))
 }
 
 /// Returns a header's joined values, or `None` if nothing remains to be stored.
-fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
+fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
     let mut joined_values = String::new();
     for value in headers.get_all(name) {
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
@@ -54,7 +54,7 @@ fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejec
         if !joined_values.is_empty() {
             joined_values.push(',');
         }
-        let is_metadata = name.as_str().starts_with(USER_PREFIX);
+        let is_metadata = name.as_str().starts_with(USER_METADATA_PREFIX);
         joined_values.push_str(&if is_metadata {
             encoded_words::decode(text)
         } else {
@@ -65,7 +65,7 @@ fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejec
         joined_values = without_aws_chunked(&joined_values);
     }
     Ok(
-        (!joined_values.is_empty() || name.as_str().starts_with(USER_PREFIX))
+        (!joined_values.is_empty() || name.as_str().starts_with(USER_METADATA_PREFIX))
             .then_some(joined_values),
     )
 }
@@ -104,7 +104,7 @@ mod tests {
     use hyper::header::HeaderValue;
     use tenfour_types::limits::HEADERS_BYTES_MAX;
 
-    fn map(headers: &[(&'static str, &str)]) -> HeaderMap {
+    fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.append(*name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn only_standard_headers_and_metadata_are_stored() {
-        let stored = stored_headers(&map(&[
+        let object_headers = stored_headers(&header_map(&[
             ("content-type", "text/plain"),
             ("content-encoding", "aws-chunked, gzip"),
             ("content-length", "5"),
@@ -125,13 +125,13 @@ mod tests {
             ("expires", "Thu, 01 Dec 1994 16:00:00 GMT"),
         ]))
         .unwrap();
-        let text = |name: &str| stored.get(name).map(str::to_owned);
-        assert_eq!(text("content-encoding").as_deref(), Some("gzip"));
-        assert_eq!(text("x-amz-meta-a").as_deref(), Some("1,2"));
-        assert_eq!(text("x-amz-meta-empty").as_deref(), Some(""));
-        assert_eq!(stored.0.len(), 5);
+        let stored_value_of = |name: &str| object_headers.get(name).map(str::to_owned);
+        assert_eq!(stored_value_of("content-encoding").as_deref(), Some("gzip"));
+        assert_eq!(stored_value_of("x-amz-meta-a").as_deref(), Some("1,2"));
+        assert_eq!(stored_value_of("x-amz-meta-empty").as_deref(), Some(""));
+        assert_eq!(object_headers.0.len(), 5);
         assert_eq!(
-            super::stored_headers(&map(&[("content-encoding", "aws-chunked")]))
+            super::stored_headers(&header_map(&[("content-encoding", "aws-chunked")]))
                 .unwrap()
                 .0
                 .len(),
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn metadata_is_decoded_and_other_headers_are_verbatim() {
-        let stored = stored_headers(&map(&[
+        let object_headers = stored_headers(&header_map(&[
             ("x-amz-meta-a", "ä"),
             ("x-amz-meta-b", "=?UTF-8?B?w6Q=?="),
             ("x-amz-meta-b", "=?UTF-8?Q?=C3=B6?="),
@@ -150,11 +150,11 @@ mod tests {
                 "attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\"",
             ),
         ]));
-        let stored = stored.unwrap();
-        assert_eq!(stored.get("x-amz-meta-a"), Some("ä"));
-        assert_eq!(stored.get("x-amz-meta-b"), Some("ä,ö"));
+        let object_headers = object_headers.unwrap();
+        assert_eq!(object_headers.get("x-amz-meta-a"), Some("ä"));
+        assert_eq!(object_headers.get("x-amz-meta-b"), Some("ä,ö"));
         assert_eq!(
-            stored.get("content-disposition"),
+            object_headers.get("content-disposition"),
             Some("attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\"")
         );
     }
@@ -171,9 +171,9 @@ mod tests {
             ]
             .map(owner)
         };
-        let owners = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
+        let owners_query = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
         assert_eq!(
-            owners_from_query(owners),
+            owners_from_query(owners_query),
             [Some("1".to_owned()), Some("2".to_owned())]
         );
         assert_eq!(
@@ -184,14 +184,14 @@ mod tests {
 
     #[test]
     fn authorization_sees_the_stored_header_value() {
-        let headers = map(&[
+        let headers = header_map(&[
             ("x-amz-tagging", "a=ä"),
             ("x-amz-object-lock-legal-hold", ""),
             ("x-amz-object-lock-legal-hold", "ON"),
             ("cache-control", "a"),
             ("cache-control", "b"),
         ]);
-        let stored = stored_headers(&headers).unwrap();
+        let object_headers = stored_headers(&headers).unwrap();
         for name in [
             "x-amz-tagging",
             "x-amz-object-lock-legal-hold",
@@ -199,7 +199,7 @@ mod tests {
         ] {
             assert_eq!(
                 joined_values(&headers, name).as_deref(),
-                stored.get(name),
+                object_headers.get(name),
                 "{name}"
             );
         }
@@ -213,18 +213,18 @@ mod tests {
 
     #[test]
     fn too_much_metadata_is_rejected() {
-        let longest = "x".repeat(2047);
-        assert!(stored_headers(&map(&[("x-amz-meta-a", &longest)])).is_ok());
-        let long = "x".repeat(2049);
+        let longest_value = "x".repeat(2047);
+        assert!(stored_headers(&header_map(&[("x-amz-meta-a", &longest_value)])).is_ok());
+        let oversized_value = "x".repeat(2049);
         assert_eq!(
-            stored_headers(&map(&[("x-amz-meta-a", &long)]))
+            stored_headers(&header_map(&[("x-amz-meta-a", &oversized_value)]))
                 .unwrap_err()
                 .code(),
             "MetadataTooLarge"
         );
-        let long = "x".repeat(HEADERS_BYTES_MAX + 1);
+        let oversized_value = "x".repeat(HEADERS_BYTES_MAX + 1);
         assert_eq!(
-            stored_headers(&map(&[("cache-control", &long)]))
+            stored_headers(&header_map(&[("cache-control", &oversized_value)]))
                 .unwrap_err()
                 .code(),
             "MetadataTooLarge"
@@ -233,16 +233,16 @@ mod tests {
 
     #[test]
     fn unsupported_features_are_rejected() {
-        let code = |name: &'static str, value: &str| {
-            refuse_unsupported(&map(&[(name, value)]))
+        let error_code = |name: &'static str, value: &str| {
+            reject_unsupported(&header_map(&[(name, value)]))
                 .err()
                 .map(|error| error.code().to_owned())
         };
         let assert_code = |name, value, expected: &str| {
-            assert_eq!(code(name, value).as_deref(), Some(expected), "{name}");
+            assert_eq!(error_code(name, value).as_deref(), Some(expected), "{name}");
         };
         assert_code("x-amz-website-redirect-location", "/", "NotImplemented");
         assert_code("x-amz-write-offset-bytes", "1", "NotImplemented");
-        assert_eq!(code("x-amz-acl", "public-read"), None);
+        assert_eq!(error_code("x-amz-acl", "public-read"), None);
     }
 }

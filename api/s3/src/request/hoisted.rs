@@ -31,7 +31,7 @@ const NON_HEADER_PARAMETERS: [&str; 12] = [
 ];
 
 /// Copies header parameters from `query` into `headers`, if `signature` covers them.
-pub fn merge(
+pub fn merge_query_headers(
     headers: &mut HeaderMap,
     method: &Method,
     query: &Query,
@@ -65,10 +65,10 @@ pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<()
             None => insert(headers, name, value)?,
             Some(header_value) if header_value.trim() == value.trim() => {}
             Some(_) => {
-                let text = format!(
+                let message = format!(
                     "The header {name} conflicts with the query parameter of the same name."
                 );
-                return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
+                return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
             }
         }
     }
@@ -84,10 +84,10 @@ fn is_hoisted_header(name: &str) -> bool {
     if !is_amz(name) {
         return false;
     }
-    let lower = name.to_ascii_lowercase();
-    match lower.trim_start_matches("x-amz-") {
+    let lowercase_name = name.to_ascii_lowercase();
+    match lowercase_name.trim_start_matches("x-amz-") {
         // As in S3, these are honoured only in lower case. Older Go SDKs capitalize them.
-        "expected-bucket-owner" | "source-expected-bucket-owner" => name == lower,
+        "expected-bucket-owner" | "source-expected-bucket-owner" => name == lowercase_name,
         "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
         // The SDK for JavaScript presigns the checksum of an empty body.
         suffix => !suffix.starts_with("checksum-") && !NON_HEADER_PARAMETERS.contains(&suffix),
@@ -127,10 +127,10 @@ pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)
         .ok()
         .zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok())
         .ok_or_else(|| {
-            let text = format!(
+            let message = format!(
                 "The name or value of {name:?} contains characters that are not valid in an HTTP \
              header."
             );
-            errors::rejection(S3ErrorCode::InvalidArgument, text)
+            errors::rejection(S3ErrorCode::InvalidArgument, message)
         })
 }

@@ -44,7 +44,7 @@ const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
 pub struct DomainError(String);
 
 /// Validates the configured domain.
-pub fn domain(text: &str) -> Result<String, DomainError> {
+pub fn validate_domain(text: &str) -> Result<String, DomainError> {
     let domain = text.trim();
     SingleDomain::new(domain.trim_end_matches('.')).map_err(|_| DomainError(text.to_owned()))?;
     Ok(domain.to_owned())
@@ -149,13 +149,13 @@ pub fn check_list_buckets(
     {
         return Ok(());
     }
-    let text = format!(
+    let message = format!(
         "This request lists objects, but its path names no bucket, and the host '{}' is not a \
          subdomain of the gateway's `domain`. Set `domain` in the gateway's configuration \
          (`tenfour up --domain`), or configure the client to use path-style addressing.",
         host_header(headers)
     );
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
 /// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the
@@ -179,12 +179,12 @@ pub fn check_host_conflict(
     {
         return Ok(());
     }
-    let text = format!(
+    let message = format!(
         "The host '{name}' begins with '{bucket}'. If that bucket existed, requests to '{name}' \
          would be ambiguous and would be rejected. Choose another bucket name, or first set \
          `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
     );
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
 /// A host name split into a leading bucket name and the rest.
@@ -215,16 +215,16 @@ impl HostBucket {
     fn to_error(&self, host: &str) -> Rejection {
         let Self {
             bucket,
-            parent_domain: rest,
+            parent_domain,
         } = self;
-        let text = format!(
-            "The host '{host}' begins with the bucket name '{bucket}', but '{rest}' is not the \
-             gateway's `domain` for virtual-hosted buckets. Set `domain = \"{rest}\"` in the \
-             gateway's configuration (`tenfour up --domain {rest}`), or configure the client to \
+        let message = format!(
+            "The host '{host}' begins with the bucket name '{bucket}', but '{parent_domain}' is not the \
+             gateway's `domain` for virtual-hosted buckets. Set `domain = \"{parent_domain}\"` in the \
+             gateway's configuration (`tenfour up --domain {parent_domain}`), or configure the client to \
              use path-style addressing. If '{host}' is the gateway's own name, set `domain` to \
              that."
         );
-        errors::rejection(S3ErrorCode::InvalidRequest, text)
+        errors::rejection(S3ErrorCode::InvalidRequest, message)
     }
 }
 
@@ -232,14 +232,14 @@ impl HostBucket {
 ///
 /// The signature is verified first, with the bucket interpreted as the client intended, so a bad
 /// signature gets the usual error.
-pub struct MisaddressedRequests {
-    buckets: BucketResolver,
+pub struct MisaddressedRequestHandler {
+    bucket_resolver: BucketResolver,
     refresher: ConfigRefresher,
     /// The service that verifies and rejects these requests.
     pub service: S3Service,
 }
 
-impl MisaddressedRequests {
+impl MisaddressedRequestHandler {
     /// `builder` must already be configured to verify signatures.
     pub fn new(
         backend: Arc<dyn Backend>,
@@ -247,14 +247,14 @@ impl MisaddressedRequests {
         mut builder: S3ServiceBuilder,
     ) -> Self {
         let refresher = ConfigRefresher::new(backend.clone());
-        let buckets = BucketResolver {
+        let bucket_resolver = BucketResolver {
             backend,
             domain: domain.cloned(),
         };
-        builder.set_host(buckets.clone());
-        builder.set_route(buckets.clone());
+        builder.set_host(bucket_resolver.clone());
+        builder.set_route(bucket_resolver.clone());
         Self {
-            buckets,
+            bucket_resolver,
             refresher,
             service: builder.build(),
         }
@@ -262,14 +262,14 @@ impl MisaddressedRequests {
 
     /// Returns the rules for parsing a misaddressed request, or `None` if the request is not
     /// misaddressed.
-    pub async fn rules(
+    pub async fn misaddressed_rules(
         &self,
         parts: &Parts,
         rules: &RequestRules,
     ) -> Result<Option<RequestRules>, Rejection> {
         let host = host_header(&parts.headers);
         let is_in_domain = self
-            .buckets
+            .bucket_resolver
             .domain
             .as_deref()
             .is_some_and(|domain| is_within_domain(domain, host));
@@ -278,12 +278,12 @@ impl MisaddressedRequests {
         }
         // A newly created bucket may not be cached yet, so refresh the configuration. Object
         // requests skip the refresh unless the host matches a cached bucket.
-        if self.buckets.resolve(host).is_none() && !is_bucket_level_request(parts) {
+        if self.bucket_resolver.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
         self.refresher.refresh().await?;
         let host_bucket = self
-            .buckets
+            .bucket_resolver
             .resolve(host)
             .filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
         Ok(host_bucket.map(|host_bucket| RequestRules {
@@ -381,7 +381,7 @@ mod tests {
     fn only_subdomains_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
             let resolver = VirtualHostDomain(domain.into());
-            let bucket = |host: &str| {
+            let bucket_of = |host: &str| {
                 resolver
                     .parse_host_header(host)
                     .unwrap()
@@ -395,9 +395,9 @@ mod tests {
                 "photos.s3.example.",
                 "photos.s3.example.:9000",
             ] {
-                assert_eq!(bucket(host).as_deref(), Some("photos"), "{host}");
+                assert_eq!(bucket_of(host).as_deref(), Some("photos"), "{host}");
             }
-            assert_eq!(bucket("a.b.s3.example:9000").as_deref(), Some("a.b"));
+            assert_eq!(bucket_of("a.b.s3.example:9000").as_deref(), Some("a.b"));
             for host in [
                 "s3.example:9000",
                 "localhost:9000",
@@ -408,7 +408,7 @@ mod tests {
                 "",
                 ".s3.example",
             ] {
-                assert_eq!(bucket(host), None, "{host}");
+                assert_eq!(bucket_of(host), None, "{host}");
             }
         }
     }
@@ -431,14 +431,14 @@ mod tests {
             HostBucket::find(host, domain, &config)
                 .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.parent_domain))
         };
-        let photos = || Some(("photos".to_owned(), "store.lan".to_owned()));
+        let expected_match = || Some(("photos".to_owned(), "store.lan".to_owned()));
         for host in [
             "photos.store.lan",
             "Photos.Store.LAN:9000",
             "photos.store.lan.",
         ] {
-            assert_eq!(find(host, None), photos(), "{host}");
-            assert_eq!(find(host, Some("s3.example")), photos(), "{host}");
+            assert_eq!(find(host, None), expected_match(), "{host}");
+            assert_eq!(find(host, Some("s3.example")), expected_match(), "{host}");
             assert_eq!(
                 find(host, Some("store.lan:80")),
                 None,

@@ -16,27 +16,27 @@ use tenfour_ops::sessions::{self, TokenError};
 use tenfour_ops::{Backend, now_ms};
 use tenfour_types::native::Retry;
 
-const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
+const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-amz-security-token");
 /// Query parameter that carries the token in SigV4 presigned URLs.
-const TOKEN_V4: &str = "X-Amz-Security-Token";
+const TOKEN_V4_PARAMETER: &str = "X-Amz-Security-Token";
 
 /// Verifies the request's session token, if any, and stores the session in the request's
 /// extensions.
-pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> {
+pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> {
     // A malformed query is rejected by the next stage that parses it.
     let Some(query) = Query::parse(parts.uri.query()) else {
         return Ok(());
     };
     let header_token = parts
         .headers
-        .get(&TOKEN)
+        .get(&TOKEN_HEADER)
         .map(|value| value.to_str().unwrap_or_default().to_owned());
     // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the
     // headers.
-    let v2_token = query.get(TOKEN.as_str()).map(str::to_owned);
+    let v2_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidates = [
         header_token,
-        query.get(TOKEN_V4).map(str::to_owned),
+        query.get(TOKEN_V4_PARAMETER).map(str::to_owned),
         v2_token.clone(),
     ];
     let mut tokens = candidates
@@ -47,21 +47,22 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
     let access_key = claimed_access_key(parts, &query);
     let Some(token) = token else {
         return match access_key {
-            Some(key)
-                if sessions::is_session_key(&key) && !backend.config().users.contains_key(&key) =>
+            Some(access_key)
+                if sessions::is_session_key(&access_key)
+                    && !backend.config().users.contains_key(&access_key) =>
             {
-                let text = "The AWS Access Key Id you provided does not exist in our records.";
-                Err(errors::rejection(S3ErrorCode::InvalidAccessKeyId, text))
+                let message = "The AWS Access Key Id you provided does not exist in our records.";
+                Err(errors::rejection(S3ErrorCode::InvalidAccessKeyId, message))
             }
             _ => Ok(()),
         };
     };
     if tokens.any(|other_token| other_token != token) {
-        return Err(rejection(TokenError::Invalid));
+        return Err(token_rejection(TokenError::Invalid));
     }
     let session = verify_token(&token, &access_key.unwrap_or_default(), backend)?;
     if let Some(token) = v2_token.and_then(|token| HeaderValue::from_str(&token).ok()) {
-        parts.headers.insert(TOKEN, token);
+        parts.headers.insert(TOKEN_HEADER, token);
     }
     parts.extensions.insert(session);
     Ok(())
@@ -73,27 +74,27 @@ pub fn verify_token(
     access_key: &str,
     backend: &dyn Backend,
 ) -> Result<Arc<Session>, Rejection> {
-    sessions::session(&backend.config(), token, access_key, now_ms() / 1000)
+    sessions::verify_token(&backend.config(), token, access_key, now_ms() / 1000)
         .map(Arc::new)
-        .map_err(rejection)
+        .map_err(token_rejection)
 }
 
-fn rejection(error: TokenError) -> Rejection {
+fn token_rejection(error: TokenError) -> Rejection {
     match error {
-        TokenError::Invalid => errors::custom(
+        TokenError::Invalid => errors::custom_rejection(
             "InvalidToken",
             400,
             "The provided token is malformed or otherwise invalid.",
         ),
         TokenError::Expired => {
-            errors::custom("ExpiredToken", 400, "The provided token has expired.")
+            errors::custom_rejection("ExpiredToken", 400, "The provided token has expired.")
         }
         // The gateway usually receives the new configuration within milliseconds.
-        TokenError::Newer => {
-            let text = "The provided token is newer than this gateway's copy of the configuration. \
+        TokenError::NewerThanConfig => {
+            let message = "The provided token is newer than this gateway's copy of the configuration. \
                  Please try again.";
-            errors::rejection(S3ErrorCode::ServiceUnavailable, text)
-                .header("retry-after", "1")
+            errors::rejection(S3ErrorCode::ServiceUnavailable, message)
+                .with_header("retry-after", "1")
                 .with_retry(Retry::Later)
         }
     }

@@ -34,8 +34,9 @@ const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// Query parameters that identify presigned URLs.
-const PRESIGNED_V4: [&str; 3] = ["X-Amz-Signature", "X-Amz-Algorithm", "X-Amz-Credential"];
-const PRESIGNED_V2: [&str; 2] = ["Signature", "AWSAccessKeyId"];
+const PRESIGNED_V4_PARAMETERS: [&str; 3] =
+    ["X-Amz-Signature", "X-Amz-Algorithm", "X-Amz-Credential"];
+const PRESIGNED_V2_PARAMETERS: [&str; 2] = ["Signature", "AWSAccessKeyId"];
 
 /// Where SigV2 signatures are accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -95,7 +96,9 @@ pub struct HeaderV4 {
 pub fn is_signed(headers: &HeaderMap, uri: &Uri) -> bool {
     let query = Query::parse(uri.query());
     headers.contains_key(header::AUTHORIZATION)
-        || query.is_some_and(|query| query.has_any(&PRESIGNED_V4) || query.has_any(&PRESIGNED_V2))
+        || query.is_some_and(|query| {
+            query.has_any(&PRESIGNED_V4_PARAMETERS) || query.has_any(&PRESIGNED_V2_PARAMETERS)
+        })
 }
 
 /// Returns the access key claimed in the headers or query. Does not verify it.
@@ -107,10 +110,10 @@ pub fn claimed_access_key(parts: &Parts, query: &Query) -> Option<String> {
     let v4_access_key = |credential: &str| Some(split_credential(credential)?.0.to_owned());
     match authorization {
         Some(text) => match text.strip_prefix("AWS ") {
-            Some(v2) => v2
+            Some(v2_credentials) => v2_credentials
                 .rsplit_once(':')
                 .map(|(access_key, _)| access_key.to_owned()),
-            None => v4_access_key(credential(text)?),
+            None => v4_access_key(credential_field(text)?),
         },
         None => match query.get("X-Amz-Credential") {
             Some(credential) => v4_access_key(credential),
@@ -130,23 +133,23 @@ pub fn signature_kind(
         .headers
         .get(header::AUTHORIZATION)
         .map(|value| value.to_str().unwrap_or_default());
-    let presigned_v4 = query.has_any(&PRESIGNED_V4);
-    let presigned_v2 = query.has_any(&PRESIGNED_V2);
-    if [authorization.is_some(), presigned_v4, presigned_v2]
+    let is_presigned_v4 = query.has_any(&PRESIGNED_V4_PARAMETERS);
+    let is_presigned_v2 = query.has_any(&PRESIGNED_V2_PARAMETERS);
+    if [authorization.is_some(), is_presigned_v4, is_presigned_v2]
         .into_iter()
-        .filter(|&present| present)
+        .filter(|&is_present| is_present)
         .count()
         > 1
     {
-        let text = "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature \
+        let message = "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature \
              query string parameter or the Authorization header should be specified";
-        return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
     }
     if is_form(parts, query)? {
-        if authorization.is_some() || presigned_v4 || presigned_v2 {
-            let text = "A POST form must be signed in its fields only, not in a header or the query \
+        if authorization.is_some() || is_presigned_v4 || is_presigned_v2 {
+            let message = "A POST form must be signed in its fields only, not in a header or the query \
                  string.";
-            return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
+            return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
         }
         check_all_signed(&parts.headers, &[])?;
         return Ok(SignatureKind::Form);
@@ -159,8 +162,9 @@ pub fn signature_kind(
         Some(text) if text.starts_with("AWS ") => {
             check_sigv2(parts, query, rules.sigv2 == SigV2::On, "on")?;
             if !text.contains(':') {
-                let text = "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
-                return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
+                let message =
+                    "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
+                return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
             }
             check_clock_skew(&parts.headers, OffsetDateTime::now_utc())?;
             Ok(SignatureKind::HeaderV2)
@@ -172,27 +176,27 @@ pub fn signature_kind(
                     "The authorization header that you provided is not valid.",
                 )
             })?;
-            let malformed = S3ErrorCode::AuthorizationHeaderMalformed;
+            let error_code = S3ErrorCode::AuthorizationHeaderMalformed;
             check_scope(
                 &header.scope,
                 rules,
                 is_region_discovery(parts, query),
-                malformed,
+                error_code,
                 "header",
             )?;
             check_all_signed(&parts.headers, &header.signed_headers)?;
             Ok(SignatureKind::Header(header))
         }
-        None if presigned_v4 => check_presigned_v4(parts, query, rules),
-        None if presigned_v2 => {
+        None if is_presigned_v4 => check_presigned_v4(parts, query, rules),
+        None if is_presigned_v2 => {
             check_sigv2(parts, query, rules.sigv2 != SigV2::Off, "presigned")?;
             if query
                 .get("Expires")
                 .is_none_or(|expires| expires.parse::<u64>().is_err())
             {
-                let text = "Query-string authentication requires the Expires parameter, in seconds since \
+                let message = "Query-string authentication requires the Expires parameter, in seconds since \
                      the epoch.";
-                return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
+                return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
             }
             Ok(SignatureKind::PresignedV2)
         }
@@ -209,17 +213,17 @@ fn check_sigv2(
     setting: &str,
 ) -> Result<(), Rejection> {
     if !is_enabled {
-        let text = format!(
+        let message = format!(
             "The authorization mechanism you have provided is not supported. Please use \
              AWS4-HMAC-SHA256. To accept SigV2, set `sigv2 = \"{setting}\"` in the gateway's \
              configuration (`tenfour up --sigv2 {setting}`)."
         );
-        return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
     if parts.headers.contains_key(RDMA_INFO) {
-        let text =
+        let message =
             format!("SigV2 does not sign the header {RDMA_INFO}. Please use AWS4-HMAC-SHA256.");
-        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     }
     reject_duplicate_parameters(query)
 }
@@ -233,8 +237,8 @@ fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
 
 /// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
 fn check_expiry(query: &Query) -> Result<(), Rejection> {
-    let invalid = |text: &'static str| {
-        errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, text)
+    let invalid_parameter = |message: &'static str| {
+        errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, message)
     };
     match query.get("X-Amz-Expires").map(str::parse::<i64>) {
         None | Some(Ok(0..=EXPIRES_MAX_SECONDS)) => Ok(()),
@@ -242,10 +246,11 @@ fn check_expiry(query: &Query) -> Result<(), Rejection> {
             S3ErrorCode::AccessDenied,
             "Request has expired",
         )),
-        Some(Ok(_)) => {
-            Err(invalid("X-Amz-Expires must be at most a week (604800 seconds).").with_status(403))
-        }
-        Some(Err(_)) => Err(invalid("X-Amz-Expires should be a number.")),
+        Some(Ok(_)) => Err(invalid_parameter(
+            "X-Amz-Expires must be at most a week (604800 seconds).",
+        )
+        .with_status(403)),
+        Some(Err(_)) => Err(invalid_parameter("X-Amz-Expires should be a number.")),
     }
 }
 
@@ -254,13 +259,16 @@ fn check_presigned_v4(
     query: &Query,
     rules: &RequestRules,
 ) -> Result<SignatureKind, Rejection> {
-    let signed = query.get("X-Amz-SignedHeaders").unwrap_or_default();
-    let signed: Vec<String> = signed.split(';').map(str::to_ascii_lowercase).collect();
+    let signed_headers = query.get("X-Amz-SignedHeaders").unwrap_or_default();
+    let signed_headers: Vec<String> = signed_headers
+        .split(';')
+        .map(str::to_ascii_lowercase)
+        .collect();
     let credential = query.get("X-Amz-Credential").unwrap_or_default();
-    let malformed = S3ErrorCode::AuthorizationQueryParametersError;
+    let error_code = S3ErrorCode::AuthorizationQueryParametersError;
     let Some((_, scope)) = split_credential(credential) else {
         return Err(errors::rejection(
-            malformed,
+            error_code,
             "Error parsing the X-Amz-Credential parameter.",
         ));
     };
@@ -268,18 +276,18 @@ fn check_presigned_v4(
         scope,
         rules,
         is_region_discovery(parts, query),
-        malformed,
+        error_code,
         "query parameters",
     )?;
     check_expiry(query)?;
-    check_all_signed(&parts.headers, &signed)?;
+    check_all_signed(&parts.headers, &signed_headers)?;
     Ok(SignatureKind::PresignedV4)
 }
 
 /// Splits a credential into the access key, which may contain slashes, and the four-part scope.
 fn split_credential(credential: &str) -> Option<(&str, &str)> {
-    let slash = credential.rmatch_indices('/').nth(3)?.0;
-    let (key, scope) = credential.split_at(slash);
+    let slash_index = credential.rmatch_indices('/').nth(3)?.0;
+    let (key, scope) = credential.split_at(slash_index);
     let scope = scope.strip_prefix('/')?;
     (!key.is_empty() && scope.ends_with("/aws4_request")).then_some((key, scope))
 }
@@ -287,26 +295,29 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
 /// SigV2 covers only one value per parameter, and later code might read a different one.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
-        let text =
+        let message =
             "A parameter appears more than once in the query of a request signed with SigV2.";
-        return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
     }
     Ok(())
 }
 
 /// Checks that the date of a SigV2 header signature is within the allowed clock skew.
 fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Rejection> {
-    let text = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
-    let text = text
+    let date_header = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
+    let date_text = date_header
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let Some(date) = dates::parse(text).filter(|date| date.unix_timestamp() >= 0) else {
-        let text = "AWS authentication requires a valid Date or x-amz-date header";
-        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
+    let Some(date) = dates::parse(date_text).filter(|date| date.unix_timestamp() >= 0) else {
+        let message = "AWS authentication requires a valid Date or x-amz-date header";
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     };
     if (now - date).abs() > Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS)) {
-        let text = "The difference between the request time and the server's time is too large.";
-        return Err(errors::rejection(S3ErrorCode::RequestTimeTooSkewed, text));
+        let message = "The difference between the request time and the server's time is too large.";
+        return Err(errors::rejection(
+            S3ErrorCode::RequestTimeTooSkewed,
+            message,
+        ));
     }
     Ok(())
 }
@@ -335,22 +346,23 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
 /// Rewrites a SigV4 `Authorization` header in the only order and punctuation that s3s parses. The
 /// header itself is not signed.
 pub fn normalize_authorization(headers: &mut HeaderMap) {
-    const NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
+    const FIELD_NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
     let text = headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let [Some(credential), Some(signed), Some(signature)] = NAMES.map(|name| field(text, name))
+    let [Some(credential), Some(signed_headers), Some(signature)] =
+        FIELD_NAMES.map(|name| authorization_field(text, name))
     else {
         return;
     };
-    let normalized = format!(
-        "AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed}, Signature={signature}"
+    let normalized_text = format!(
+        "AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed_headers}, Signature={signature}"
     );
-    if normalized != text
-        && let Ok(normalized) = HeaderValue::try_from(normalized)
+    if normalized_text != text
+        && let Ok(normalized_value) = HeaderValue::try_from(normalized_text)
     {
-        headers.insert(header::AUTHORIZATION, normalized);
+        headers.insert(header::AUTHORIZATION, normalized_value);
     }
 }
 
@@ -359,11 +371,13 @@ fn check_scope(
     rules: &RequestRules,
     is_region_discovery: bool,
     code: S3ErrorCode,
-    location: &str,
+    signature_location: &str,
 ) -> Result<(), Rejection> {
     if scope.split('/').nth(2) != Some("s3") {
-        let text = format!("The authorization {location} is malformed; the service must be 's3'.");
-        return Err(errors::rejection(code, text));
+        let message = format!(
+            "The authorization {signature_location} is malformed; the service must be 's3'."
+        );
+        return Err(errors::rejection(code, message));
     }
     match scope.split('/').nth(1) {
         Some(region)
@@ -373,12 +387,13 @@ fn check_scope(
         }
         region => {
             let region = region.unwrap_or_default();
-            let text = format!(
-                "The authorization {location} is malformed; the region '{region}' is wrong; \
+            let message = format!(
+                "The authorization {signature_location} is malformed; the region '{region}' is wrong; \
                  expecting '{}'",
                 rules.region
             );
-            Err(errors::rejection(code, text).header(errors::BUCKET_REGION_HEADER, &rules.region))
+            Err(errors::rejection(code, message)
+                .with_header(errors::BUCKET_REGION_HEADER, &rules.region))
         }
     }
 }
@@ -395,19 +410,19 @@ fn check_all_signed(headers: &HeaderMap, signed_headers: &[String]) -> Result<()
         .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO)
         .find(|name| *name != "x-amz-content-sha256" && !is_signed(name));
     if let Some(name) = unsigned_header {
-        let text =
+        let message =
             format!("There were headers present in the request which were not signed: {name}");
-        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     }
     if !signed_headers.is_empty() && !is_signed("host") {
-        let text = "The Host header must be among the signed headers.";
-        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
+        let message = "The Host header must be among the signed headers.";
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     }
     Ok(())
 }
 
 /// Returns a field of a SigV4 `Authorization` header.
-fn field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
+fn authorization_field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
     let fields = authorization.strip_prefix("AWS4-HMAC-SHA256")?;
     let field = fields
         .split([',', ' ', '\t'])
@@ -417,13 +432,13 @@ fn field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
         .filter(|value| !value.is_empty())
 }
 
-fn credential(authorization: &str) -> Option<&str> {
-    field(authorization, "Credential")
+fn credential_field(authorization: &str) -> Option<&str> {
+    authorization_field(authorization, "Credential")
 }
 
 fn parse_authorization(text: &str) -> Option<HeaderV4> {
-    let field = |name: &str| field(text, name);
-    let (_, scope) = split_credential(credential(text)?)?;
+    let field = |name: &str| authorization_field(text, name);
+    let (_, scope) = split_credential(credential_field(text)?)?;
     Some(HeaderV4 {
         scope: scope.to_owned(),
         signed_headers: field("SignedHeaders")?
@@ -453,8 +468,8 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
         return Ok(false);
     }
     if media_type != "multipart/form-data" {
-        let text = "The Content-Type of a form must be multipart/form-data.";
-        return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
+        let message = "The Content-Type of a form must be multipart/form-data.";
+        return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
     Ok(true)
 }
@@ -465,25 +480,35 @@ mod tests {
     use super::super::test_requests::{authorization, parts, rejection_code, rules};
     use super::*;
 
-    const SHA: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+    const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
     fn unsigned_amz_headers_are_rejected() {
-        let signed = authorization("host;x-amz-content-sha256;x-amz-date");
-        let base = [
+        let authorization_header = authorization("host;x-amz-content-sha256;x-amz-date");
+        let base_headers = [
             ("host", "a"),
-            ("authorization", &signed),
+            ("authorization", &authorization_header),
             ("x-amz-date", "d"),
-            ("x-amz-content-sha256", SHA),
+            ("x-amz-content-sha256", EMPTY_SHA256),
             ("content-length", "0"),
         ];
-        assert!(admit(&mut parts("PUT", "/b/k", &base), &rules(SigV2::Presigned)).is_ok());
-        for extra in ["x-amz-acl", "x-amz-copy-source", "x-amz-meta-a"] {
-            let headers: Vec<_> = base.iter().copied().chain([(extra, "v")]).collect();
+        assert!(
+            admit(
+                &mut parts("PUT", "/b/k", &base_headers),
+                &rules(SigV2::Presigned)
+            )
+            .is_ok()
+        );
+        for extra_header in ["x-amz-acl", "x-amz-copy-source", "x-amz-meta-a"] {
+            let headers: Vec<_> = base_headers
+                .iter()
+                .copied()
+                .chain([(extra_header, "v")])
+                .collect();
             assert_eq!(
                 rejection_code(&parts("PUT", "/b/k", &headers), SigV2::Presigned),
                 "AccessDenied",
-                "{extra}"
+                "{extra_header}"
             );
             let uri = "/b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host&X-Amz-Signature=ab";
             assert!(
@@ -495,7 +520,7 @@ mod tests {
             );
             assert_eq!(
                 rejection_code(
-                    &parts("PUT", uri, &[("content-length", "1"), (extra, "v")]),
+                    &parts("PUT", uri, &[("content-length", "1"), (extra_header, "v")]),
                     SigV2::Presigned
                 ),
                 "AccessDenied"
@@ -504,8 +529,8 @@ mod tests {
                 admit(
                     &mut parts(
                         "PUT",
-                        &uri.replace("=host", &format!("=host%3B{extra}")),
-                        &[("content-length", "1"), (extra, "v")]
+                        &uri.replace("=host", &format!("=host%3B{extra_header}")),
+                        &[("content-length", "1"), (extra_header, "v")]
                     ),
                     &rules(SigV2::Off)
                 )
@@ -516,13 +541,16 @@ mod tests {
 
     #[test]
     fn host_must_be_signed_and_region_must_match() {
-        let signed = authorization("x-amz-date");
+        let authorization_header = authorization("x-amz-date");
         assert_eq!(
             rejection_code(
                 &parts(
                     "GET",
                     "/b",
-                    &[("authorization", &signed), ("x-amz-date", "d")]
+                    &[
+                        ("authorization", &authorization_header),
+                        ("x-amz-date", "d")
+                    ]
                 ),
                 SigV2::On
             ),
@@ -540,13 +568,13 @@ mod tests {
 
     #[test]
     fn multiple_signatures_are_rejected() {
-        let v4 = authorization("host");
+        let v4_authorization = authorization("host");
         assert_eq!(
             rejection_code(
                 &parts(
                     "GET",
                     "/b?Signature=x&AWSAccessKeyId=y",
-                    &[("authorization", &v4)]
+                    &[("authorization", &v4_authorization)]
                 ),
                 SigV2::On
             ),
@@ -557,7 +585,10 @@ mod tests {
                 &parts(
                     "GET",
                     "/b",
-                    &[("authorization", &v4), ("authorization", &v4)]
+                    &[
+                        ("authorization", &v4_authorization),
+                        ("authorization", &v4_authorization)
+                    ]
                 ),
                 SigV2::On
             ),
@@ -575,7 +606,10 @@ mod tests {
                 &parts(
                     "GET",
                     "/b",
-                    &[("authorization", &v4), ("x-amz-security-token", "t")]
+                    &[
+                        ("authorization", &v4_authorization),
+                        ("x-amz-security-token", "t")
+                    ]
                 ),
                 SigV2::On
             ),
@@ -585,10 +619,13 @@ mod tests {
 
     #[test]
     fn sigv2_is_accepted_only_where_enabled() {
-        let presigned = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
-        assert_eq!(rejection_code(&presigned, SigV2::Off), "InvalidRequest");
+        let presigned_request = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
         assert_eq!(
-            admit(&mut presigned.clone(), &rules(SigV2::Presigned))
+            rejection_code(&presigned_request, SigV2::Off),
+            "InvalidRequest"
+        );
+        assert_eq!(
+            admit(&mut presigned_request.clone(), &rules(SigV2::Presigned))
                 .unwrap()
                 .signature,
             SignatureKind::PresignedV2
@@ -622,9 +659,10 @@ mod tests {
             rejection_code(&request_with_date("yesterday"), SigV2::On),
             "AccessDenied"
         );
-        let duplicated = "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
+        let duplicate_parameter_uri =
+            "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
         assert_eq!(
-            rejection_code(&parts("GET", duplicated, &[]), SigV2::On),
+            rejection_code(&parts("GET", duplicate_parameter_uri, &[]), SigV2::On),
             "InvalidArgument"
         );
     }
@@ -644,9 +682,9 @@ mod tests {
 
     #[test]
     fn date_is_accepted_in_either_header() {
-        let v4 = authorization("host;date");
+        let v4_authorization = authorization("host;date");
         let timestamp = |headers: &[(&str, &str)]| {
-            let all_headers: Vec<_> = [("authorization", v4.as_str())]
+            let all_headers: Vec<_> = [("authorization", v4_authorization.as_str())]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
@@ -678,40 +716,46 @@ mod tests {
 
     #[test]
     fn form_needs_exact_content_type_and_no_other_signature() {
-        let v4 = authorization("host");
-        let post = |content_type: &str, uri: &str, extra_headers: &[(&str, &str)]| {
-            let base = [("content-type", content_type), ("content-length", "9")];
-            let headers: Vec<_> = base
+        let v4_authorization = authorization("host");
+        let post_request = |content_type: &str, uri: &str, extra_headers: &[(&str, &str)]| {
+            let base_headers = [("content-type", content_type), ("content-length", "9")];
+            let headers: Vec<_> = base_headers
                 .into_iter()
                 .chain(extra_headers.iter().copied())
                 .collect();
             parts("POST", uri, &headers)
         };
-        let form = admit(
-            &mut post("Multipart/Form-Data; boundary=x", "/b", &[]),
+        let form_result = admit(
+            &mut post_request("Multipart/Form-Data; boundary=x", "/b", &[]),
             &rules(SigV2::On),
         );
-        assert_eq!(form.unwrap().signature, SignatureKind::Form);
+        assert_eq!(form_result.unwrap().signature, SignatureKind::Form);
         for content_type in [
             "multipart/form-datax",
             "multipart/form-data+xml",
             "multipart/mixed",
         ] {
             let code = rejection_code(
-                &post(content_type, "/b", &[("authorization", &v4)]),
+                &post_request(content_type, "/b", &[("authorization", &v4_authorization)]),
                 SigV2::On,
             );
             assert_eq!(code, "InvalidRequest", "{content_type}");
         }
         // In CreateMultipartUpload, `Content-Type` describes the future object.
-        let upload = |content_type: &str| {
+        let admit_create_upload = |content_type: &str| {
             admit(
-                &mut post(content_type, "/b/k?uploads", &[("authorization", &v4)]),
+                &mut post_request(
+                    content_type,
+                    "/b/k?uploads",
+                    &[("authorization", &v4_authorization)],
+                ),
                 &rules(SigV2::On),
             )
         };
         assert!(matches!(
-            upload("multipart/related; boundary=x").unwrap().signature,
+            admit_create_upload("multipart/related; boundary=x")
+                .unwrap()
+                .signature,
             SignatureKind::Header(_)
         ));
         for content_type in [
@@ -719,31 +763,44 @@ mod tests {
             "multipart/form-data+xml",
             "Multipart/Form-Data;a=b",
         ] {
-            assert!(upload(content_type).is_err(), "{content_type}");
+            assert!(admit_create_upload(content_type).is_err(), "{content_type}");
         }
-        let signed = post("multipart/form-data", "/b", &[("authorization", &v4)]);
-        assert_eq!(rejection_code(&signed, SigV2::On), "InvalidArgument");
-        let mut accented = signed;
+        let signed_request = post_request(
+            "multipart/form-data",
+            "/b",
+            &[("authorization", &v4_authorization)],
+        );
+        assert_eq!(
+            rejection_code(&signed_request, SigV2::On),
+            "InvalidArgument"
+        );
+        let mut non_ascii_request = signed_request;
         let content_type = "multipart/form-data; boundary=x; a=\"é\"".as_bytes();
-        accented.headers.insert(
+        non_ascii_request.headers.insert(
             header::CONTENT_TYPE,
             header::HeaderValue::from_bytes(content_type).unwrap(),
         );
-        assert_eq!(rejection_code(&accented, SigV2::On), "InvalidArgument");
-        let presigned = post(
+        assert_eq!(
+            rejection_code(&non_ascii_request, SigV2::On),
+            "InvalidArgument"
+        );
+        let presigned_request = post_request(
             "multipart/form-data",
             "/b?Signature=s&AWSAccessKeyId=k&Expires=1",
             &[],
         );
-        assert_eq!(rejection_code(&presigned, SigV2::On), "InvalidArgument");
+        assert_eq!(
+            rejection_code(&presigned_request, SigV2::On),
+            "InvalidArgument"
+        );
     }
 
     #[test]
     fn scope_service_must_be_s3() {
-        let other = authorization("host").replace("/s3/", "/sts/");
-        let other = parts("GET", "/b", &[("authorization", &other)]);
+        let sts_authorization = authorization("host").replace("/s3/", "/sts/");
+        let sts_request = parts("GET", "/b", &[("authorization", &sts_authorization)]);
         assert_eq!(
-            rejection_code(&other, SigV2::On),
+            rejection_code(&sts_request, SigV2::On),
             "AuthorizationHeaderMalformed"
         );
     }

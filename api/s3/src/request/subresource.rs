@@ -56,7 +56,7 @@ const SUBRESOURCES: [&str; 42] = [
 ];
 /// Parameters that, if ignored, would cause an object to be overwritten or deleted: short forms of
 /// `tagging`, and other vendors' append and symlink operations.
-const NEAR_MISSES: [&str; 4] = ["tag", "tags", "append", "symlink"];
+const DANGEROUS_PARAMETERS: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
 /// Rejects a request that s3s routed to `operation` although its query names a different
 /// subresource.
@@ -66,7 +66,7 @@ pub fn reject_unknown_subresource(
 ) -> Result<(), errors::Rejection> {
     // For writes, the parameters that would have narrowed the request to a part, an upload or a
     // version.
-    let selectors: Option<&[&str]> = match operation {
+    let narrowing_parameters: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
         "DeleteObject" | "CreateBucket" | "DeleteBucket" => {
@@ -74,27 +74,30 @@ pub fn reject_unknown_subresource(
         }
         _ => return Ok(()),
     };
-    let is_rejected = |(name, value): &(&str, &str)| match selectors {
+    let is_rejected = |(name, value): &(&str, &str)| match narrowing_parameters {
         _ if is_rdma_descriptor(name) => true,
         // Be lenient for reads: they are harmless, and applications add parameters such as
         // `session=17` to URLs.
         None => value.is_empty() && SUBRESOURCES.contains(name),
         Some(_) if *name == "versionId" && operation == "DeleteObject" => false,
-        Some(selectors) => {
-            let resembles_subresource = |known: &&str| resembles(name, known, value.is_empty());
+        Some(narrowing_parameters) => {
+            let resembles_subresource =
+                |known_name: &&str| resembles(name, known_name, value.is_empty());
             SUBRESOURCES.iter().any(resembles_subresource)
-                || value.is_empty() && NEAR_MISSES.contains(name)
-                || selectors.iter().any(|known| resembles(name, known, true))
+                || value.is_empty() && DANGEROUS_PARAMETERS.contains(name)
+                || narrowing_parameters
+                    .iter()
+                    .any(|known_name| resembles(name, known_name, true))
         }
     };
     let query = Query::parse(query);
     match query.iter().flat_map(Query::pairs).find(is_rejected) {
         Some((name, _)) => {
-            let text = format!(
+            let message = format!(
                 "The query parameter '{name}' is misspelled, or names a subresource that is not \
                  supported for this request."
             );
-            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
+            Err(errors::rejection(S3ErrorCode::NotImplemented, message))
         }
         None => Ok(()),
     }
@@ -109,39 +112,39 @@ fn is_rdma_descriptor(name: &str) -> bool {
 
 /// Compares names, ignoring case and punctuation. `allows_typos` tolerates one edit, or two in long
 /// names.
-fn resembles(name: &str, known: &str, allows_typos: bool) -> bool {
-    if name.len().abs_diff(known.len()) > 4 {
+fn resembles(name: &str, known_name: &str, allows_typos: bool) -> bool {
+    if name.len().abs_diff(known_name.len()) > 4 {
         return false;
     }
-    let letters = |text: &str| -> Vec<u8> {
+    let normalize_name = |text: &str| -> Vec<u8> {
         text.bytes()
             .filter(u8::is_ascii_alphanumeric)
             .map(|byte| byte.to_ascii_lowercase())
             .collect()
     };
-    let (name, known) = (letters(name), letters(known));
-    let edits = if allows_typos {
-        1 + usize::from(known.len() >= 7)
+    let (name, known_name) = (normalize_name(name), normalize_name(known_name));
+    let max_edits = if allows_typos {
+        1 + usize::from(known_name.len() >= 7)
     } else {
         0
     };
-    is_within_edit_distance(&name, &known, edits)
+    is_within_edit_distance(&name, &known_name, max_edits)
 }
 
 /// Whether at most `max_edits` insertions, deletions, substitutions and transpositions turn `a`
 /// into `b`.
-fn is_within_edit_distance(a: &[u8], b: &[u8], edits: usize) -> bool {
+fn is_within_edit_distance(a: &[u8], b: &[u8], max_edits: usize) -> bool {
     match (a, b) {
-        ([], rest) | (rest, []) => rest.len() <= edits,
-        ([x, a @ ..], [y, b @ ..]) if x == y => is_within_edit_distance(a, b, edits),
-        _ if edits == 0 => false,
+        ([], rest) | (rest, []) => rest.len() <= max_edits,
+        ([x, a @ ..], [y, b @ ..]) if x == y => is_within_edit_distance(a, b, max_edits),
+        _ if max_edits == 0 => false,
         ([w, x, a @ ..], [y, z, b @ ..])
-            if (w, x) == (z, y) && is_within_edit_distance(a, b, edits - 1) =>
+            if (w, x) == (z, y) && is_within_edit_distance(a, b, max_edits - 1) =>
         {
             true
         }
         ([_, a_rest @ ..], [_, b_rest @ ..]) => [(a_rest, b), (a, b_rest), (a_rest, b_rest)]
             .iter()
-            .any(|(a, b)| is_within_edit_distance(a, b, edits - 1)),
+            .any(|(a, b)| is_within_edit_distance(a, b, max_edits - 1)),
     }
 }

@@ -22,9 +22,9 @@ pub(super) fn parts(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts 
     request.body(()).unwrap().into_parts().0
 }
 
-pub(super) fn authorization(signed: &str) -> String {
+pub(super) fn authorization(signed_headers: &str) -> String {
     format!(
-        "AWS4-HMAC-SHA256 Credential=AK/20261123/us-east-1/s3/aws4_request, SignedHeaders={signed}, Signature=ab"
+        "AWS4-HMAC-SHA256 Credential=AK/20261123/us-east-1/s3/aws4_request, SignedHeaders={signed_headers}, Signature=ab"
     )
 }
 

@@ -8,14 +8,16 @@ use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use hyper::{HeaderMap, Method};
 use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
-use tenfour_ops::encryption::request_headers::{BUCKET_KEY, CONTEXT, KEY_ID, OBJECT_KEY_HEADERS};
+use tenfour_ops::encryption::request_headers::{
+    BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
+};
 
 /// A header or element name, its no-op value if any, and the feature that other values request.
-type Feature = (&'static str, Option<&'static str>, &'static str);
+type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD: &str = "An Object Lock event hold";
 
-const HEADERS: [Feature; 5] = [
+const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
     (
         "x-amz-bucket-namespace",
         Some("global"),
@@ -31,7 +33,7 @@ const HEADERS: [Feature; 5] = [
     ("x-amz-write-offset-bytes", None, "Appending to objects"),
 ];
 
-const ELEMENTS: [Feature; 3] = [
+const UNSUPPORTED_ELEMENTS: [UnsupportedFeature; 3] = [
     ("DefaultEventHold", None, EVENT_HOLD),
     ("EventHold", Some("OFF"), EVENT_HOLD),
     ("EventHoldDuration", None, EVENT_HOLD),
@@ -44,9 +46,9 @@ const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     (
         "x-amz-server-side-encryption-",
         &[
-            KEY_ID,
-            CONTEXT,
-            BUCKET_KEY,
+            KEY_ID_HEADER,
+            CONTEXT_HEADER,
+            BUCKET_KEY_HEADER,
             OBJECT_KEY_HEADERS.algorithm,
             OBJECT_KEY_HEADERS.key,
             OBJECT_KEY_HEADERS.md5,
@@ -63,10 +65,16 @@ const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
 ];
 
 /// Checks a name and value against `table`. Returns `None` if the table does not list `name`.
-fn check_feature(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rejection>> {
-    let (_, neutral, feature) = table.iter().find(|(known, ..)| *known == name)?;
-    let is_neutral = neutral.is_some_and(|neutral| neutral.as_bytes() == value);
-    Some(if is_neutral {
+fn check_feature(
+    table: &[UnsupportedFeature],
+    name: &str,
+    value: &[u8],
+) -> Option<Result<(), Rejection>> {
+    let (_, noop_value, feature) = table
+        .iter()
+        .find(|(feature_name, ..)| *feature_name == name)?;
+    let is_noop = noop_value.is_some_and(|noop_value| noop_value.as_bytes() == value);
+    Some(if is_noop {
         Ok(())
     } else {
         Err(not_implemented(feature))
@@ -77,7 +85,7 @@ fn check_feature(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(
 pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
     for (name, value) in headers {
         let name = name.as_str();
-        if let Some(result) = check_feature(&HEADERS, name, value.as_bytes()) {
+        if let Some(result) = check_feature(&UNSUPPORTED_HEADERS, name, value.as_bytes()) {
             result?;
         } else if is_unknown_protection_header(name) || is_foreign_copy_source(name) {
             return Err(not_implemented(&format!("The header {name}")));
@@ -89,7 +97,9 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
 fn is_unknown_protection_header(name: &str) -> bool {
     PROTECTION_HEADER_PREFIXES
         .iter()
-        .any(|(prefix, known)| name.starts_with(prefix) && !known.contains(&name))
+        .any(|(prefix, implemented_headers)| {
+            name.starts_with(prefix) && !implemented_headers.contains(&name)
+        })
 }
 
 /// Another vendor's copy request, such as `x-goog-copy-source`, has no body: as a PUT it would
@@ -100,17 +110,17 @@ fn is_foreign_copy_source(name: &str) -> bool {
 
 /// Rejects an XML element that requests an unsupported feature.
 pub fn check_element(name: &str, text: &str) -> Result<(), Rejection> {
-    check_feature(&ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
+    check_feature(&UNSUPPORTED_ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
 }
 
 /// Rejects HTTP preconditions that writes do not evaluate.
 pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
-    let unevaluated = match *method {
+    let unevaluated_headers = match *method {
         Method::PUT | Method::POST => [Some(IF_UNMODIFIED_SINCE), None],
         Method::DELETE => [Some(IF_UNMODIFIED_SINCE), Some(IF_NONE_MATCH)],
         _ => return Ok(()),
     };
-    match unevaluated
+    match unevaluated_headers
         .into_iter()
         .flatten()
         .find(|name| headers.get(name).is_some_and(|value| !value.is_empty()))

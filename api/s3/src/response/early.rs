@@ -22,24 +22,27 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the copy's response if it is ready within `early_after`, and otherwise a streaming 200
 /// response.
-pub async fn answer<F>(early_after: Duration, copy_future: F) -> Result<HttpResponse, HttpError>
+pub async fn respond_to_copy<F>(
+    early_after: Duration,
+    copy_future: F,
+) -> Result<HttpResponse, HttpError>
 where
     F: Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
 {
     let mut copy_future = Box::pin(copy_future);
-    if let Ok(reply) = timeout(early_after, &mut copy_future).await {
-        return reply;
+    if let Ok(result) = timeout(early_after, &mut copy_future).await {
+        return result;
     }
-    let rest = stream::unfold(Some(copy_future), |copy_future| async move {
+    let body_stream = stream::unfold(Some(copy_future), |copy_future| async move {
         let mut copy_future = copy_future?;
         Some(match timeout(KEEPALIVE_INTERVAL, &mut copy_future).await {
-            Ok(reply) => (reply.map(|reply| late_body(&reply)), None),
+            Ok(reply) => (reply.map(|reply| late_response_body(&reply)), None),
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(copy_future)),
         })
     });
     let declaration = stream::iter([Ok(Bytes::from_static(DECLARATION))]);
     let frames = declaration
-        .chain(rest)
+        .chain(body_stream)
         .map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
     let mut response = HttpResponse::new(Body::http_body_unsync(StreamBody::new(frames)));
     response
@@ -50,7 +53,7 @@ where
 }
 
 /// Returns the body of a response whose status can no longer be sent.
-fn late_body(response: &HttpResponse) -> Bytes {
+fn late_response_body(response: &HttpResponse) -> Bytes {
     let body = response.body().bytes().unwrap_or_default();
     if !response.status().is_success() {
         warn!(
@@ -98,18 +101,19 @@ mod tests {
         let service = S3ServiceBuilder::new(SlowCopy(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
-        let response_future = answer(early_after, async move { service.call(request).await });
-        let mut received = Vec::new();
+        let response_future =
+            respond_to_copy(early_after, async move { service.call(request).await });
+        let mut received_body = Vec::new();
         let mut response = if early_after.is_zero() {
             let mut early_response = response_future.await.unwrap();
             remove_second_declaration(&mut early_response);
-            while !received.ends_with(b" ") {
+            while !received_body.ends_with(b" ") {
                 let frame = early_response
                     .body_mut()
                     .frame()
                     .await
                     .expect("the body should continue until the copy is done");
-                received.extend(frame.unwrap().into_data().unwrap());
+                received_body.extend(frame.unwrap().into_data().unwrap());
             }
             sender.send(outcome).unwrap();
             early_response
@@ -118,8 +122,8 @@ mod tests {
             response_future.await.unwrap()
         };
         let status = response.status().as_u16();
-        received.extend(response.body_mut().store_all_limited(10_000).await.unwrap());
-        (status, String::from_utf8(received).unwrap())
+        received_body.extend(response.body_mut().store_all_limited(10_000).await.unwrap());
+        (status, String::from_utf8(received_body).unwrap())
     }
 
     #[tokio::test]

@@ -93,26 +93,26 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
             .get(name)
             .and_then(|value| value.to_str().ok())
     };
-    let message = DEFAULT_MESSAGES
+    let default_message = DEFAULT_MESSAGES
         .iter()
-        .find(|(known, _)| *known == code && !body_prefix.contains("<Message>"));
+        .find(|(error_code, _)| *error_code == code && !body_prefix.contains("<Message>"));
     // Clients re-sign for `Region`. AWS's CRT starts every read with a range, and learns from
     // `ActualObjectSize` that an object is empty.
     let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [
-        ("Message", message.map(|(_, text)| *text)),
+        ("Message", default_message.map(|(_, text)| *text)),
         ("Region", header(BUCKET_REGION_HEADER)),
         ("ActualObjectSize", size),
     ];
     let extra_fields = extra_fields
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
-    let mut text = body_prefix.to_owned();
+    let mut xml = body_prefix.to_owned();
     for (name, value) in extra_fields.chain(request.fields(code)) {
         if let Some(value) = value.as_deref().and_then(echoable) {
-            text.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
+            xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }
     }
     response.headers_mut().remove(CONTENT_LENGTH);
-    *response.body_mut() = Body::from(text + ERROR_END_TAG);
+    *response.body_mut() = Body::from(xml + ERROR_END_TAG);
 }

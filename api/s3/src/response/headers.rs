@@ -7,25 +7,25 @@ use hyper::header::{HeaderName, HeaderValue};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::attributes;
 use tenfour_ops::checksum::header as checksum_header;
-pub use tenfour_ops::dates::{date, http_date};
+pub use tenfour_ops::dates::{datetime_from_ms, http_date};
 use tenfour_ops::encryption::response_headers;
-use tenfour_ops::headers::USER_PREFIX;
+use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_ops::transport::Transports;
 use tenfour_types::{Attributes, Manifest, VersionId};
 
 /// Content type of an object that was stored without one.
-const DEFAULT_TYPE: &str = "binary/octet-stream";
+const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
 
 /// Reports the request's protocol and the transports that carried its shards: `http`,
 /// `http; fabric=shm,tcp`, or `http+verbs` if the body was transferred by RDMA.
-pub const TRANSPORT: HeaderName = HeaderName::from_static("x-tenfour-transport");
+pub const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("x-tenfour-transport");
 
 /// Returns the transport header for an HTTP request. The map is empty if no shards were
 /// transferred.
 pub fn transport_headers(transports: Transports) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if let Some(value) = transport_value(transports) {
-        headers.insert(TRANSPORT, value);
+        headers.insert(TRANSPORT_HEADER, value);
     }
     headers
 }
@@ -69,23 +69,30 @@ pub struct ObjectResponse<'a> {
 impl ObjectResponse<'_> {
     pub fn headers(&self) -> HeaderMap {
         let manifest = self.manifest;
-        let is_overridden = |name: &str| self.overrides.iter().any(|(known, _)| *known == name);
-        let mut out = HeaderMap::with_capacity(16);
-        let mut put = |name: &str, value: &str| {
+        let is_overridden = |name: &str| {
+            self.overrides
+                .iter()
+                .any(|(override_name, _)| *override_name == name)
+        };
+        let mut headers = HeaderMap::with_capacity(16);
+        let mut set_header = |name: &str, value: &str| {
             if let (Ok(name), Ok(value)) = (
                 name.parse::<HeaderName>(),
                 HeaderValue::from_bytes(value.as_bytes()),
             ) {
-                out.insert(name, value);
+                headers.insert(name, value);
             }
         };
-        put("accept-ranges", "bytes");
-        put("etag", &format!("\"{}\"", manifest.etag));
-        put("last-modified", &http_date(manifest.modified_ms));
+        set_header("accept-ranges", "bytes");
+        set_header("etag", &format!("\"{}\"", manifest.etag));
+        set_header("last-modified", &http_date(manifest.modified_ms));
         if !is_overridden("content-type") {
-            put(
+            set_header(
                 "content-type",
-                manifest.headers.get("content-type").unwrap_or(DEFAULT_TYPE),
+                manifest
+                    .headers
+                    .get("content-type")
+                    .unwrap_or(DEFAULT_CONTENT_TYPE),
             );
         }
         let other_headers = manifest
@@ -96,8 +103,8 @@ impl ObjectResponse<'_> {
         for (name, value) in other_headers.filter(|(name, _)| !is_overridden(name)) {
             // S3 uses encoded words only for user metadata. Browsers could not read the file name
             // from an encoded Content-Disposition.
-            let is_metadata = name.starts_with(USER_PREFIX);
-            put(
+            let is_metadata = name.starts_with(USER_METADATA_PREFIX);
+            set_header(
                 name,
                 &if is_metadata {
                     encoded_words::encode(value)
@@ -107,31 +114,31 @@ impl ObjectResponse<'_> {
             );
         }
         for (name, value) in self.overrides {
-            put(name, value);
+            set_header(name, value);
         }
         let (start, end) = self.range.unwrap_or((0, manifest.size));
-        put("content-length", &(end - start).to_string());
+        set_header("content-length", &(end - start).to_string());
         if self.range.is_some() {
-            put(
+            set_header(
                 "content-range",
                 &format!("bytes {start}-{}/{}", end.saturating_sub(1), manifest.size),
             );
         }
         for (name, value) in attributes::response_headers(self.attributes, self.version_id) {
-            put(name, &value);
+            set_header(name, &value);
         }
         for (name, value) in
             response_headers::for_object(self.attributes.encryption.as_deref(), self.customer_key)
         {
-            put(name, &value);
+            set_header(name, &value);
         }
         if let Some(parts) = self.part_count {
-            put("x-amz-mp-parts-count", &parts.to_string());
+            set_header("x-amz-mp-parts-count", &parts.to_string());
         }
         if self.include_checksums && (start, end) == (0, manifest.size) {
             for checksum in &manifest.checksums {
-                put(checksum_header(checksum.kind), &to_header_value(checksum));
-                put(
+                set_header(checksum_header(checksum.kind), &to_header_value(checksum));
+                set_header(
                     "x-amz-checksum-type",
                     if checksum.parts.is_some() {
                         "COMPOSITE"
@@ -141,7 +148,7 @@ impl ObjectResponse<'_> {
                 );
             }
         }
-        out
+        headers
     }
 }
 
@@ -181,7 +188,7 @@ mod tests {
             ..Attributes::default()
         };
         let (attributes, version_id) = (&attributes, Some(VersionId { order: 1, nonce: 2 }));
-        let base = ObjectResponse {
+        let base_response = ObjectResponse {
             manifest: &manifest,
             attributes,
             version_id,
@@ -191,7 +198,7 @@ mod tests {
             overrides: &[],
             customer_key: None,
         };
-        let headers = base.headers();
+        let headers = base_response.headers();
         assert_eq!(headers["last-modified"], "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(headers["content-type"], "binary/octet-stream");
         assert_eq!(headers["x-amz-checksum-crc32"], "AAAAAA==");
@@ -208,15 +215,15 @@ mod tests {
             ),
             (&"1".parse().unwrap(), &"ON".parse().unwrap())
         );
-        let ranged = ObjectResponse {
+        let ranged_response = ObjectResponse {
             range: Some((2, 5)),
             overrides: &[("cache-control", "a".into())],
-            ..base
+            ..base_response
         };
-        let ranged = ranged.headers();
-        assert_eq!(ranged["content-range"], "bytes 2-4/10");
-        assert_eq!(ranged["content-length"], "3");
-        assert!(!ranged.contains_key("x-amz-checksum-crc32"));
-        assert_eq!(ranged["cache-control"], "a");
+        let ranged_headers = ranged_response.headers();
+        assert_eq!(ranged_headers["content-range"], "bytes 2-4/10");
+        assert_eq!(ranged_headers["content-length"], "3");
+        assert!(!ranged_headers.contains_key("x-amz-checksum-crc32"));
+        assert_eq!(ranged_headers["cache-control"], "a");
     }
 }

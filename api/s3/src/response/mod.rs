@@ -15,7 +15,7 @@ use s3s::{Body, HttpResponse};
 pub fn postprocess(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     posted::apply_success_action(response);
     explain::add_error_details(response, request);
-    xml::answer(response);
+    xml::postprocess_xml(response);
     xml::remove_second_declaration(response);
     if response.status() == StatusCode::NOT_MODIFIED {
         *response.body_mut() = Body::empty();

@@ -25,7 +25,7 @@ pub struct PostedObject {
 
 impl PostedObject {
     /// As in S3, a redirect that is not a URL is ignored.
-    fn redirect(&self) -> Option<HeaderValue> {
+    fn redirect_location(&self) -> Option<HeaderValue> {
         let url = self.redirect.as_deref()?.trim();
         let (scheme, _) = url.split_once(':')?;
         if scheme.is_empty()
@@ -51,7 +51,7 @@ impl PostedObject {
 
 /// Sets the status, location and body of a response that carries [`PostedObject`].
 pub fn apply_success_action(response: &mut HttpResponse) {
-    let Some(posted) = response.extensions_mut().remove::<PostedObject>() else {
+    let Some(posted_object) = response.extensions_mut().remove::<PostedObject>() else {
         return;
     };
     let PostedObject {
@@ -61,9 +61,9 @@ pub fn apply_success_action(response: &mut HttpResponse) {
         etag,
         status,
         ..
-    } = &posted;
+    } = &posted_object;
     let location = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
-    let redirect = posted.redirect();
+    let redirect = posted_object.redirect_location();
     *response.status_mut() = match status.as_deref().map(str::trim) {
         _ if redirect.is_some() => StatusCode::SEE_OTHER,
         Some("200") => StatusCode::OK,

@@ -37,7 +37,7 @@ fn is_plain(xml: &[u8]) -> bool {
     xml.chunks(128).all(|chunk| {
         chunk
             .iter()
-            .fold(true, |plain, byte| plain & is_plain(*byte))
+            .fold(true, |all_plain, byte| all_plain & is_plain(*byte))
     })
 }
 
@@ -52,24 +52,24 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     if !text.contains(needs_reference) {
         return xml;
     }
-    let mut escaped = String::with_capacity(text.len() + 64);
+    let mut escaped_text = String::with_capacity(text.len() + 64);
     for character in text.chars() {
         if needs_reference(character) {
-            escaped.push_str(&format!("&#x{:X};", u32::from(character)));
+            escaped_text.push_str(&format!("&#x{:X};", u32::from(character)));
         } else {
-            escaped.push(character);
+            escaped_text.push(character);
         }
     }
-    escaped.into()
+    escaped_text.into()
 }
 
 /// Post-processes an XML response from s3s. Object data may be XML too, but it is streamed and left
 /// unchanged.
-pub fn answer(response: &mut HttpResponse) {
+pub fn postprocess_xml(response: &mut HttpResponse) {
     if response
         .headers()
         .get(CONTENT_TYPE)
-        .is_none_or(|kind| kind != "application/xml")
+        .is_none_or(|content_type| content_type != "application/xml")
     {
         return;
     }
@@ -79,22 +79,22 @@ pub fn answer(response: &mut HttpResponse) {
         *response.body_mut() = Body::http_body_unsync(body);
         return;
     }
-    let Some(original) = response.body().bytes() else {
+    let Some(original_body) = response.body().bytes() else {
         return;
     };
-    let mut output = escape_references(original.clone());
-    if response.extensions().get::<BareETag>().is_some() {
+    let mut output = escape_references(original_body.clone());
+    if response.extensions().get::<UnquotedETag>().is_some() {
         output = unquote_etag(output);
     }
     if let Some(VersionOrder(are_markers)) = response.extensions().get() {
         output = interleave_versions(output, are_markers);
     }
-    if let Some(Insertion { before, xml }) = response.extensions().get() {
+    if let Some(InsertedElement { before_tag, xml }) = response.extensions().get() {
         output = String::from_utf8_lossy(&output)
-            .replacen(before, &format!("{xml}{before}"), 1)
+            .replacen(before_tag, &format!("{xml}{before_tag}"), 1)
             .into();
     }
-    if output != original {
+    if output != original_body {
         response.headers_mut().remove(CONTENT_LENGTH);
         *response.body_mut() = Body::from(output);
     }
@@ -102,16 +102,16 @@ pub fn answer(response: &mut HttpResponse) {
 
 /// An element that s3s does not know, to be added to a response.
 #[derive(Clone)]
-pub struct Insertion {
+pub struct InsertedElement {
     /// The element is inserted before this tag.
-    pub before: &'static str,
+    pub before_tag: &'static str,
     /// The serialised element.
     pub xml: String,
 }
 
 /// Marks a response whose ETag must be unquoted, as in S3's `GetObjectAttributes`.
 #[derive(Clone, Copy)]
-pub struct BareETag;
+pub struct UnquotedETag;
 
 fn unquote_etag(xml: Bytes) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
@@ -136,25 +136,29 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
         element_ranges(text, "Version"),
         element_ranges(text, "DeleteMarker"),
     );
-    let mut positions: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
-    positions.sort_unstable_by_key(|span| span.start);
-    let Some(first) = positions.first().map(|span| span.start) else {
+    let mut spans: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
+    spans.sort_unstable_by_key(|span| span.start);
+    let Some(first_offset) = spans.first().map(|span| span.start) else {
         return xml;
     };
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
     let mut output = String::with_capacity(text.len());
-    output.push_str(text.get(..first).unwrap_or_default());
+    output.push_str(text.get(..first_offset).unwrap_or_default());
     for is_marker in are_markers {
-        let next = if *is_marker {
+        let next_span = if *is_marker {
             markers.next()
         } else {
             versions.next()
         };
-        output.push_str(next.and_then(|span| text.get(span)).unwrap_or_default());
+        output.push_str(
+            next_span
+                .and_then(|span| text.get(span))
+                .unwrap_or_default(),
+        );
     }
     // Append whatever was between and after those elements.
-    let mut cursor = first;
-    for span in positions {
+    let mut cursor = first_offset;
+    for span in spans {
         output.push_str(text.get(cursor..span.start).unwrap_or_default());
         cursor = span.end;
     }
@@ -164,10 +168,10 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
 
 /// Returns the byte ranges of all elements with this name, which must not be nested.
 fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
-    let (start_tag, end) = (format!("<{name}>"), format!("</{name}>"));
+    let (start_tag, end_tag) = (format!("<{name}>"), format!("</{name}>"));
     let ends = text
-        .match_indices(&end)
-        .map(|(offset, _)| offset + end.len());
+        .match_indices(&end_tag)
+        .map(|(offset, _)| offset + end_tag.len());
     text.match_indices(&start_tag)
         .map(|(offset, _)| offset)
         .zip(ends)
@@ -215,32 +219,32 @@ mod tests {
 
     #[test]
     fn unsafe_characters_become_references() {
-        let write = |text: &'static str| escape_references(Bytes::from_static(text.as_bytes()));
-        let plain = "<?xml version=\"1.0\"?>\n<Key>a\tb &amp; ä 日 😀\u{fffd}</Key>";
-        assert_eq!(write(plain), plain);
+        let escape = |text: &'static str| escape_references(Bytes::from_static(text.as_bytes()));
+        let plain_xml = "<?xml version=\"1.0\"?>\n<Key>a\tb &amp; ä 日 😀\u{fffd}</Key>";
+        assert_eq!(escape(plain_xml), plain_xml);
         assert_eq!(
-            write("a\rb\u{1}\0\u{7f}\u{85}\u{2028}\u{fffe}\u{ffff}"),
+            escape("a\rb\u{1}\0\u{7f}\u{85}\u{2028}\u{fffe}\u{ffff}"),
             "a&#xD;b&#x1;&#x0;&#x7F;&#x85;&#x2028;&#xFFFE;&#xFFFF;"
         );
     }
 
     #[test]
     fn only_etag_quotes_are_stripped() {
-        let bare = unquote_etag(Bytes::from_static(b"<ETag>\"a-1\"</ETag><Size>\"</Size>"));
-        assert_eq!(bare, "<ETag>a-1</ETag><Size>\"</Size>");
+        let unquoted_xml = unquote_etag(Bytes::from_static(b"<ETag>\"a-1\"</ETag><Size>\"</Size>"));
+        assert_eq!(unquoted_xml, "<ETag>a-1</ETag><Size>\"</Size>");
     }
 
     #[test]
     fn versions_and_markers_are_interleaved() {
-        let written = "<R><DeleteMarker>b1</DeleteMarker><DeleteMarker>c1</DeleteMarker><Max>3</Max>\
+        let s3s_xml = "<R><DeleteMarker>b1</DeleteMarker><DeleteMarker>c1</DeleteMarker><Max>3</Max>\
                        <Version><VersionId>a</VersionId></Version><Version>b2</Version></R>";
-        let ordered = interleave_versions(
-            Bytes::from_static(written.as_bytes()),
+        let interleaved_xml = interleave_versions(
+            Bytes::from_static(s3s_xml.as_bytes()),
             &[false, true, false, true],
         );
         let expected = "<R><Version><VersionId>a</VersionId></Version><DeleteMarker>b1</DeleteMarker>\
                         <Version>b2</Version><DeleteMarker>c1</DeleteMarker><Max>3</Max></R>";
-        assert_eq!(ordered, expected);
+        assert_eq!(interleaved_xml, expected);
         assert_eq!(
             interleave_versions(Bytes::from_static(b"<R></R>"), &[]),
             "<R></R>"
@@ -264,7 +268,7 @@ mod tests {
         response
             .headers_mut()
             .insert(CONTENT_TYPE, "application/xml".parse().unwrap());
-        answer(&mut response);
+        postprocess_xml(&mut response);
         assert!(response.body().bytes().is_none());
     }
 
@@ -277,9 +281,9 @@ mod tests {
             &self,
             _: S3Request<CompleteMultipartUploadInput>,
         ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
-            let failing = async { Err(to_s3_error(OpError::PartTooSmall(1))) };
+            let failing_future = async { Err(to_s3_error(OpError::PartTooSmall(1))) };
             let output = CompleteMultipartUploadOutput {
-                future: Some(Box::pin(failing)),
+                future: Some(Box::pin(failing_future)),
                 ..Default::default()
             };
             Ok(S3Response::new(output))

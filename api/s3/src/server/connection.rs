@@ -45,10 +45,10 @@ const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 512;
 /// Once a new connection has waited this long for a permit, a shortage is signaled, which
 /// disconnects clients that have stopped reading their responses.
-const SHORTAGE_AFTER: Duration = Duration::from_secs(2);
+const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
 /// The shorter wait that applies directly after a shortage, since new connections often come in
 /// bursts.
-const REPEAT_SHORTAGE_AFTER: Duration = Duration::from_millis(200);
+const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The S3 HTTP server.
 pub struct Server {
@@ -63,7 +63,7 @@ struct ConnectionSet {
     connections: JoinSet<()>,
     /// Whether a connection may serve more than one request.
     keep_alive: bool,
-    stop: watch::Sender<bool>,
+    stop_sender: watch::Sender<bool>,
 }
 
 impl ConnectionSet {
@@ -71,13 +71,13 @@ impl ConnectionSet {
         Self {
             connections: JoinSet::new(),
             keep_alive,
-            stop: watch::Sender::new(false),
+            stop_sender: watch::Sender::new(false),
         }
     }
 
     /// Closes idle connections, and waits for requests in progress to finish.
     async fn finish(&mut self) {
-        self.stop.send_replace(true);
+        self.stop_sender.send_replace(true);
         while self.connections.join_next().await.is_some() {}
     }
 }
@@ -111,7 +111,7 @@ impl Server {
     /// Returns the service that transfers bodies by RDMA. The handle stays valid while the server
     /// runs.
     pub fn token_service(&self) -> Arc<TokenService> {
-        self.handler.tokens().clone()
+        self.handler.token_service().clone()
     }
 
     /// Returns the signal that is active while a new connection has waited too long for a permit.
@@ -153,16 +153,24 @@ impl Server {
         _stopped_tx: oneshot::Sender<()>,
     ) {
         let limiter = ConnectionLimiter::new(self.config.connections_max);
-        let (mut regular, mut draining) = (ConnectionSet::new(true), ConnectionSet::new(false));
-        self.accept(&limiter, &mut regular, shutdown).await;
+        let (mut regular_connections, mut draining_connections) =
+            (ConnectionSet::new(true), ConnectionSet::new(false));
+        self.accept(&limiter, &mut regular_connections, shutdown)
+            .await;
         let shutdown_timeout = self.config.shutdown_timeout.scaled();
         let deadline = Instant::now() + shutdown_timeout;
-        let finished = timeout_at(deadline - shutdown_timeout / 4, regular.finish());
-        self.accept(&limiter, &mut draining, async { drop(finished.await) })
-            .await;
+        let finish_future = timeout_at(
+            deadline - shutdown_timeout / 4,
+            regular_connections.finish(),
+        );
+        self.accept(&limiter, &mut draining_connections, async {
+            drop(finish_future.await);
+        })
+        .await;
         drop(self.socket);
-        let all_finished = async { tokio::join!(regular.finish(), draining.finish()) };
-        if timeout_at(deadline, all_finished).await.is_err() {
+        let finish_all =
+            async { tokio::join!(regular_connections.finish(), draining_connections.finish()) };
+        if timeout_at(deadline, finish_all).await.is_err() {
             warn!("shutdown timed out; aborting the requests still in progress");
         }
     }
@@ -180,7 +188,7 @@ impl Server {
             shortage,
             ..
         } = self;
-        let mut timeout = SHORTAGE_AFTER.scaled();
+        let mut shortage_threshold = SHORTAGE_THRESHOLD.scaled();
         let mut stop_signal = pin!(stop_signal);
         let mut reload_certificates = pin!(async {
             match tls {
@@ -189,16 +197,18 @@ impl Server {
             }
         });
         loop {
-            let accepted = async {
+            let accept_future = async {
                 let (stream, peer) = listener.accept().await?;
                 let _ = stream.set_nodelay(true);
-                let started = Instant::now();
-                let permit = shortage.track_wait(timeout, limiter.acquire()).await;
-                let had_shortage = started.elapsed() >= timeout;
-                timeout = if had_shortage {
-                    REPEAT_SHORTAGE_AFTER
+                let started_at = Instant::now();
+                let permit = shortage
+                    .track_wait(shortage_threshold, limiter.acquire())
+                    .await;
+                let had_shortage = started_at.elapsed() >= shortage_threshold;
+                shortage_threshold = if had_shortage {
+                    REPEAT_SHORTAGE_THRESHOLD
                 } else {
-                    SHORTAGE_AFTER
+                    SHORTAGE_THRESHOLD
                 }
                 .scaled();
                 Ok::<_, io::Error>((stream, peer, permit))
@@ -206,10 +216,10 @@ impl Server {
             tokio::select! {
                 () = &mut stop_signal => return,
                 () = &mut reload_certificates => unreachable!("the TLS file watcher never returns"),
-                accepted = accepted => match accepted {
+                accept_result = accept_future => match accept_result {
                     Ok((stream, peer, permit)) => {
                         let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
-                        let (handler, mut stopped) = (handler.clone(), connection_set.stop.subscribe());
+                        let (handler, mut stopped) = (handler.clone(), connection_set.stop_sender.subscribe());
                         connection_set.connections.spawn(async move {
                             let handshake = tokio::select! {
                                 // Prefer serving a request that has already arrived over stopping.
@@ -245,10 +255,10 @@ async fn serve(
     permit: Arc<ConnectionPermit>,
     handler: Arc<Handler>,
     keep_alive: bool,
-    mut stopped: watch::Receiver<bool>,
+    mut stop_receiver: watch::Receiver<bool>,
 ) {
-    let (service_permit, client) = (permit.clone(), peer.clone());
-    let peer = peer.address;
+    let (service_permit, client_peer) = (permit.clone(), peer.clone());
+    let peer_address = peer.address;
     let header_case_map = header_case::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
         let (handler, progress, active_request) = (
@@ -256,9 +266,9 @@ async fn serve(
             service_permit.body_progress(),
             service_permit.start_request(),
         );
-        let peer = client.clone();
+        let peer = client_peer.clone();
         Box::pin(async move {
-            let (mut response, tracker) = handler.answer(request, &peer, progress).await?;
+            let (mut response, tracker) = handler.handle(request, &peer, progress).await?;
             *response.extensions_mut() = header_case_map.clone();
             Ok::<_, HttpError>(response.map(|body| active_request.wrap_body(body, tracker)))
         })
@@ -274,16 +284,16 @@ async fn serve(
         // Poll the connection first, so that a request that has already arrived is served.
         biased;
         result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
-        _ = stopped.wait_for(|&stop| stop) => None,
+        _ = stop_receiver.wait_for(|&stop| stop) => None,
         () = permit.evicted() => None,
     };
     let was_interrupted = result.is_none();
     let result = match result {
         Some(result) => result,
-        None => finish(&mut connection).await,
+        None => finish_gracefully(&mut connection).await,
     };
     if let Err(error) = result {
-        debug!(%peer, %error, "S3 connection failed");
+        debug!(peer = %peer_address, %error, "S3 connection failed");
         return;
     }
     let mut linger_future = pin!(linger(connection.into_parts().io.into_inner()));
@@ -300,7 +310,9 @@ async fn serve(
 
 /// Finishes the request in progress, and sends its whole response. `poll_without_shutdown` would
 /// drop the unwritten part of the last response.
-async fn finish<S>(connection: &mut http1::Connection<TokioIo<Socket>, S>) -> hyper::Result<()>
+async fn finish_gracefully<S>(
+    connection: &mut http1::Connection<TokioIo<Socket>, S>,
+) -> hyper::Result<()>
 where
     S: Service<Request<Incoming>, Response = Response<ResponseBody>, Error = HttpError>,
 {
@@ -320,7 +332,7 @@ mod tests {
     #[tokio::test]
     async fn closing_connection_delivers_full_last_response() {
         // More than the socket buffers hold.
-        const BYTES: usize = 32 << 20;
+        const BODY_BYTES: usize = 32 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap())
             .await
@@ -333,14 +345,14 @@ mod tests {
         let permit = limiter.acquire().await;
         let active_request = Cell::new(Some(permit.start_request()));
         let service = service_fn(|_: Request<Incoming>| {
-            let body = s3s::Body::from(Bytes::from(vec![7; BYTES]));
+            let body = s3s::Body::from(Bytes::from(vec![7; BODY_BYTES]));
             let response = active_request.take().unwrap().wrap_body(body, None);
             std::future::ready(Ok::<_, HttpError>(Response::new(response)))
         });
         let mut connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
         client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
         tokio::select! {
-            ended = &mut connection => panic!("{ended:?}"),
+            result = &mut connection => panic!("{result:?}"),
             () = permit.evicted() => {}
             _ = limiter.acquire() => panic!("acquired a second permit despite a limit of one"),
         }
@@ -349,11 +361,11 @@ mod tests {
             client.read_to_end(&mut response).await.unwrap();
             response
         });
-        finish(&mut connection).await.unwrap();
+        finish_gracefully(&mut connection).await.unwrap();
         drop(connection);
         let response = reader.await.unwrap();
         assert!(
-            response.ends_with(&[7; BYTES]),
+            response.ends_with(&[7; BODY_BYTES]),
             "received only {} bytes",
             response.len()
         );

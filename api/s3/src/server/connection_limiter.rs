@@ -28,7 +28,7 @@ const IDLE_SENDER_GRACE: Duration = Duration::from_secs(5);
 pub struct ConnectionLimiter {
     semaphore: Arc<Semaphore>,
     /// Connections with no request in progress.
-    idle: Mutex<IdleConnections>,
+    idle_connections: Mutex<IdleConnections>,
     idle_senders: Arc<IdleSenders>,
     first_request_grace: Duration,
 }
@@ -36,7 +36,7 @@ pub struct ConnectionLimiter {
 /// A permit for one connection, released on drop.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    evicted: Arc<Notify>,
+    eviction: Arc<Notify>,
     /// The connection's key in the idle set, while it is idle.
     idle_key: Mutex<Option<IdleKey>>,
     _permit: OwnedSemaphorePermit,
@@ -49,16 +49,18 @@ pub struct ActiveRequest(Arc<ConnectionPermit>);
 pub struct ResponseBody {
     body: s3s::Body,
     tracker: Option<RequestTracker>,
-    _active: ActiveRequest,
+    _active_request: ActiveRequest,
 }
 
 impl ConnectionLimiter {
     /// Creates a limiter for `max_connections` connections, with a minimum of one.
-    pub fn new(count: usize) -> Arc<Self> {
-        let free = Arc::new(Semaphore::new(count.clamp(1, Semaphore::MAX_PERMITS)));
+    pub fn new(max_connections: usize) -> Arc<Self> {
+        let semaphore = Arc::new(Semaphore::new(
+            max_connections.clamp(1, Semaphore::MAX_PERMITS),
+        ));
         Arc::new(Self {
-            semaphore: free,
-            idle: Mutex::default(),
+            semaphore,
+            idle_connections: Mutex::default(),
             idle_senders: Arc::new(IdleSenders::new(IDLE_SENDER_GRACE.scaled())),
             first_request_grace: FIRST_REQUEST_GRACE.scaled(),
         })
@@ -66,8 +68,8 @@ impl ConnectionLimiter {
 
     /// For tests: idle and stalled connections can be evicted at once.
     #[cfg(test)]
-    pub fn without_grace(count: usize) -> Arc<Self> {
-        let mut limiter = Self::new(count);
+    pub fn without_grace(max_connections: usize) -> Arc<Self> {
+        let mut limiter = Self::new(max_connections);
         if let Some(limiter) = Arc::get_mut(&mut limiter) {
             limiter.first_request_grace = Duration::ZERO;
             limiter.idle_senders = Arc::new(IdleSenders::new(Duration::ZERO));
@@ -81,7 +83,7 @@ impl ConnectionLimiter {
             if let Ok(semaphore_permit) = self.semaphore.clone().try_acquire_owned() {
                 break semaphore_permit;
             }
-            let longest_idle = self.idle.lock().pop_longest_idle();
+            let longest_idle = self.idle_connections.lock().pop_longest_idle();
             if let Some(eviction) = longest_idle.or_else(|| self.idle_senders.pop_longest_idle()) {
                 eviction.notify_one();
             }
@@ -94,7 +96,7 @@ impl ConnectionLimiter {
         let (limiter, eviction) = (self.clone(), Arc::default());
         let permit = Arc::new(ConnectionPermit {
             limiter,
-            evicted: eviction,
+            eviction,
             idle_key: Mutex::default(),
             _permit: semaphore_permit,
         });
@@ -106,7 +108,7 @@ impl ConnectionLimiter {
 impl ConnectionPermit {
     /// Resolves when this connection should close to free its permit.
     pub async fn evicted(&self) {
-        self.evicted.notified().await;
+        self.eviction.notified().await;
     }
 
     /// Creates a progress tracker for a request body on this connection.
@@ -121,18 +123,18 @@ impl ConnectionPermit {
     }
 
     fn mark_idle(&self, idle_since: Instant) {
-        let idle_since = self
+        let idle_key = self
             .limiter
-            .idle
+            .idle_connections
             .lock()
-            .insert(idle_since, self.evicted.clone());
-        *self.idle_key.lock() = Some(idle_since);
+            .insert(idle_since, self.eviction.clone());
+        *self.idle_key.lock() = Some(idle_key);
     }
 
     fn leave_idle(&self) {
         let key = self.idle_key.lock().take();
         if let Some(key) = key {
-            self.limiter.idle.lock().remove(key);
+            self.limiter.idle_connections.lock().remove(key);
         }
     }
 }
@@ -143,7 +145,7 @@ impl ActiveRequest {
         ResponseBody {
             body,
             tracker,
-            _active: self,
+            _active_request: self,
         }
     }
 }
@@ -160,11 +162,11 @@ impl Body for ResponseBody {
         let Some(tracker) = tracker else {
             return Pin::new(body).poll_frame(context);
         };
-        let polled = tracker.in_trace(|| Pin::new(body).poll_frame(context));
-        if let Poll::Ready(Some(Ok(frame))) = &polled {
-            tracker.sent(frame.data_ref().map_or(0, Bytes::len));
+        let poll_result = tracker.in_trace(|| Pin::new(body).poll_frame(context));
+        if let Poll::Ready(Some(Ok(frame))) = &poll_result {
+            tracker.record_bytes_sent(frame.data_ref().map_or(0, Bytes::len));
         }
-        polled
+        poll_result
     }
 
     fn is_end_stream(&self) -> bool {
@@ -198,8 +200,8 @@ mod tests {
         poll!(pin!(permit.evicted())).is_ready()
     }
 
-    fn limiter(count: usize, first_request_grace: Duration) -> Arc<ConnectionLimiter> {
-        let mut limiter = ConnectionLimiter::new(count);
+    fn limiter(max_connections: usize, first_request_grace: Duration) -> Arc<ConnectionLimiter> {
+        let mut limiter = ConnectionLimiter::new(max_connections);
         Arc::get_mut(&mut limiter).unwrap().first_request_grace = first_request_grace;
         limiter
     }
@@ -223,7 +225,7 @@ mod tests {
             limiter.acquire().await,
             limiter.acquire().await,
         );
-        let busy = first.start_request();
+        let active_request = first.start_request();
         drop(second.start_request());
         assert!(
             !is_evicted(&second).await && !is_evicted(&third).await,
@@ -239,7 +241,7 @@ mod tests {
         assert!(!is_evicted(&first).await);
         drop(second);
         assert!(poll!(pin!(limiter.acquire())).is_ready());
-        drop((busy, first, third));
-        assert!(limiter.idle.lock().is_empty());
+        drop((active_request, first, third));
+        assert!(limiter.idle_connections.lock().is_empty());
     }
 }

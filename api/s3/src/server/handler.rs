@@ -1,14 +1,14 @@
 //! Handles one HTTP request: health checks, validation, dispatch to s3s, and the common response
 //! headers.
 
-use super::library::{self, VerifyOnly, builder};
+use super::library::{self, VerifyOnly, service_builder};
 use super::proxies::Proxies;
-use super::readiness::{HEALTH_PATH, READY_PATH, not_ready, ready};
+use super::readiness::{HEALTH_PATH, READY_PATH, not_ready_response, ready_response};
 use super::request_log::{Logs, Peer};
 use super::tracker::{RequestTracker, Telemetry};
 use crate::HttpConfig;
 use crate::body::buffered::{self, BodyState, Limits};
-use crate::body::chunk_signer::Seed;
+use crate::body::chunk_signer::SeedSignature;
 use crate::body::expected::ExpectedDigests;
 use crate::body::memory::MemoryBudget;
 use crate::body::payload::RawBody;
@@ -17,11 +17,11 @@ use crate::cors::Cors;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::credentials::SecretKeyProvider;
 use crate::request::guard::{self, AdmittedRequest, XML_TAGS_MAX};
-use crate::request::host::{self, DomainError, MisaddressedRequests};
+use crate::request::host::{self, DomainError, MisaddressedRequestHandler};
 use crate::request::normalize::{self, NormalizingRoute, document};
 use crate::request::signature::{self, HeaderV4, RequestRules, SignatureKind};
 use crate::request::{form, form_signature, session};
-use crate::response::headers::TRANSPORT;
+use crate::response::headers::TRANSPORT_HEADER;
 use crate::response::{self, RequestSummary, early};
 use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::service::Operations;
@@ -53,12 +53,12 @@ use tracing::{debug, warn};
 
 /// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
 /// clients from starving authenticated users.
-const ANONYMOUS_DOCUMENTS_BYTES: u64 = 8 << 20;
+const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
 /// Divides the connection limit to give the maximum number of concurrent POST form uploads. Beyond
 /// that, the longest-stalled form sender is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for all other request bodies, except object data.
-const DOCUMENTS_BYTES: u64 = 32 << 20;
+const BODY_BUDGET_BYTES: u64 = 32 << 20;
 
 /// Timeout for storing the remaining bucket access logs at shutdown.
 const FINAL_LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,15 +75,15 @@ pub struct Handler {
     /// Only verifies signatures.
     verify_service: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
-    misaddressed: MisaddressedRequests,
-    users: SecretKeyProvider,
+    misaddressed_handler: MisaddressedRequestHandler,
+    secret_keys: SecretKeyProvider,
     api: Box<dyn ApiRoutes>,
     cors: Cors,
     /// Set if this handler serves the console's listener.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: Logs,
     telemetry: Telemetry,
-    tokens: Arc<TokenService>,
+    token_service: Arc<TokenService>,
     proxies: Proxies,
     rules: RequestRules,
     anonymous_body_budget: MemoryBudget,
@@ -99,60 +99,65 @@ impl Handler {
         config: &HttpConfig,
         routes: &dyn RouteProvider,
     ) -> Result<Self, DomainError> {
-        let limits = library::limits();
+        let limits = library::s3s_limits();
         let rules = RequestRules {
             region: config.region.clone(),
             sigv2: config.sigv2,
-            domain: config.domain.as_deref().map(host::domain).transpose()?,
+            domain: config
+                .domain
+                .as_deref()
+                .map(host::validate_domain)
+                .transpose()?,
             is_tls: config.tls.is_some(),
         };
-        let tokens = Arc::new(TokenService::new(config.tokens.clone()));
-        let operations = Operations::new(backend.clone(), &rules, tokens.clone());
+        let token_service = Arc::new(TokenService::new(config.rdma_tokens.clone()));
+        let operations = Operations::new(backend.clone(), &rules, token_service.clone());
         let domain = rules.domain.as_ref();
         let key_usage = KeyUsageRecorder::new(backend.clone(), &config.region);
-        let normalized_service = builder(&key_usage, &operations, &limits, domain).build();
-        let misaddressed_builder = builder(&key_usage, &operations, &limits, None);
-        let misaddressed = MisaddressedRequests::new(backend.clone(), domain, misaddressed_builder);
-        let mut control = builder(&key_usage, &operations, &limits, None);
-        control.set_validation(AnyBucketName);
-        control.set_route(ControlRoute::new(backend.clone(), tokens.clone()));
-        let mut verifier = builder(&key_usage, &operations, &limits, domain);
-        verifier.set_route(VerifyOnly);
-        let mut builder = builder(&key_usage, &operations, &limits, domain);
+        let normalized_service = service_builder(&key_usage, &operations, &limits, domain).build();
+        let misaddressed_builder = service_builder(&key_usage, &operations, &limits, None);
+        let misaddressed_handler =
+            MisaddressedRequestHandler::new(backend.clone(), domain, misaddressed_builder);
+        let mut control_builder = service_builder(&key_usage, &operations, &limits, None);
+        control_builder.set_validation(AnyBucketName);
+        control_builder.set_route(ControlRoute::new(backend.clone(), token_service.clone()));
+        let mut verify_builder = service_builder(&key_usage, &operations, &limits, domain);
+        verify_builder.set_route(VerifyOnly);
+        let mut builder = service_builder(&key_usage, &operations, &limits, domain);
         builder.set_route(NormalizingRoute(normalized_service));
         Ok(Self {
             service: builder.build(),
-            control_service: control.build(),
-            verify_service: verifier.build(),
-            misaddressed,
-            users: SecretKeyProvider::new(backend.clone()),
-            api: routes.api(key_usage, config),
+            control_service: control_builder.build(),
+            verify_service: verify_builder.build(),
+            misaddressed_handler,
+            secret_keys: SecretKeyProvider::new(backend.clone()),
+            api: routes.api_routes(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
-            console: routes.console(config),
+            console: routes.console_routes(config),
             logs: Logs {
                 audit: config.audit.clone(),
                 buckets: config.audit.bucket_logs(),
             },
             telemetry: Telemetry {
-                requests: config.requests.clone(),
+                requests: config.request_counters.clone(),
                 tracer: config.tracer.clone(),
             },
-            tokens,
+            token_service,
             proxies: config.proxies.clone(),
             rules,
-            anonymous_body_budget: MemoryBudget::new(ANONYMOUS_DOCUMENTS_BYTES),
+            anonymous_body_budget: MemoryBudget::new(ANONYMOUS_BODY_BUDGET_BYTES),
             form_senders: UnauthenticatedPeers::new(
                 config.connections_max / FORM_CONNECTIONS_DIVISOR,
             ),
-            body_budget: MemoryBudget::new(DOCUMENTS_BYTES),
+            body_budget: MemoryBudget::new(BODY_BUDGET_BYTES),
             request_counter: AtomicU64::new(rand::random()),
             backend,
         })
     }
 
     /// Returns the service that transfers bodies by RDMA.
-    pub fn tokens(&self) -> &Arc<TokenService> {
-        &self.tokens
+    pub fn token_service(&self) -> &Arc<TokenService> {
+        &self.token_service
     }
 
     /// Stores bucket access logs every `interval` until `shutdown` resolves, and then flushes the
@@ -182,7 +187,7 @@ impl Handler {
     }
 
     /// Handles one request. `progress` tracks the receipt of its body.
-    pub async fn answer(
+    pub async fn handle(
         &self,
         request: Request<Incoming>,
         peer: &Peer,
@@ -194,47 +199,48 @@ impl Handler {
                 READY_PATH => self.backend.readiness().await,
                 _ => Ok(()),
             };
-            let reply = match readiness {
-                Ok(()) => ready(),
-                Err(reason) => not_ready(&reason.to_string()),
+            let response = match readiness {
+                Ok(()) => ready_response(),
+                Err(reason) => not_ready_response(&reason.to_string()),
             };
-            return Ok((reply, None));
+            return Ok((response, None));
         }
-        let started = Instant::now();
-        let id = self.request_id();
+        let started_at = Instant::now();
+        let request_id = self.next_request_id();
         let (mut parts, body) = request.into_parts();
         let client =
             self.proxies
                 .resolve_client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
-        let request_context = RequestContext::new(client.address, &id).with_tls(client.is_tls);
+        let request_context =
+            RequestContext::new(client.address, &request_id).with_tls(client.is_tls);
         let request_context = request_context.with_endpoint(
             &self.rules.region,
             peer.tls.as_ref().map(|(version, _)| *version),
         );
-        let context = (&*self.backend.config(), self.rules.domain.as_deref());
+        let config_and_domain = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
             && let Some(page) = console.handle(&parts, client.is_tls).await
         {
             return Ok((page, None));
         }
-        let log_record = self
-            .logs
-            .start_record(&parts, &request_context, peer, &progress, context);
+        let log_record =
+            self.logs
+                .start_record(&parts, &request_context, peer, &progress, config_and_domain);
         let mut tracker = self.telemetry.track(
             &parts,
             &request_context.id,
             log_record,
-            (&self.rules, context.0),
-            started,
+            (&self.rules, config_and_domain.0),
+            started_at,
         );
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
-        let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
+        let summary = RequestSummary::new(&parts, &request_id, self.rules.domain.as_deref());
         let reads_bucket = matches!(method, Method::GET | Method::HEAD)
             && !host::addresses_object(&parts, &self.rules)
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
-        let page = self.cors.capture_request(&parts);
+        let cors_request = self.cors.capture_request(&parts);
         // No "100 Continue" is sent for an empty body. botocore takes the final response in its
         // place, and then misreads the next response on the connection, so the connection must be
         // closed.
@@ -247,7 +253,7 @@ impl Handler {
         let mut response = if audit_unavailable {
             reject(
                 Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE)
-                    .header("retry-after", "1"),
+                    .with_header("retry-after", "1"),
             )?
         } else if let Some(trace) = tracker.trace() {
             Box::pin(trace::scope(
@@ -268,20 +274,20 @@ impl Handler {
         response::postprocess(&mut response, &summary);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
-            let reply = response.body().bytes().unwrap_or_default();
+            let body = response.body().bytes().unwrap_or_default();
             warn!(
                 %method,
                 path = tracker.path(),
-                id,
-                answer = %String::from_utf8_lossy(&reply),
+                id = request_id,
+                answer = %String::from_utf8_lossy(&body),
                 "request failed"
             );
         }
         let headers = response.headers_mut();
-        if let Some(page) = &page {
-            self.cors.add_headers(page, headers);
+        if let Some(cors_request) = &cors_request {
+            self.cors.add_headers(cors_request, headers);
         }
-        if let Ok(id) = HeaderValue::from_str(&id) {
+        if let Ok(id) = HeaderValue::from_str(&request_id) {
             headers.insert(HOST_ID, id.clone());
             headers.insert(REQUEST_ID, id);
         }
@@ -297,7 +303,7 @@ impl Handler {
             console.add_sandbox_headers(headers);
         }
         let transport = headers
-            .entry(TRANSPORT)
+            .entry(TRANSPORT_HEADER)
             .or_insert(HeaderValue::from_static("http"))
             .to_str();
         let transport = transport.unwrap_or_default();
@@ -308,8 +314,8 @@ impl Handler {
             path = tracker.path(),
             transport,
             status,
-            id,
-            first_byte_us = started.elapsed().as_micros()
+            id = request_id,
+            first_byte_us = started_at.elapsed().as_micros()
         );
         tracker.record_response(&response, &progress, audit_unavailable, || {
             self.backend.config()
@@ -332,7 +338,10 @@ impl Handler {
             return Box::pin(self.cors.preflight(&parts)).await.or_else(reject);
         }
         match self.admit(&mut parts).await {
-            Ok((admitted, service)) => self.forward(parts, body, admitted, service, progress).await,
+            Ok((admitted_request, service)) => {
+                self.forward(parts, body, admitted_request, service, progress)
+                    .await
+            }
             Err(error) => reject(error),
         }
     }
@@ -342,29 +351,33 @@ impl Handler {
         // The console's host name never names a bucket.
         let misaddressed_rules = match self.console {
             Some(_) => None,
-            None => self.misaddressed.rules(parts, &self.rules).await?,
+            None => {
+                self.misaddressed_handler
+                    .misaddressed_rules(parts, &self.rules)
+                    .await?
+            }
         };
         let rules = misaddressed_rules.as_ref().unwrap_or(&self.rules);
-        session::admit(parts, &*self.backend)?;
-        let admitted = guard::admit(parts, rules)?;
-        let is_control = guard::is_rdma_control(parts, rules);
-        if !is_control {
+        session::attach_session(parts, &*self.backend)?;
+        let admitted_request = guard::admit(parts, rules)?;
+        let is_rdma_control = guard::is_rdma_control(parts, rules);
+        if !is_rdma_control {
             guard::check_bucket_name(parts, rules)?;
         }
-        signature::copy_date_header(&mut parts.headers, &admitted.signature);
+        signature::copy_date_header(&mut parts.headers, &admitted_request.signature);
         signature::normalize_authorization(&mut parts.headers);
         if matches!(
-            admitted.signature,
+            admitted_request.signature,
             SignatureKind::HeaderV2 | SignatureKind::PresignedV2
         ) {
             Box::pin(self.restore_signed_slash(parts)).await;
         }
-        let service = match admitted.signature {
-            _ if misaddressed_rules.is_some() => &self.misaddressed.service,
-            _ if is_control => &self.control_service,
+        let service = match admitted_request.signature {
+            _ if misaddressed_rules.is_some() => &self.misaddressed_handler.service,
+            _ if is_rdma_control => &self.control_service,
             _ => &self.service,
         };
-        Ok((admitted, service))
+        Ok((admitted_request, service))
     }
 
     /// Appends a slash to the path if the SigV2 signature covers one. botocore sends `/bucket` but
@@ -378,11 +391,11 @@ impl Handler {
         else {
             return;
         };
-        let mut with_slash = parts.clone();
-        with_slash.uri = uri.clone();
+        let mut parts_with_slash = parts.clone();
+        parts_with_slash.uri = uri.clone();
         let result = self
             .verify_service
-            .call(Request::from_parts(with_slash, Body::empty()))
+            .call(Request::from_parts(parts_with_slash, Body::empty()))
             .await;
         if result.is_ok_and(|response| response.status().is_success()) {
             parts.uri = uri;
@@ -402,7 +415,8 @@ impl Handler {
             .unless_evicted(form::receive(body, progress, &sender))
             .await
             .ok_or_else(slow_down)??;
-        let requester = form_signature::verify(&upload.fields, &self.users, &self.rules).await?;
+        let requester =
+            form_signature::verify(&upload.fields, &self.secret_keys, &self.rules).await?;
         if let Some(token) = upload
             .fields
             .get("x-amz-security-token")
@@ -415,18 +429,18 @@ impl Handler {
             )?);
         }
         parts.extensions.insert(requester);
-        Ok(form::placeholder(parts, upload))
+        Ok(form::placeholder_request(parts, upload))
     }
 
     async fn forward(
         &self,
         mut parts: Parts,
         body: Incoming,
-        admitted: AdmittedRequest,
+        admitted_request: AdmittedRequest,
         service: &S3Service,
         progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
-        let AdmittedRequest { signature, payload } = admitted;
+        let AdmittedRequest { signature, payload } = admitted_request;
         if signature == SignatureKind::Form {
             return match Box::pin(self.receive_form(parts, body, progress)).await {
                 Ok(request) => service.call(request).await,
@@ -435,12 +449,12 @@ impl Handler {
         }
         let has_document =
             payload.is_none() && !body.is_end_stream() && document::is_document(&parts);
-        normalize::mark(&mut parts, has_document);
+        normalize::mark_for_normalization(&mut parts, has_document);
         if let Some(payload) = payload {
             let seed = match signature {
                 SignatureKind::Header(HeaderV4 {
                     scope, signature, ..
-                }) => Some(Seed { scope, signature }),
+                }) => Some(SeedSignature { scope, signature }),
                 _ => None,
             };
             parts
@@ -457,11 +471,11 @@ impl Handler {
         };
         let limits = Limits {
             max_bytes: document::XML_BYTES_MAX,
-            tags_max: XML_TAGS_MAX,
+            xml_tags_max: XML_TAGS_MAX,
             budget: budget.clone(),
         };
         let (body, body_state) = match verified_body(&parts, body, limits, progress) {
-            Ok(checked) => checked,
+            Ok(body_and_state) => body_and_state,
             Err(rejection) => return reject(rejection),
         };
         let is_copy =
@@ -469,7 +483,7 @@ impl Handler {
         let request = Request::from_parts(parts, body);
         let response = if is_copy {
             let service = service.clone();
-            early::answer(early::EARLY_RESPONSE_AFTER.scaled(), async move {
+            early::respond_to_copy(early::EARLY_RESPONSE_AFTER.scaled(), async move {
                 service.call(request).await
             })
             .await?
@@ -482,7 +496,7 @@ impl Handler {
         }
     }
 
-    fn request_id(&self) -> String {
+    fn next_request_id(&self) -> String {
         // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones
         // look unrelated.
         let number = self

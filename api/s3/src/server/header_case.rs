@@ -60,9 +60,9 @@ async fn build_header_case_map() -> Extensions {
     let request =
         format!("POST / HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
     let (mut client, server) = tokio::io::duplex(2 * request.len());
-    let parsed = OnceLock::new();
+    let parsed_extensions = OnceLock::new();
     let service = service_fn(|request: Request<Incoming>| {
-        let _ = parsed.set(request.into_parts().0.extensions);
+        let _ = parsed_extensions.set(request.into_parts().0.extensions);
         std::future::ready(Ok::<_, Infallible>(Response::new(String::new())))
     });
     if client.write_all(request.as_bytes()).await.is_ok() {
@@ -75,5 +75,5 @@ async fn build_header_case_map() -> Extensions {
             .serve_connection(TokioIo::new(server), service)
             .await;
     }
-    parsed.get().cloned().unwrap_or_default()
+    parsed_extensions.get().cloned().unwrap_or_default()
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Returns the request limits for s3s.
-pub fn limits() -> Arc<S3Config> {
+pub fn s3s_limits() -> Arc<S3Config> {
     let mut limits = S3Config::default();
     limits.xml_max_body_size = usize::try_from(document::XML_BYTES_MAX).unwrap_or(usize::MAX);
     limits.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX_SECONDS;
@@ -25,7 +25,7 @@ pub fn limits() -> Arc<S3Config> {
 
 /// Creates an s3s service builder for `operations`. With a `domain`, virtual-hosted-style
 /// addressing is enabled.
-pub fn builder(
+pub fn service_builder(
     key_usage: &KeyUsageRecorder,
     operations: &Operations,
     limits: &Arc<S3Config>,

@@ -4,7 +4,7 @@
 //! Until the gateway is ready, health checks succeed, and all other requests get a 503 with the
 //! reason.
 
-use super::readiness::{HEALTH_PATH, not_ready, ready};
+use super::readiness::{HEALTH_PATH, not_ready_response, ready_response};
 use super::tls::{Tls, TlsError, maybe_tls};
 use crate::HttpConfig;
 use crate::request::host::DomainError;
@@ -120,8 +120,8 @@ async fn respond_not_ready(stream: TcpStream, tls: Option<Arc<Tls>>, reason: &st
     };
     let service = service_fn(async |request: Request<Incoming>| {
         Ok::<_, Infallible>(match request.uri().path() {
-            HEALTH_PATH => ready(),
-            _ => not_ready(reason),
+            HEALTH_PATH => ready_response(),
+            _ => not_ready_response(reason),
         })
     });
     let connection = http1::Builder::new()

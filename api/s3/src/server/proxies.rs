@@ -14,7 +14,7 @@ const FORWARDED_PROTO: &str = "x-forwarded-proto";
 /// The proxies that a gateway trusts; none by default.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Proxies {
-    trusted: Vec<Network>,
+    trusted_networks: Vec<Network>,
     terminates_tls: bool,
 }
 
@@ -35,13 +35,16 @@ pub(super) struct Client {
 impl Proxies {
     /// Trusts the given addresses and networks. With `terminates_tls`, their clients are assumed to
     /// use TLS unless `X-Forwarded-Proto` says otherwise.
-    pub fn new<T: AsRef<str>>(trusted: &[T], terminates_tls: bool) -> Result<Self, ProxiesError> {
+    pub fn new<T: AsRef<str>>(
+        trusted_networks: &[T],
+        terminates_tls: bool,
+    ) -> Result<Self, ProxiesError> {
         let parse_network = |text: &T| {
             let text = text.as_ref();
             Network::parse(text).ok_or_else(|| ProxiesError(text.to_owned()))
         };
         Ok(Self {
-            trusted: trusted
+            trusted_networks: trusted_networks
                 .iter()
                 .map(parse_network)
                 .collect::<Result<_, _>>()?,
@@ -50,7 +53,9 @@ impl Proxies {
     }
 
     fn is_trusted(&self, address: IpAddr) -> bool {
-        self.trusted.iter().any(|network| network.contains(address))
+        self.trusted_networks
+            .iter()
+            .any(|network| network.contains(address))
     }
 
     /// Determines the original client of a request received from `peer`.
@@ -61,7 +66,7 @@ impl Proxies {
                 is_tls,
             };
         }
-        let is_plain = header_values_reversed(headers, FORWARDED_PROTO)
+        let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO)
             .any(|scheme| !scheme.eq_ignore_ascii_case("https"));
         // Walk from the last entry, and stop at the first untrusted address: earlier entries may be
         // forged.
@@ -74,16 +79,16 @@ impl Proxies {
         }
         Client {
             address,
-            is_tls: (is_tls || self.terminates_tls) && !is_plain,
+            is_tls: (is_tls || self.terminates_tls) && !used_plain_http,
         }
     }
 }
 
 /// Returns the values of a list header in reverse order.
 fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
-    let lines: Vec<_> = headers.get_all(name).iter().collect();
+    let header_lines: Vec<_> = headers.get_all(name).iter().collect();
     // A non-text value is treated as an invalid address.
-    lines
+    header_lines
         .into_iter()
         .rev()
         .flat_map(|line| line.to_str().unwrap_or("?").rsplit(','))
@@ -92,10 +97,10 @@ fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterat
 
 /// Parses an IP address, with or without a port, which some proxies add.
 fn parse_address(text: &str) -> Option<IpAddr> {
-    let unbracketed = text
+    let bare_address = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'));
-    let address = unbracketed.unwrap_or(text).parse().ok();
+    let address = bare_address.unwrap_or(text).parse().ok();
     address.or_else(|| text.parse().ok().map(|address: SocketAddr| address.ip()))
 }
 
@@ -110,10 +115,10 @@ mod tests {
         proxies.resolve_client(peer.parse().unwrap(), false, &headers.collect())
     }
 
-    fn client_address(peer: &str, forwarded: &[&str]) -> String {
+    fn client_address(peer: &str, forwarded_for: &[&str]) -> String {
         let proxies = Proxies::new(&["10.0.0.2", "10.1.0.0/16", "fd00::/8"], true).unwrap();
         let mut headers = HeaderMap::new();
-        for line in forwarded {
+        for line in forwarded_for {
             headers.append(FORWARDED_FOR, line.parse().unwrap());
         }
         let client = proxies.resolve_client(peer.parse().unwrap(), false, &headers);
@@ -156,11 +161,11 @@ mod tests {
             client_address("10.0.0.2", &["[2001:db8::1]"]),
             "2001:db8::1"
         );
-        for unknown in ["unknown", "", "203.0.113.9,", "203.0.113.9 192.0.2.1"] {
+        for invalid_address in ["unknown", "", "203.0.113.9,", "203.0.113.9 192.0.2.1"] {
             assert_eq!(
-                client_address("10.0.0.2", &[unknown]),
+                client_address("10.0.0.2", &[invalid_address]),
                 "nobody",
-                "{unknown:?}"
+                "{invalid_address:?}"
             );
         }
     }

@@ -8,12 +8,12 @@ pub const HEALTH_PATH: &str = "/-/health";
 /// Readiness check for load balancers. Returns 503 with the reason while requests cannot be served.
 pub const READY_PATH: &str = "/-/ready";
 
-pub fn ready() -> HttpResponse {
+pub fn ready_response() -> HttpResponse {
     HttpResponse::new(Body::from("ok\n".to_owned()))
 }
 
 /// Builds a 503 response, which S3 clients retry.
-pub fn not_ready(reason: &str) -> HttpResponse {
+pub fn not_ready_response(reason: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::from(format!("not ready: {reason}\n")));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     response

@@ -4,7 +4,7 @@
 use crate::body::progress::BodyProgress;
 use crate::query::percent_decode;
 use crate::request::host;
-use crate::response::headers::TRANSPORT;
+use crate::response::headers::TRANSPORT_HEADER;
 use hyper::header::{
     AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue, REFERER, USER_AGENT,
 };
@@ -22,7 +22,7 @@ use tenfour_ops::requester::RequestContext;
 use tokio_rustls::rustls::ServerConnection;
 
 /// Placeholder for redacted secrets.
-const HIDDEN: &str = "HIDDEN";
+const REDACTED: &str = "HIDDEN";
 
 /// The remote end of a connection.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ pub struct Peer {
 
 impl Peer {
     pub fn new(address: SocketAddr, tls: Option<&ServerConnection>) -> Self {
-        let negotiated = |tls: &ServerConnection| {
+        let version_and_cipher = |tls: &ServerConnection| {
             let version = match tls.protocol_version()?.as_str()? {
                 "TLSv1_2" => "TLSv1.2",
                 "TLSv1_3" => "TLSv1.3",
@@ -42,18 +42,18 @@ impl Peer {
             };
             Some((
                 version,
-                cipher(tls.negotiated_cipher_suite()?.suite().as_str()?),
+                openssl_cipher_name(tls.negotiated_cipher_suite()?.suite().as_str()?),
             ))
         };
         Self {
             address,
-            tls: tls.and_then(negotiated),
+            tls: tls.and_then(version_and_cipher),
         }
     }
 }
 
 /// Converts a cipher suite name to the OpenSSL form used in Amazon's logs.
-fn cipher(suite: &str) -> String {
+fn openssl_cipher_name(suite: &str) -> String {
     if let Some(rest) = suite.strip_prefix("TLS13_") {
         return format!("TLS_{rest}");
     }
@@ -79,9 +79,9 @@ pub struct Logs {
 /// The log record of a request in progress. Written when dropped.
 pub struct RequestRecord {
     audit: AuditLog,
-    log: Option<BucketLog>,
+    bucket_log: Option<BucketLog>,
     time_ms: u64,
-    started: Instant,
+    started_at: Instant,
     context: RequestContext,
     tls: Option<(&'static str, String)>,
     progress: BodyProgress,
@@ -135,17 +135,18 @@ impl Logs {
         (config, domain): (&Config, Option<&str>),
     ) -> Option<Box<RequestRecord>> {
         let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
-        let log = if config.settings.is_empty() {
+        let bucket_location = if config.settings.is_empty() {
             None
         } else {
             bucket_and_path()
         };
-        let log = log.and_then(|(bucket, _)| self.buckets.for_bucket(&bucket, config));
-        if log.is_none() && !self.audit.is_enabled() {
+        let bucket_log =
+            bucket_location.and_then(|(bucket, _)| self.buckets.for_bucket(&bucket, config));
+        if bucket_log.is_none() && !self.audit.is_enabled() {
             return None;
         }
         let (headers, path) = (&parts.headers, parts.uri.path());
-        let bytes = header_u64(headers, CONTENT_LENGTH.as_str());
+        let content_length = header_u64(headers, CONTENT_LENGTH.as_str());
         let request = LoggedRequest {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
@@ -153,8 +154,8 @@ impl Logs {
             has_bucket_in_host: bucket_and_path()
                 .is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
-            content_length: bytes,
-            object_bytes: header_u64(headers, "x-amz-decoded-content-length").or(bytes),
+            content_length,
+            object_bytes: header_u64(headers, "x-amz-decoded-content-length").or(content_length),
             authorization: headers.get(AUTHORIZATION).cloned(),
             host: headers.get(HOST).cloned(),
             referer: headers.get(REFERER).cloned(),
@@ -162,9 +163,9 @@ impl Logs {
         };
         Some(Box::new(RequestRecord {
             audit: self.audit.clone(),
-            log,
+            bucket_log,
             time_ms: now_ms(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             context: context.clone(),
             tls: peer.tls.clone(),
             progress: progress.clone(),
@@ -204,7 +205,7 @@ impl RequestRecord {
                 .request
                 .claimed_access_key()
                 .filter(|key| is_safe_to_log(key, config)),
-            transport: headers.get(TRANSPORT).cloned(),
+            transport: headers.get(TRANSPORT_HEADER).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
             object_size: total_size.or(size).filter(|_| status.is_success()),
             first_byte_ms: self.elapsed_ms(),
@@ -212,15 +213,15 @@ impl RequestRecord {
     }
 
     /// Counts response body bytes as sent.
-    pub fn bytes_sent(&mut self, bytes: usize) {
+    pub fn record_bytes_sent(&mut self, bytes: usize) {
         self.bytes_sent += bytes as u64;
     }
 
     fn elapsed_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn audit(&self) {
+    fn write_audit_record(&self) {
         let response = self.response.as_ref();
         let transport = header_text(response.and_then(|response| response.transport.as_ref()))
             .unwrap_or_default();
@@ -231,7 +232,7 @@ impl RequestRecord {
             entry_index: 0,
             time_ms: self.time_ms,
             request_id: &self.context.id,
-            source: self.context.address,
+            client_ip: self.context.address,
             transport: if transport.is_empty() {
                 "http"
             } else {
@@ -249,7 +250,7 @@ impl RequestRecord {
                 .content_length
                 .filter(|_| self.progress.is_drained()),
             bytes_out: self.bytes_sent,
-            duration: self.started.elapsed(),
+            duration: self.started_at.elapsed(),
             user_agent: user_agent.as_deref(),
             is_shed: response.is_some_and(|response| response.audit_unavailable),
         };
@@ -257,7 +258,7 @@ impl RequestRecord {
             .write_entries(&record, &self.context.trail().entries());
     }
 
-    fn log(&self, log: &BucketLog) {
+    fn write_access_log(&self, log: &BucketLog) {
         let (request, response) = (&self.request, self.response.as_ref());
         let path = request.uri.path().trim_start_matches('/');
         let key = if request.has_bucket_in_host {
@@ -268,7 +269,7 @@ impl RequestRecord {
         let (method, query) = (request.method.as_str(), request.uri.query());
         let verdict = self.context.verdict();
         let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
-        let (signature, authentication) = request.signature();
+        let (signature_version, authentication) = request.signature_version_and_auth_type();
         let object_size = response
             .and_then(|response| response.object_size)
             .filter(|_| !key.is_empty());
@@ -279,7 +280,7 @@ impl RequestRecord {
             client_ip: self.context.address,
             requester: principal.or(loggable_key),
             request_id: &self.context.id,
-            operation: &buckets::operation(method, !key.is_empty(), query, request.is_copy),
+            operation: &buckets::operation_name(method, !key.is_empty(), query, request.is_copy),
             key: Some(key),
             request_line: (method, &url, &format!("{:?}", request.version)),
             status: response.map(|response| response.status),
@@ -297,7 +298,7 @@ impl RequestRecord {
             user_agent: header_text(request.user_agent.as_ref()).as_deref(),
             version_id: header_text(response.and_then(|response| response.version_id.as_ref()))
                 .as_deref(),
-            signature_version: signature,
+            signature_version,
             cipher: self.tls.as_ref().map(|(_, cipher)| cipher.as_str()),
             authentication,
             host: header_text(request.host.as_ref()).as_deref(),
@@ -309,10 +310,10 @@ impl RequestRecord {
 impl Drop for RequestRecord {
     fn drop(&mut self) {
         if self.audit.is_enabled() {
-            self.audit();
+            self.write_audit_record();
         }
-        if let Some(log) = &self.log {
-            self.log(log);
+        if let Some(bucket_log) = &self.bucket_log {
+            self.write_access_log(bucket_log);
         }
     }
 }
@@ -325,26 +326,22 @@ impl LoggedRequest {
             .as_ref()
             .and_then(|value| value.to_str().ok());
         match authorization {
-            Some(header_text) if header_text.starts_with("AWS ") => {
-                Some(header_text[4..].rsplit_once(':')?.0.to_owned())
+            Some(text) if text.starts_with("AWS ") => {
+                Some(text[4..].rsplit_once(':')?.0.to_owned())
             }
-            Some(header_text) => key_from_credential(
-                header_text
-                    .split_once("Credential=")?
-                    .1
-                    .split([',', ' '])
-                    .next()?,
-            ),
+            Some(text) => {
+                key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?)
+            }
             None => query_pairs(self.uri.query()?)
                 .find_map(|(name, value)| key_from_parameter(&name, value)),
         }
     }
 
-    fn signature(&self) -> (Option<&'static str>, Option<&'static str>) {
-        let version = |is_v2| Some(if is_v2 { "SigV2" } else { "SigV4" });
+    fn signature_version_and_auth_type(&self) -> (Option<&'static str>, Option<&'static str>) {
+        let version_name = |is_v2| Some(if is_v2 { "SigV2" } else { "SigV4" });
         if let Some(value) = &self.authorization {
             return (
-                version(value.as_bytes().starts_with(b"AWS ")),
+                version_name(value.as_bytes().starts_with(b"AWS ")),
                 Some("AuthHeader"),
             );
         }
@@ -352,7 +349,7 @@ impl LoggedRequest {
         let signature_param =
             names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
         signature_param.map_or((None, None), |name| {
-            (version(name == "Signature"), Some("QueryString"))
+            (version_name(name == "Signature"), Some("QueryString"))
         })
     }
 }
@@ -360,8 +357,8 @@ impl LoggedRequest {
 /// Extracts the access key from a SigV4 credential. Keys may contain slashes; the scope that
 /// follows has four parts.
 fn key_from_credential(credential: &str) -> Option<String> {
-    let end = credential.rmatch_indices('/').nth(3)?.0;
-    Some(credential[..end].to_owned())
+    let key_end = credential.rmatch_indices('/').nth(3)?.0;
+    Some(credential[..key_end].to_owned())
 }
 
 /// Extracts the access key from a query parameter, if it carries one.
@@ -416,31 +413,31 @@ fn redact_secrets(url: &str, loggable_key: Option<&str>) -> String {
             "awsaccesskeyid",
         ]
         .iter()
-        .any(|secret| name.contains(secret))
+        .any(|secret_name| name.contains(secret_name))
     };
-    let redacted = query
+    let redacted_pairs = query
         .split('&')
         .zip(query_pairs(query))
         .map(|(pair, (name, value))| {
             if value.is_empty() || !is_secret(&name, value) {
                 Cow::Borrowed(pair)
             } else {
-                format!("{name}={HIDDEN}").into()
+                format!("{name}={REDACTED}").into()
             }
         });
-    format!("{path}?{}", redacted.collect::<Vec<_>>().join("&"))
+    format!("{path}?{}", redacted_pairs.collect::<Vec<_>>().join("&"))
 }
 
 /// Extracts the error code from an XML or JSON error body.
 pub fn error_code(response: &HttpResponse) -> Option<String> {
     let body = response.body().bytes()?;
-    let header_text = std::str::from_utf8(&body).ok()?;
+    let text = std::str::from_utf8(&body).ok()?;
     // Check for JSON first, because its message may echo client input that contains `<Code>`.
-    let code = match header_text.strip_prefix("{\"code\":\"") {
+    let code_and_rest = match text.strip_prefix("{\"code\":\"") {
         Some(rest) => rest.split_once('"')?,
-        None => header_text.split_once("<Code>")?.1.split_once("</Code>")?,
+        None => text.split_once("<Code>")?.1.split_once("</Code>")?,
     };
-    Some(code.0.to_owned())
+    Some(code_and_rest.0.to_owned())
 }
 
 #[cfg(test)]
@@ -460,36 +457,36 @@ mod tests {
                 "ECDHE-ECDSA-CHACHA20-POLY1305",
             ),
         ] {
-            assert_eq!(cipher(name), expected);
+            assert_eq!(openssl_cipher_name(name), expected);
         }
     }
 
     #[test]
     fn query_secrets_are_redacted() {
         let url = "/b/k?x-id=GetObject&X-Amz-Signature=ab&X%2DAmz%2DSecurity%2DToken=cd&Signature=e&acl&continuation-token=f";
-        let redacted = "/b/k?x-id=GetObject&X-Amz-Signature=HIDDEN&X-Amz-Security-Token=HIDDEN&Signature=HIDDEN&acl&continuation-token=f";
-        assert_eq!(redact_secrets(url, None), redacted);
+        let redacted_url = "/b/k?x-id=GetObject&X-Amz-Signature=HIDDEN&X-Amz-Security-Token=HIDDEN&Signature=HIDDEN&acl&continuation-token=f";
+        assert_eq!(redact_secrets(url, None), redacted_url);
         assert_eq!(redact_secrets("/b/k", None), "/b/k");
     }
 
     #[test]
     fn only_known_access_keys_are_logged() {
-        let v4 = |key: &str| {
+        let v4_url = |key: &str| {
             format!("/b/k?X-Amz-Credential={key}%2F20261122%2Fus-east-1%2Fs3%2Faws4_request")
         };
-        let v2 = |key: &str| format!("/b/k?AWSAccessKeyId={key}");
-        for url in [v4("ALICE"), v2("ALICE")] {
+        let v2_url = |key: &str| format!("/b/k?AWSAccessKeyId={key}");
+        for url in [v4_url("ALICE"), v2_url("ALICE")] {
             assert_eq!(redact_secrets(&url, Some("ALICE")), url);
         }
         let url_without_scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
         for (url, loggable_key) in [
-            (v4("ALICE"), None),
-            (v4("se%2Fcret"), Some("ALICE")),
-            (v2("secret"), None),
+            (v4_url("ALICE"), None),
+            (v4_url("se%2Fcret"), Some("ALICE")),
+            (v2_url("secret"), None),
             (url_without_scope, None),
         ] {
-            let redacted = redact_secrets(&url, loggable_key);
-            assert!(redacted.ends_with("=HIDDEN"), "{redacted}");
+            let redacted_url = redact_secrets(&url, loggable_key);
+            assert!(redacted_url.ends_with("=HIDDEN"), "{redacted_url}");
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 /// Writes may always block for this long, even if other connections are waiting.
-const WINDOW: Duration = Duration::from_secs(20);
+const STALL_WINDOW: Duration = Duration::from_secs(20);
 /// Minimum progress per window. The window is long because the kernel reports progress in large
 /// steps, each a fraction of the send buffer.
 const WINDOW_BYTES_MIN: usize = 640 << 10;
@@ -44,7 +44,7 @@ pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
 /// A client connection whose writes time out if the client stalls.
 pub struct Socket {
     stream: Stream,
-    shortage: Shortage,
+    connection_shortage: Shortage,
     window: Duration,
     pause_max: Duration,
     timer: Pin<Box<Sleep>>,
@@ -58,8 +58,8 @@ impl Socket {
     pub fn new(stream: Stream, shortage: Shortage) -> Self {
         Self {
             stream,
-            shortage,
-            window: WINDOW.scaled(),
+            connection_shortage: shortage,
+            window: STALL_WINDOW.scaled(),
             pause_max: PAUSE_MAX.scaled(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             blocked_since: None,
@@ -84,9 +84,9 @@ impl Socket {
         let blocked_since = *self.blocked_since.get_or_insert(now);
         let total_blocked = self.blocked_time + now.duration_since(blocked_since);
         let is_stalled = total_blocked >= self.window;
-        if is_stalled && (self.shortage.is_active() || total_blocked >= self.pause_max) {
-            let text = "the client stopped reading the response";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
+        if is_stalled && (self.connection_shortage.is_active() || total_blocked >= self.pause_max) {
+            let message = "the client stopped reading the response";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
         }
         let next_check = if is_stalled {
             self.window / CHECKS_PER_WINDOW
@@ -186,7 +186,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 
-    async fn pair(shortage: &Shortage) -> (Socket, TcpStream) {
+    async fn socket_pair(shortage: &Shortage) -> (Socket, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap())
             .await
@@ -211,15 +211,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_stalled_readers_are_dropped_under_shortage() {
+    async fn only_stalled_readers_are_dropped_while_connections_wait() {
         let shortage = Shortage::default();
-        let waiter = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
+        let waiting_connection = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         let test = async {
             while !shortage.is_active() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            let (mut socket, mut client) = pair(&shortage).await;
-            let window = std::mem::replace(&mut socket.window, WINDOW);
+            let (mut socket, mut client) = socket_pair(&shortage).await;
+            let short_window = std::mem::replace(&mut socket.window, STALL_WINDOW);
             let reader = tokio::spawn(async move {
                 let mut buffer = vec![0; 1 << 20];
                 let mut total_read = 0;
@@ -233,34 +233,34 @@ mod tests {
             }
             let _client = reader.await.unwrap();
             // The client now stops reading.
-            socket.window = window;
+            socket.window = short_window;
             assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
         };
         tokio::select! {
-            () = waiter => {}
+            () = waiting_connection => {}
             () = test => {}
         }
     }
 
     #[tokio::test]
-    async fn reader_may_pause_until_connections_run_short() {
+    async fn reader_may_pause_until_another_connection_waits() {
         let shortage = Shortage::default();
-        let (socket, _client) = pair(&shortage).await;
+        let (socket, _client) = socket_pair(&shortage).await;
         let mut writer = tokio::spawn(write_until_error(socket));
         assert!(
             timeout(Duration::from_secs(1), &mut writer).await.is_err(),
             "the client was disconnected without a shortage"
         );
-        let waiter = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
+        let waiting_connection = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         tokio::select! {
-            () = waiter => {}
+            () = waiting_connection => {}
             error = writer => assert_eq!(error.unwrap(), io::ErrorKind::TimedOut),
         }
     }
 
     #[tokio::test]
-    async fn pause_has_an_upper_limit() {
-        let (socket, _client) = pair(&Shortage::default()).await;
+    async fn paused_reader_times_out_even_if_no_connection_waits() {
+        let (socket, _client) = socket_pair(&Shortage::default()).await;
         let socket = Socket {
             pause_max: Duration::from_millis(600),
             ..socket
@@ -270,21 +270,21 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_tls_flush_times_out() {
-        let (server, _client) = super::super::tls::tests::pair().await;
+        let (server, _client) = super::super::tls::tests::connected_pair().await;
         let socket = Socket::new(Stream::Right(Box::new(server)), Shortage::default());
         let mut socket = Socket {
             window: Duration::from_millis(300),
             pause_max: Duration::from_millis(600),
             ..socket
         };
-        let result = async {
+        let write_loop = async {
             loop {
                 // Small enough for TLS to buffer it even when the socket is full.
                 socket.write_all(&[7; 1 << 10]).await?;
                 socket.flush().await?;
             }
         };
-        let result: io::Result<()> = timeout(Duration::from_secs(120), result)
+        let result: io::Result<()> = timeout(Duration::from_secs(120), write_loop)
             .await
             .expect("the flush never timed out");
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);

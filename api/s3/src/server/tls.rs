@@ -23,7 +23,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks for changed files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The record type with which every TLS connection starts.
-const HANDSHAKE_RECORD: u8 = 22;
+const HANDSHAKE_RECORD_TYPE: u8 = 22;
 /// The response to clients that send plain HTTP.
 const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: 38\r\n\r\n\
     This port requires TLS: use https://.\n";
@@ -44,8 +44,11 @@ pub enum TlsError {
     #[error("TLS: failed to read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     /// A file does not contain the expected PEM block.
-    #[error("TLS: {} contains no PEM-encoded {what} (a block that begins with -----BEGIN …)", path.display())]
-    Missing { path: PathBuf, what: &'static str },
+    #[error("TLS: {} contains no PEM-encoded {block_kind} (a block that begins with -----BEGIN …)", path.display())]
+    Missing {
+        path: PathBuf,
+        block_kind: &'static str,
+    },
     /// The certificate and key do not match, or the key type is unsupported.
     #[error("TLS: the certificate {} cannot be used with the key {}: {source}", files.certificate.display(), files.key.display())]
     Unusable {
@@ -122,7 +125,7 @@ impl Tls {
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let handshake = async {
             let mut first_byte = [0];
-            if stream.peek(&mut first_byte).await? == 1 && first_byte[0] != HANDSHAKE_RECORD {
+            if stream.peek(&mut first_byte).await? == 1 && first_byte[0] != HANDSHAKE_RECORD_TYPE {
                 return reject_plain_http(stream).await;
             }
             TlsAcceptor::from(self.current.load().config.clone())
@@ -176,18 +179,18 @@ impl TlsFiles {
 
 impl Pem {
     fn into_config(self, files: &TlsFiles) -> Result<LoadedConfig, TlsError> {
-        let missing = |path: &Path, what| TlsError::Missing {
+        let missing_block_error = |path: &Path, block_kind| TlsError::Missing {
             path: path.to_owned(),
-            what,
+            block_kind,
         };
         let chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate)
             .collect::<Result<_, _>>()
-            .map_err(|_| missing(&files.certificate, "certificate"))?;
+            .map_err(|_| missing_block_error(&files.certificate, "certificate"))?;
         if chain.is_empty() {
-            return Err(missing(&files.certificate, "certificate"));
+            return Err(missing_block_error(&files.certificate, "certificate"));
         }
         let key = PrivateKeyDer::from_pem_slice(&self.key)
-            .map_err(|_| missing(&files.key, "private key"))?;
+            .map_err(|_| missing_block_error(&files.key, "private key"))?;
         let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
@@ -238,7 +241,7 @@ pub mod tests {
     }
 
     /// Returns the server and client ends of a TLS connection.
-    pub async fn pair() -> (TlsStream<TcpStream>, impl Sized) {
+    pub async fn connected_pair() -> (TlsStream<TcpStream>, impl Sized) {
         let dir = tempfile::tempdir().unwrap();
         let (files, certificate) = write_certificate(dir.path());
         let tls = Tls::open(files).unwrap();
@@ -260,7 +263,7 @@ pub mod tests {
     }
 
     /// Runs `client` against one accepted connection, and returns both sides' results.
-    async fn connect<T>(
+    async fn serve_one_client<T>(
         tls: &Tls,
         client: impl AsyncFnOnce(TcpStream) -> T,
     ) -> (io::Result<()>, T) {
@@ -277,30 +280,30 @@ pub mod tests {
     }
 
     /// Returns whether a client that trusts only this certificate is served.
-    async fn can_connect(tls: &Tls, trusted: &CertificateDer<'static>) -> bool {
+    async fn can_connect(tls: &Tls, trusted_certificate: &CertificateDer<'static>) -> bool {
         let client = async |stream: TcpStream| {
-            let name = stream.peer_addr().unwrap().ip().into();
-            let mut stream = connector_trusting(trusted)
-                .connect(name, stream)
+            let server_name = stream.peer_addr().unwrap().ip().into();
+            let mut stream = connector_trusting(trusted_certificate)
+                .connect(server_name, stream)
                 .await
                 .ok()?;
             let mut response = String::new();
             stream.read_to_string(&mut response).await.ok()?;
             Some(response == "served")
         };
-        connect(tls, client).await.1.unwrap_or(false)
+        serve_one_client(tls, client).await.1.unwrap_or(false)
     }
 
     #[tokio::test]
     async fn new_certificate_is_served_once_both_files_match() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, old) = write_certificate(dir.path());
+        let (files, old_certificate) = write_certificate(dir.path());
         let tls = Tls::open(files.clone()).unwrap();
-        assert!(can_connect(&tls, &old).await);
+        assert!(can_connect(&tls, &old_certificate).await);
         assert!(!tls.reload().await.unwrap());
 
         let old_key = std::fs::read(&files.key).unwrap();
-        let (_, new) = write_certificate(dir.path());
+        let (_, new_certificate) = write_certificate(dir.path());
         let new_key = std::fs::read(&files.key).unwrap();
         std::fs::write(&files.key, old_key).unwrap();
         assert!(
@@ -310,11 +313,15 @@ pub mod tests {
                 .to_string()
                 .contains("cannot be used with the key")
         );
-        assert!(can_connect(&tls, &old).await && !can_connect(&tls, &new).await);
+        assert!(
+            can_connect(&tls, &old_certificate).await && !can_connect(&tls, &new_certificate).await
+        );
 
         std::fs::write(&files.key, new_key).unwrap();
         assert!(tls.reload().await.unwrap());
-        assert!(can_connect(&tls, &new).await && !can_connect(&tls, &old).await);
+        assert!(
+            can_connect(&tls, &new_certificate).await && !can_connect(&tls, &old_certificate).await
+        );
     }
 
     #[tokio::test]
@@ -341,9 +348,9 @@ pub mod tests {
             assert!(can_connect(&tls, &certificate).await);
             let _ = sender.send(());
         };
-        let (reloaded, ()) = tokio::join!(tls.reload(), client);
+        let (reload_result, ()) = tokio::join!(tls.reload(), client);
         assert!(
-            reloaded
+            reload_result
                 .unwrap_err()
                 .to_string()
                 .contains("contains no PEM-encoded certificate")
@@ -367,8 +374,8 @@ pub mod tests {
             stream.read_to_string(&mut response).await.unwrap();
             response
         };
-        let (accepted, response) = connect(&tls, client).await;
-        accepted.unwrap_err();
+        let (accept_result, response) = serve_one_client(&tls, client).await;
+        accept_result.unwrap_err();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(
             head.starts_with("HTTP/1.1 400") && body.contains("https://"),
@@ -384,21 +391,26 @@ pub mod tests {
     fn errors_name_the_unusable_files() {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = write_certificate(dir.path());
-        let error = |files: TlsFiles| files.check().unwrap_err().to_string();
+        let error_message = |files: TlsFiles| files.check().unwrap_err().to_string();
         let missing_key = TlsFiles {
             key: dir.path().join("gone.pem"),
             ..files.clone()
         };
-        assert!(error(missing_key).contains("gone.pem: No such file"));
-        let swapped = TlsFiles {
+        assert!(error_message(missing_key).contains("gone.pem: No such file"));
+        let swapped_files = TlsFiles {
             certificate: files.key.clone(),
             key: files.certificate.clone(),
         };
-        assert!(error(swapped).contains("key.pem contains no PEM-encoded certificate"));
-        let keyless = TlsFiles {
+        assert!(
+            error_message(swapped_files).contains("key.pem contains no PEM-encoded certificate")
+        );
+        let certificate_as_key = TlsFiles {
             key: files.certificate.clone(),
             ..files
         };
-        assert!(error(keyless).contains("cert.pem contains no PEM-encoded private key"));
+        assert!(
+            error_message(certificate_as_key)
+                .contains("cert.pem contains no PEM-encoded private key")
+        );
     }
 }

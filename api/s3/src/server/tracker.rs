@@ -5,7 +5,7 @@ use super::request_log::{RequestRecord, error_code};
 use crate::body::progress::BodyProgress;
 use crate::request::host;
 use crate::request::signature::RequestRules;
-use crate::response::headers::TRANSPORT;
+use crate::response::headers::TRANSPORT_HEADER;
 use hyper::Method;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;
@@ -36,7 +36,7 @@ pub struct Telemetry {
 /// Tracks a request in progress. Records its metrics when dropped.
 pub struct RequestTracker {
     telemetry: Telemetry,
-    bucket: Option<Arc<BucketCounters>>,
+    bucket_counters: Option<Arc<BucketCounters>>,
     operation: Operation,
     method: Method,
     path: String,
@@ -44,7 +44,7 @@ pub struct RequestTracker {
     started: Instant,
     content_length: u64,
     response: Option<ResponseSummary>,
-    sent: u64,
+    bytes_sent: u64,
     log_record: Option<Box<RequestRecord>>,
     trace: Option<Arc<Trace>>,
 }
@@ -68,7 +68,7 @@ impl Telemetry {
         (rules, config): (&RequestRules, &Config),
         started: Instant,
     ) -> RequestTracker {
-        let bucket = || {
+        let find_bucket_counters = || {
             let (name, _) =
                 host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
             let exists = |name: &str| {
@@ -82,7 +82,7 @@ impl Telemetry {
             .headers
             .get(CONTENT_LENGTH)
             .and_then(|length| length.to_str().ok()?.parse().ok());
-        let parent = || {
+        let parse_trace_parent = || {
             parts
                 .headers
                 .get(TRACEPARENT)
@@ -90,26 +90,26 @@ impl Telemetry {
         };
         RequestTracker {
             telemetry: self.clone(),
-            bucket: if self.requests.has_bucket_counters() {
-                bucket()
+            bucket_counters: if self.requests.has_bucket_counters() {
+                find_bucket_counters()
             } else {
                 None
             },
-            operation: operation(parts, rules),
+            operation: classify_operation(parts, rules),
             method: parts.method.clone(),
             path: parts.uri.path().to_owned(),
             id: id.clone(),
             started,
             content_length: length.unwrap_or(0),
             response: None,
-            sent: 0,
+            bytes_sent: 0,
             log_record,
-            trace: self.tracer.start_trace(parent),
+            trace: self.tracer.start_trace(parse_trace_parent),
         }
     }
 }
 
-fn operation(parts: &Parts, rules: &RequestRules) -> Operation {
+fn classify_operation(parts: &Parts, rules: &RequestRules) -> Operation {
     let path = parts.uri.path();
     let key = if host::is_virtual_hosted(&parts.headers, rules) {
         path.strip_prefix('/')
@@ -154,7 +154,7 @@ impl RequestTracker {
     ) {
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
-        let transport = response.headers().get(TRANSPORT);
+        let transport = response.headers().get(TRANSPORT_HEADER);
         let is_rdma = transport.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
         self.response = Some(ResponseSummary {
             status: status.as_u16(),
@@ -182,10 +182,10 @@ impl RequestTracker {
     }
 
     /// Counts response body bytes as sent.
-    pub fn sent(&mut self, bytes: usize) {
-        self.sent += bytes as u64;
+    pub fn record_bytes_sent(&mut self, bytes: usize) {
+        self.bytes_sent += bytes as u64;
         if let Some(log_record) = &mut self.log_record {
-            log_record.bytes_sent(bytes);
+            log_record.record_bytes_sent(bytes);
         }
     }
 }
@@ -193,7 +193,7 @@ impl RequestTracker {
 impl Drop for RequestTracker {
     fn drop(&mut self) {
         let (response, elapsed) = (self.response.as_ref(), self.started.elapsed());
-        let completed = CompletedRequest {
+        let completed_request = CompletedRequest {
             operation: self.operation,
             transport: response.map_or(RequestTransport::Http, |response| response.transport),
             status: response.map(|response| response.status),
@@ -201,25 +201,27 @@ impl Drop for RequestTracker {
             time_to_first_byte: response.map(|response| response.time_to_first_byte),
             duration: elapsed,
             bytes_received: response.map_or(0, |response| response.bytes_received),
-            bytes_sent: self.sent,
-            bucket: self.bucket.as_deref(),
+            bytes_sent: self.bytes_sent,
+            bucket: self.bucket_counters.as_deref(),
         };
-        self.telemetry.requests.record(&completed, || SlowRequest {
-            time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
-            id: self.id.to_string(),
-            path: self.path.clone(),
-            ..SlowRequest::default()
-        });
+        self.telemetry
+            .requests
+            .record(&completed_request, || SlowRequest {
+                time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
+                id: self.id.to_string(),
+                path: self.path.clone(),
+                ..SlowRequest::default()
+            });
         if let Some(trace) = &self.trace {
-            let finished = FinishedRequest {
+            let finished_request = FinishedRequest {
                 operation: self.operation.name(),
                 request_id: self.id.to_string(),
                 method: self.method.to_string(),
                 path: self.path.clone(),
-                status: completed.status,
+                status: completed_request.status,
                 duration: elapsed,
             };
-            self.telemetry.tracer.finish_trace(trace, &finished);
+            self.telemetry.tracer.finish_trace(trace, &finished_request);
         }
     }
 }

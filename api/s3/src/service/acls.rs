@@ -1,8 +1,8 @@
 //! Handlers for getting and setting bucket and object ACLs.
 
-use super::operations::{Operations, access_request, owner};
+use super::operations::{Operations, access_request, owner_dto};
 use super::translate;
-use crate::errors::{self, Rejection, custom, to_s3_error};
+use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use crate::request::headers::requested_acl;
 use hyper::HeaderMap;
 use s3s::dto::{
@@ -18,7 +18,7 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_ops::reading::open;
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::stored_acls::{ACL, bucket_acl, object_acl};
+use tenfour_ops::stored_acls::{ACL_DOCUMENT, bucket_acl, object_acl};
 use tenfour_ops::transfer::{Authorize as _, ReadRange};
 use tenfour_ops::{acls, amend, buckets};
 use tenfour_types::Headers;
@@ -31,7 +31,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
         let bucket = access.check(&config).map_err(to_s3_error)?;
-        let acl = bucket_acl(&bucket, &config.settings_of(bucket.id));
+        let acl = bucket_acl(&bucket, &config.bucket_settings(bucket.id));
         let (owner, grants) = self.acl_to_dto(&acl);
         Ok(S3Response::new(GetBucketAclOutput {
             owner: Some(owner),
@@ -44,18 +44,18 @@ impl Operations {
         request: S3Request<PutBucketAclInput>,
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let (requested, named_owner) =
+        let (requested_acl_spec, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
-        let acl = acls::resolve_bucket_acl(&*self.backend, &access, &requested)
+        let acl = acls::resolve_bucket_acl(&*self.backend, &access, &requested_acl_spec)
             .await
             .map_err(to_s3_error)?;
         check_owner_unchanged(named_owner.as_deref(), &acl).map_err(to_s3_error)?;
         let change = BucketChange::Document {
-            name: ACL.to_owned(),
+            name: ACL_DOCUMENT.to_owned(),
             text: acl.to_text(),
         };
-        buckets::change(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
@@ -66,7 +66,7 @@ impl Operations {
         request: S3Request<GetObjectAclInput>,
     ) -> S3Result<S3Response<GetObjectAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
@@ -76,7 +76,7 @@ impl Operations {
             .resolve_bucket(&*self.backend)
             .await
             .map_err(to_s3_error)?;
-        let settings = self.backend.config().settings_of(bucket.id);
+        let settings = self.backend.config().bucket_settings(bucket.id);
         let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &object.attributes));
         Ok(S3Response::new(GetObjectAclOutput {
             owner: Some(owner),
@@ -90,18 +90,23 @@ impl Operations {
         request: S3Request<PutObjectAclInput>,
     ) -> S3Result<S3Response<PutObjectAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
-        let (requested, named_owner) =
+        let (requested_acl_spec, named_owner) =
             requested_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
-        let acl = acls::resolve_object_acl(&*self.backend, &access, &requested, &object.attributes)
-            .await
-            .map_err(to_s3_error)?;
+        let acl = acls::resolve_object_acl(
+            &*self.backend,
+            &access,
+            &requested_acl_spec,
+            &object.attributes,
+        )
+        .await
+        .map_err(to_s3_error)?;
         check_owner_unchanged(named_owner.as_deref(), &acl).map_err(to_s3_error)?;
         let change = AttributeChange::Grants(acl.to_text());
         amend::change_attributes(&*self.backend, &access, &key, version, change)
@@ -117,8 +122,8 @@ impl Operations {
         request_headers: &HeaderMap,
         headers: &mut Headers,
     ) -> S3Result<()> {
-        let requested = requested_acl(request_headers).map_err(to_s3_error)?;
-        acls::apply_new_object_acl(&*self.backend, access, &requested, headers)
+        let requested_acl_spec = requested_acl(request_headers).map_err(to_s3_error)?;
+        acls::apply_new_object_acl(&*self.backend, access, &requested_acl_spec, headers)
             .await
             .map_err(to_s3_error)
     }
@@ -126,8 +131,8 @@ impl Operations {
     /// Converts an ACL to the owner and grants of a response.
     fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
-        let user = |id: &str| {
-            owner(
+        let user_to_dto = |id: &str| {
+            owner_dto(
                 id,
                 config
                     .users
@@ -135,9 +140,9 @@ impl Operations {
                     .map_or("", |user| user.display_name.as_str()),
             )
         };
-        let grant = |grant: &Grant| {
+        let grant_to_dto = |grant: &Grant| {
             let (kind, user, uri) = match &grant.grantee {
-                Grantee::User(id) => (Type::CANONICAL_USER, Some(user(id)), None),
+                Grantee::User(id) => (Type::CANONICAL_USER, Some(user_to_dto(id)), None),
                 Grantee::Group(group) => (Type::GROUP, None, Some(group.uri().to_owned())),
             };
             let (id, display_name) = user.map_or((None, None), |user| (user.id, user.display_name));
@@ -153,7 +158,10 @@ impl Operations {
                 permission: Some(dto::Permission::from_static(grant.permission.name())),
             }
         };
-        (user(&acl.owner), acl.grants.iter().map(grant).collect())
+        (
+            user_to_dto(&acl.owner),
+            acl.grants.iter().map(grant_to_dto).collect(),
+        )
     }
 }
 
@@ -164,7 +172,7 @@ fn requested_acl_and_owner(
     document: Option<AccessControlPolicy>,
 ) -> Result<(RequestedAcl, Option<String>), Rejection> {
     match (requested_acl(headers)?, document) {
-        (RequestedAcl::Unspecified, None) => Err(custom(
+        (RequestedAcl::Unspecified, None) => Err(custom_rejection(
             "MissingSecurityHeader",
             400,
             "Your request was missing a required header",
@@ -180,8 +188,8 @@ fn requested_acl_and_owner(
                 .collect::<Result<_, _>>()?;
             Ok((RequestedAcl::from_grants(grants)?, Some(owner)))
         }
-        (requested, None) => Ok((requested, None)),
-        (_, Some(_)) => Err(custom(
+        (header_acl, None) => Ok((header_acl, None)),
+        (_, Some(_)) => Err(custom_rejection(
             "UnexpectedContent",
             400,
             "This request does not support content",

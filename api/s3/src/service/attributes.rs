@@ -1,9 +1,9 @@
 //! Handler for `GetObjectAttributes`.
 
 use super::operations::{Operations, access_request, header};
-use super::translate::{self, ChecksumFields, etag, timestamp};
+use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
 use crate::errors::{self, to_s3_error};
-use crate::response::xml::BareETag;
+use crate::response::xml::UnquotedETag;
 use s3s::dto::{
     Checksum, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts,
     ObjectAttributes, ObjectPart, StorageClass,
@@ -17,7 +17,7 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{OpenObject, ReadRange};
 use tenfour_types::{Manifest, ObjectKey, VersionId};
 
-const HEADER: &str = "x-amz-object-attributes";
+const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
 const ATTRIBUTE_NAMES: [&str; 5] = [
     ObjectAttributes::ETAG,
     ObjectAttributes::CHECKSUM,
@@ -39,26 +39,27 @@ impl Operations {
         request: S3Request<GetObjectAttributesInput>,
     ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let requested = requested_attributes(&request)?;
-        let is_requested = |name: &str| requested.contains(&name);
+        let requested_names = requested_attributes(&request)?;
+        let is_requested = |name: &str| requested_names.contains(&name);
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         let parts_page = PartsPage {
             part_number_marker: input
                 .part_number_marker
                 .map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
-            limit: translate::list_limit(input.max_parts, "max-parts").map_err(to_s3_error)?,
+            limit: translate::parse_list_limit(input.max_parts, "max-parts")
+                .map_err(to_s3_error)?,
         };
         let customer_key = self.customer_key_for_read(&request)?;
         let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
         // The part list includes checksums.
-        let has_checksums = is_requested(ObjectAttributes::CHECKSUM)
+        let needs_checksums = is_requested(ObjectAttributes::CHECKSUM)
             || is_requested(ObjectAttributes::OBJECT_PARTS);
-        let scope = if has_checksums {
+        let scope = if needs_checksums {
             ReadScope::Checksums
         } else {
             ReadScope::Metadata
@@ -76,13 +77,19 @@ impl Operations {
             manifest,
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             ..
         } = object;
         let object_parts = match parts.filter(|_| is_requested(ObjectAttributes::OBJECT_PARTS)) {
-            Some(total) => Some(
-                self.object_parts(&access, &key, (&manifest, attributes.id), total, parts_page)
-                    .await?,
+            Some(total_parts) => Some(
+                self.object_parts(
+                    &access,
+                    &key,
+                    (&manifest, attributes.id),
+                    total_parts,
+                    parts_page,
+                )
+                .await?,
             ),
             None => None,
         };
@@ -91,10 +98,10 @@ impl Operations {
             .unwrap_or_else(|| STANDARD.to_owned());
         let output = GetObjectAttributesOutput {
             checksum: is_requested(ObjectAttributes::CHECKSUM)
-                .then(|| checksum(&manifest))
+                .then(|| checksum_to_dto(&manifest))
                 .flatten(),
-            e_tag: is_requested(ObjectAttributes::ETAG).then(|| etag(manifest.etag)),
-            last_modified: Some(timestamp(manifest.modified_ms)),
+            e_tag: is_requested(ObjectAttributes::ETAG).then(|| etag_to_dto(manifest.etag)),
+            last_modified: Some(timestamp_to_dto(manifest.modified_ms)),
             object_parts,
             object_size: i64::try_from(manifest.size)
                 .ok()
@@ -105,7 +112,7 @@ impl Operations {
             ..GetObjectAttributesOutput::default()
         };
         let mut response = S3Response::new(output);
-        response.extensions.insert(BareETag);
+        response.extensions.insert(UnquotedETag);
         Ok(response)
     }
 
@@ -114,9 +121,9 @@ impl Operations {
         access: &AccessRequest,
         key: &ObjectKey,
         (manifest, id): (&Manifest, VersionId),
-        total: u32,
+        total_parts: u32,
         PartsPage {
-            part_number_marker: after,
+            part_number_marker: marker,
             limit,
         }: PartsPage,
     ) -> S3Result<GetObjectAttributesParts> {
@@ -125,11 +132,11 @@ impl Operations {
             access,
             key,
             (manifest.version, id),
-            after,
+            marker,
             limit,
         );
         let page = page.await.map_err(to_s3_error)?;
-        let last = page.parts.last().map_or(after, |part| part.number);
+        let last_part_number = page.parts.last().map_or(marker, |part| part.number);
         let parts = page.parts.iter().map(|part| {
             let checksums = ChecksumFields::new(&part.checksums);
             ObjectPart {
@@ -145,10 +152,10 @@ impl Operations {
         Ok(GetObjectAttributesParts {
             is_truncated: Some(page.has_more),
             max_parts: i32::try_from(limit).ok(),
-            next_part_number_marker: i32::try_from(last).ok(),
-            part_number_marker: i32::try_from(after).ok(),
+            next_part_number_marker: i32::try_from(last_part_number).ok(),
+            part_number_marker: i32::try_from(marker).ok(),
             parts: Some(parts.collect()),
-            total_parts_count: i32::try_from(total).ok(),
+            total_parts_count: i32::try_from(total_parts).ok(),
         })
     }
 }
@@ -157,29 +164,31 @@ impl Operations {
 fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
     let headers = request
         .headers
-        .get_all(HEADER)
+        .get_all(ATTRIBUTES_HEADER)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let requested: Vec<&str> = headers
+    let requested_names: Vec<&str> = headers
         .flat_map(|list| list.split(','))
         .map(str::trim)
         .collect();
-    if header(request, HEADER).is_none()
-        || requested.iter().any(|name| !ATTRIBUTE_NAMES.contains(name))
+    if header(request, ATTRIBUTES_HEADER).is_none()
+        || requested_names
+            .iter()
+            .any(|name| !ATTRIBUTE_NAMES.contains(name))
     {
-        let text = format!(
-            "Invalid attribute name specified: {HEADER} must list one or more of {}.",
+        let message = format!(
+            "Invalid attribute name specified: {ATTRIBUTES_HEADER} must list one or more of {}.",
             ATTRIBUTE_NAMES.join(", ")
         );
         return Err(to_s3_error(errors::rejection(
             S3ErrorCode::InvalidArgument,
-            text,
+            message,
         )));
     }
-    Ok(requested)
+    Ok(requested_names)
 }
 
-fn checksum(manifest: &Manifest) -> Option<Checksum> {
+fn checksum_to_dto(manifest: &Manifest) -> Option<Checksum> {
     let checksums = ChecksumFields::new(&manifest.checksums);
     checksums.checksum_type.is_some().then_some(Checksum {
         checksum_crc32: checksums.crc32,

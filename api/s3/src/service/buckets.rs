@@ -1,14 +1,14 @@
 //! Handlers for listing, creating, looking up and deleting buckets.
 
 use super::encryption::to_header_map;
-use super::operations::{Operations, access_request, header, owner, requester};
+use super::operations::{Operations, access_request, header, owner_dto, requester};
 use super::ownership::parse_ownership;
 use super::settings::parse_document;
-use super::tagging::{TAGGING, serialize_bucket_tags, tags};
-use super::translate::timestamp;
+use super::tagging::{TAGGING, parse_tags, serialize_bucket_tags};
+use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection, to_s3_error};
-use crate::request::auth::bucket_name;
-use crate::request::headers::{refuse_unsupported, requested_acl};
+use crate::request::auth::parse_bucket_name;
+use crate::request::headers::{reject_unsupported, requested_acl};
 use crate::request::host::check_host_conflict;
 use crate::request::normalize::document::BucketTags;
 use hyper::HeaderMap;
@@ -56,7 +56,7 @@ fn condition_keys(
 ) -> Result<Vec<ConditionValue>, Rejection> {
     let mut keys = match request.extensions.get() {
         Some(BucketTags(document)) => condition_keys::from_resource_tags(
-            tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter(),
+            parse_tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter(),
         ),
         None => Vec::new(),
     };
@@ -108,11 +108,11 @@ impl Operations {
         };
         let to_dto = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
             name: Some(bucket.name.to_string()),
-            creation_date: Some(timestamp(bucket.created_ms)),
+            creation_date: Some(timestamp_to_dto(bucket.created_ms)),
             bucket_region: Some(self.region.to_string()),
         };
         Ok(S3Response::new(ListBucketsOutput {
-            owner: Some(owner(&user.access_key, &user.display_name)),
+            owner: Some(owner_dto(&user.access_key, &user.display_name)),
             buckets: Some(page.into_iter().map(to_dto).collect()),
             continuation_token,
             prefix: input.prefix,
@@ -123,7 +123,7 @@ impl Operations {
         &self,
         request: S3Request<CreateBucketInput>,
     ) -> S3Result<S3Response<CreateBucketOutput>> {
-        refuse_unsupported(&request.headers).map_err(to_s3_error)?;
+        reject_unsupported(&request.headers).map_err(to_s3_error)?;
         let configuration = request.input.create_bucket_configuration.as_ref();
         if configuration.is_some_and(|bucket_config| {
             bucket_config.location.is_some() || bucket_config.bucket.is_some()
@@ -140,7 +140,7 @@ impl Operations {
         {
             self.check_region(constraint)?;
         }
-        let name = bucket_name(&request.input.bucket).map_err(to_s3_error)?;
+        let name = parse_bucket_name(&request.input.bucket).map_err(to_s3_error)?;
         check_host_conflict(&name, &request.headers, self.domain.as_deref())
             .map_err(to_s3_error)?;
         let location = Some(format!("/{name}"));
@@ -202,14 +202,14 @@ impl Operations {
         if constraint == &*self.region {
             return Ok(());
         }
-        let text = format!(
+        let message = format!(
             "The {constraint} location constraint is incompatible for the region this request was \
              sent to: it is {}.",
             self.region
         );
         Err(to_s3_error(errors::rejection(
             S3ErrorCode::IllegalLocationConstraintException,
-            text,
+            message,
         )))
     }
 

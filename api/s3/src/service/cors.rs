@@ -2,8 +2,8 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::{parse_document, serialize_document};
-use crate::cors::{self, DOCUMENT};
-use crate::errors::{custom, to_s3_error};
+use crate::cors::{self, CORS_DOCUMENT};
+use crate::errors::{custom_rejection, to_s3_error};
 use s3s::dto::{
     CORSConfiguration, DeleteBucketCorsInput, DeleteBucketCorsOutput, GetBucketCorsInput,
     GetBucketCorsOutput, PutBucketCorsInput, PutBucketCorsOutput,
@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 
 /// Maximum size of a CORS configuration (the S3 limit).
-const BYTES_MAX: usize = 64 << 10;
+const CORS_CONFIG_BYTES_MAX: usize = 64 << 10;
 
 impl Operations {
     pub(super) async fn on_get_bucket_cors(
@@ -21,9 +21,13 @@ impl Operations {
         request: S3Request<GetBucketCorsInput>,
     ) -> S3Result<S3Response<GetBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let Some(text) = self.get_setting(&access, DOCUMENT).await? else {
-            let text = "The CORS configuration does not exist";
-            return Err(to_s3_error(custom("NoSuchCORSConfiguration", 404, text)));
+        let Some(text) = self.get_setting(&access, CORS_DOCUMENT).await? else {
+            let message = "The CORS configuration does not exist";
+            return Err(to_s3_error(custom_rejection(
+                "NoSuchCORSConfiguration",
+                404,
+                message,
+            )));
         };
         let CORSConfiguration { cors_rules } = parse_document(&text).map_err(to_s3_error)?;
         Ok(S3Response::new(GetBucketCorsOutput {
@@ -39,11 +43,15 @@ impl Operations {
         let configuration = &request.input.cors_configuration;
         cors::validate(configuration).map_err(to_s3_error)?;
         let text = serialize_document(configuration).map_err(to_s3_error)?;
-        if text.len() > BYTES_MAX {
-            let text = "The CORS configuration is larger than 64 KiB.";
-            return Err(to_s3_error(custom("InvalidRequest", 400, text)));
+        if text.len() > CORS_CONFIG_BYTES_MAX {
+            let message = "The CORS configuration is larger than 64 KiB.";
+            return Err(to_s3_error(custom_rejection(
+                "InvalidRequest",
+                400,
+                message,
+            )));
         }
-        self.set_setting(&access, DOCUMENT, text).await?;
+        self.set_setting(&access, CORS_DOCUMENT, text).await?;
         self.refresh_config().await;
         Ok(S3Response::new(PutBucketCorsOutput::default()))
     }
@@ -53,12 +61,12 @@ impl Operations {
         request: S3Request<DeleteBucketCorsInput>,
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.get_setting(&access, DOCUMENT).await?.is_some() {
+        if self.get_setting(&access, CORS_DOCUMENT).await?.is_some() {
             let change = BucketChange::Document {
-                name: DOCUMENT.to_owned(),
+                name: CORS_DOCUMENT.to_owned(),
                 text: None,
             };
-            buckets::change(&*self.backend, &access, change)
+            buckets::change_settings(&*self.backend, &access, change)
                 .await
                 .map_err(to_s3_error)?;
             self.refresh_config().await;

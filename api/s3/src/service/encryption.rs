@@ -1,12 +1,12 @@
 //! Server-side encryption: request headers, and handlers for a bucket's default encryption.
 
 use super::operations::{Operations, access_request};
-use super::settings::malformed;
-use crate::errors::{self, Rejection, custom, to_s3_error};
+use super::settings::malformed_xml;
+use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use crate::request::headers::joined_values;
 use crate::request::normalize::document::BlockedEncryptionTypes;
 use crate::request::normalize::original_headers;
-use crate::response::xml::Insertion;
+use crate::response::xml::InsertedElement;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::Extensions;
@@ -22,7 +22,7 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 use tenfour_ops::encryption::bucket_default::{BLOCKED_TYPES_LEVEL, DOCUMENT_NAME, Rule};
 use tenfour_ops::encryption::request_headers::{
-    self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OBJECT_KEY_HEADERS,
+    self, AES256, BUCKET_KEY_HEADER, CustomerKeyHeaders, KMS, METHOD_HEADER, OBJECT_KEY_HEADERS,
 };
 use tenfour_ops::encryption::response_headers::Header;
 use tenfour_ops::encryption::{cluster_default, validate_default};
@@ -48,33 +48,37 @@ impl Operations {
         extensions: &Extensions,
         headers: &HeaderMap,
     ) -> S3Result<Option<EncryptionRequest>> {
-        let requested = request_headers::parse_for_write(
+        let parse_result = request_headers::parse_for_write(
             |name| joined_values(headers, name),
             self.may_accept_customer_keys(extensions),
         );
-        let mut requested = requested.map_err(to_s3_error)?;
-        if let Some(EncryptionRequest::Kms { bucket_key, .. }) = &mut requested
-            && !headers.contains_key(BUCKET_KEY)
+        let mut encryption = parse_result.map_err(to_s3_error)?;
+        if let Some(EncryptionRequest::Kms { bucket_key, .. }) = &mut encryption
+            && !headers.contains_key(BUCKET_KEY_HEADER)
             && let Some(access) = extensions.get::<AccessRequest>()
         {
             *bucket_key = Rule::for_bucket(&self.backend.config(), access.bucket())
                 .is_some_and(|rule| rule.bucket_key);
         }
-        Ok(requested)
+        Ok(encryption)
     }
 
     /// Parses the SSE-C key that a client sends for an existing object.
     pub(super) fn customer_key<T>(
         &self,
         request: &S3Request<T>,
-        names: CustomerHeaders,
+        header_names: CustomerKeyHeaders,
     ) -> S3Result<Option<CustomerKey>> {
         let (headers, is_secure) = (
             original_headers(request),
             self.may_accept_customer_keys(&request.extensions),
         );
-        request_headers::customer_key(|name| joined_values(headers, name), names, is_secure)
-            .map_err(to_s3_error)
+        request_headers::parse_customer_key(
+            |name| joined_values(headers, name),
+            header_names,
+            is_secure,
+        )
+        .map_err(to_s3_error)
     }
 
     /// Like `customer_key`, for a read. Rejects a request that tries to choose an encryption
@@ -83,11 +87,11 @@ impl Operations {
         &self,
         request: &S3Request<T>,
     ) -> S3Result<Option<CustomerKey>> {
-        if original_headers(request).contains_key(METHOD) {
-            let text = format!("{METHOD} header is not supported for this operation.");
+        if original_headers(request).contains_key(METHOD_HEADER) {
+            let message = format!("{METHOD_HEADER} header is not supported for this operation.");
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
-                text,
+                message,
             )));
         }
         self.customer_key(request, OBJECT_KEY_HEADERS)
@@ -103,11 +107,11 @@ impl Operations {
             .map_err(to_s3_error)?;
         let Some(rule) = Rule::from_settings(&settings).or_else(|| cluster_default(&*self.backend))
         else {
-            let text = "The server side encryption configuration was not found";
-            return Err(to_s3_error(custom(
+            let message = "The server side encryption configuration was not found";
+            return Err(to_s3_error(custom_rejection(
                 "ServerSideEncryptionConfigurationNotFoundError",
                 404,
-                text,
+                message,
             )));
         };
         let blocked_type = rule
@@ -123,8 +127,8 @@ impl Operations {
             let xml = format!(
                 "<BlockedEncryptionTypes><EncryptionType>{blocked_type}</EncryptionType></BlockedEncryptionTypes>"
             );
-            response.extensions.insert(Insertion {
-                before: "</Rule>",
+            response.extensions.insert(InsertedElement {
+                before_tag: "</Rule>",
                 xml,
             });
         }
@@ -144,16 +148,16 @@ impl Operations {
             .map(blocks_customer_keys)
             .transpose()
             .map_err(to_s3_error)?;
-        if self.backend.level() >= BLOCKED_TYPES_LEVEL {
+        if self.backend.feature_level() >= BLOCKED_TYPES_LEVEL {
             rule.blocks_customer_keys = blocks_sse_c;
         } else if blocks_sse_c == Some(true) {
-            let text = format!(
+            let message = format!(
                 "Blocking SSE-C needs cluster level {BLOCKED_TYPES_LEVEL}: finish the upgrade \
                  first."
             );
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::NotImplemented,
-                text,
+                message,
             )));
         }
         validate_default(&*self.backend, &rule)
@@ -174,7 +178,7 @@ impl Operations {
                 name: DOCUMENT_NAME.to_owned(),
                 text: None,
             };
-            buckets::change(&*self.backend, &access, change)
+            buckets::change_settings(&*self.backend, &access, change)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -184,13 +188,13 @@ impl Operations {
 
 /// Builds response headers, skipping values that are not valid in a header.
 pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
-    let header = |(name, value): Header| {
+    let to_typed_header = |(name, value): Header| {
         Some((
             HeaderName::from_static(name),
             HeaderValue::from_bytes(value.as_bytes()).ok()?,
         ))
     };
-    pairs.into_iter().filter_map(header).collect()
+    pairs.into_iter().filter_map(to_typed_header).collect()
 }
 
 fn blocks_customer_keys(
@@ -202,10 +206,10 @@ fn blocks_customer_keys(
         .collect();
     match [NONE, SSE_C]
         .into_iter()
-        .find(|known| types.iter().all(|value| *value == Some(*known)))
+        .find(|candidate| types.iter().all(|value| *value == Some(*candidate)))
     {
-        Some(blocked) => Ok(blocked == SSE_C),
-        None => Err(malformed(
+        Some(blocked_type) => Ok(blocked_type == SSE_C),
+        None => Err(malformed_xml(
             "the blocked EncryptionType must be NONE or SSE-C",
         )),
     }
@@ -219,31 +223,33 @@ fn rule_to_dto(
         ..
     }: Rule,
 ) -> ServerSideEncryptionRule {
-    let default = ServerSideEncryptionByDefault {
+    let default_encryption = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
         sse_algorithm: ServerSideEncryption::from_static(if is_kms { KMS } else { AES256 }),
     };
     ServerSideEncryptionRule {
-        apply_server_side_encryption_by_default: Some(default),
+        apply_server_side_encryption_by_default: Some(default_encryption),
         bucket_key_enabled: Some(bucket_key),
     }
 }
 
 fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
     let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(configuration.rules) else {
-        return Err(malformed(
+        return Err(malformed_xml(
             "the encryption configuration must have exactly one rule",
         ));
     };
     let bucket_key = rule.bucket_key_enabled == Some(true);
-    let Some(default) = rule.apply_server_side_encryption_by_default else {
+    let Some(default_encryption) = rule.apply_server_side_encryption_by_default else {
         return Ok(Rule {
             bucket_key,
             ..Rule::default()
         });
     };
-    let key_id = default.kms_master_key_id.filter(|id| !id.is_empty());
-    match default.sse_algorithm.as_str() {
+    let key_id = default_encryption
+        .kms_master_key_id
+        .filter(|id| !id.is_empty());
+    match default_encryption.sse_algorithm.as_str() {
         KMS => Ok(Rule {
             is_kms: true,
             key_id,
@@ -251,19 +257,19 @@ fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, 
             ..Rule::default()
         }),
         AES256 if key_id.is_some() => {
-            let text = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms \
+            let message = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms \
                  or aws:kms:dsse";
-            Err(errors::rejection(S3ErrorCode::InvalidArgument, text))
+            Err(errors::rejection(S3ErrorCode::InvalidArgument, message))
         }
         AES256 => Ok(Rule {
             bucket_key,
             ..Rule::default()
         }),
         ServerSideEncryption::AWS_KMS_DSSE => {
-            let text = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
+            let message = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
                  AES-256-GCM.";
-            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
+            Err(errors::rejection(S3ErrorCode::NotImplemented, message))
         }
-        _ => Err(malformed("SSEAlgorithm must be AES256 or aws:kms")),
+        _ => Err(malformed_xml("SSEAlgorithm must be AES256 or aws:kms")),
     }
 }

@@ -3,7 +3,7 @@
 use super::encryption::to_header_map;
 use super::operations::{DEFAULT_CHECKSUM, Operations, access_request};
 use super::settings::parse_document;
-use super::tagging::tags;
+use super::tagging::parse_tags;
 use super::translate;
 use crate::body::expected::{ExpectedDigests, to_header_value};
 use crate::body::payload::BodySource;
@@ -11,7 +11,7 @@ use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::form::{self, Fields, FormUpload, PendingUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required_field;
-use crate::request::headers::{joined_values, refuse_unsupported, stored_headers};
+use crate::request::headers::{joined_values, reject_unsupported, stored_headers};
 use crate::request::hoisted::parse_header;
 use crate::request::normalize::canonicalize_headers;
 use crate::request::normalize::xml::normalize;
@@ -34,7 +34,7 @@ use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
     /// Takes the form, whose signature is already verified, from the request's extensions. s3s was
-    /// given only [`form::placeholder`] as the body.
+    /// given only [`form::placeholder_request`] as the body.
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
@@ -66,7 +66,8 @@ impl Operations {
                 .map_err(to_s3_error)?;
         }
         let _permit = self.acquire_upload_permit(&access)?;
-        let expected = ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
+        let expected_digests =
+            ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
         let mut headers = stored_headers(&request_headers).map_err(to_s3_error)?;
         retention::validate_lock_headers(&*self.backend, &access, &headers)
             .await
@@ -79,31 +80,32 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut headers);
-        let object_key = translate::key(key).map_err(to_s3_error)?;
+        let object_key = translate::parse_key(key).map_err(to_s3_error)?;
         let destination = Destination::Object {
             key: object_key.clone(),
             headers,
             precondition: Precondition::None,
         };
-        let checksum_kinds = if expected.kind().is_some() {
+        let checksum_kinds = if expected_digests.kind().is_some() {
             &[][..]
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let mut source = BodySource::from_form(file, &allowed_sizes, expected, checksum_kinds);
-        let stored = encryption
+        let mut source =
+            BodySource::from_form(file, &allowed_sizes, expected_digests, checksum_kinds);
+        let store_result = encryption
             .store(&*self.backend, &access, destination, &mut source)
             .await;
-        let stored = stored
+        let stored_object = store_result
             .map_err(|error| to_s3_error(map_upload_error(error, &source, &allowed_sizes)))?;
 
         let mut response_headers = encryption.response_headers();
         response_headers.extend(
-            stored
+            stored_object
                 .version_id
                 .map(|id| ("x-amz-version-id", id.to_string())),
         );
-        for stored_checksum in &stored.summary.checksums {
+        for stored_checksum in &stored_object.summary.checksums {
             response_headers.extend([
                 (
                     checksum::header(stored_checksum.kind),
@@ -112,7 +114,7 @@ impl Operations {
                 ("x-amz-checksum-type", "FULL_OBJECT".into()),
             ]);
         }
-        let mut headers = headers::transport_headers(stored.transports);
+        let mut headers = headers::transport_headers(stored_object.transports);
         headers.extend(to_header_map(response_headers));
         headers.extend(self.expiration_headers(&access, &object_key).await);
         let mut response = S3Response::with_headers(PostObjectOutput::default(), headers);
@@ -120,7 +122,7 @@ impl Operations {
             url: self.request_url(&request),
             bucket: bucket.clone(),
             key: key.to_owned(),
-            etag: format!("\"{}\"", stored.summary.etag),
+            etag: format!("\"{}\"", stored_object.summary.etag),
             redirect: fields
                 .get("success_action_redirect")
                 .or_else(|| fields.get("redirect"))
@@ -141,15 +143,15 @@ fn map_upload_error(
     let (min, max) = (allowed_sizes.start(), allowed_sizes.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {
-            let text =
+            let message =
                 format!("Your proposed upload exceeds the maximum allowed size of {max} bytes.");
-            errors::rejection(S3ErrorCode::EntityTooLarge, text)
+            errors::rejection(S3ErrorCode::EntityTooLarge, message)
         }
         WriteError::Source(SourceError::Truncated) if source.size() < *min => {
-            let text = format!(
+            let message = format!(
                 "Your proposed upload is smaller than the minimum allowed size of {min} bytes."
             );
-            errors::rejection(S3ErrorCode::EntityTooSmall, text)
+            errors::rejection(S3ErrorCode::EntityTooSmall, message)
         }
         WriteError::Source(SourceError::Malformed(_)) => form::malformed_form_error(),
         error => error.into(),
@@ -158,11 +160,15 @@ fn map_upload_error(
 
 /// Builds the access request for a form, treating its fields like the headers of a PUT.
 fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> AccessRequest {
-    let field = |name: &str| joined_values(fields, name);
-    let actions = [&[actions::PUT_OBJECT][..], &actions::for_put_headers(field)].concat();
+    let field_value = |name: &str| joined_values(fields, name);
+    let actions = [
+        &[actions::PUT_OBJECT][..],
+        &actions::for_put_headers(field_value),
+    ]
+    .concat();
     access.for_actions(&actions, Some(key)).with_condition_keys(
         [
-            condition_keys::from_headers(field),
+            condition_keys::from_headers(field_value),
             condition_keys::from_operation("PostObject"),
         ]
         .concat(),
@@ -173,9 +179,12 @@ fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> Acces
 fn tagging_header(document: &str) -> Result<String, Rejection> {
     let xml = normalize(document.as_bytes())?;
     let tagging = parse_document(std::str::from_utf8(&xml).unwrap_or_default());
-    let tagging =
-        tagging.map_err(|_| super::settings::malformed("the field 'tagging' is not a tag set"))?;
-    Ok(attributes::encode_tags(&tags(tagging, OBJECT_TAGS_MAX)?))
+    let tagging = tagging
+        .map_err(|_| super::settings::malformed_xml("the field 'tagging' is not a tag set"))?;
+    Ok(attributes::encode_tags(&parse_tags(
+        tagging,
+        OBJECT_TAGS_MAX,
+    )?))
 }
 
 /// Converts form fields to the headers of the equivalent PUT.
@@ -201,6 +210,6 @@ fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
         headers.insert(name, value);
     }
     let headers = canonicalize_headers(&headers).unwrap_or(headers);
-    refuse_unsupported(&headers).and_then(|()| refuse_unsupported(&other_headers))?;
+    reject_unsupported(&headers).and_then(|()| reject_unsupported(&other_headers))?;
     Ok(headers)
 }

@@ -3,7 +3,7 @@
 use super::lifecycle_rules;
 use super::operations::{Operations, access_request};
 use super::rdma_body::{BodyTransport, body_transport};
-use super::translate::timestamp;
+use super::translate::timestamp_to_dto;
 use crate::body::payload::RawBody;
 use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
@@ -21,7 +21,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::http_date;
-use tenfour_ops::lifecycle::{DOCUMENT, Expiry, Lifecycle, LifecycleObject};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiry, Lifecycle, LifecycleObject};
 use tenfour_ops::requester::{AccessRequest, LookupAccess};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{attributes, buckets};
@@ -45,23 +45,23 @@ impl Operations {
         let settings = buckets::settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let stored = settings
+        let lifecycle = settings
             .documents
-            .get(DOCUMENT)
+            .get(DOCUMENT_NAME)
             .and_then(|text| Lifecycle::from_text(text));
-        let Some(stored) = stored else {
-            let text = "The lifecycle configuration does not exist";
+        let Some(lifecycle) = lifecycle else {
+            let message = "The lifecycle configuration does not exist";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchLifecycleConfiguration,
-                text,
+                message,
             )));
         };
-        let minimum_size = stored
+        let minimum_size = lifecycle
             .transition_minimum
             .clone()
             .unwrap_or_else(|| DEFAULT_MINIMUM_SIZE.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
-            rules: Some(lifecycle_rules::rules_to_dto(&stored)),
+            rules: Some(lifecycle_rules::rules_to_dto(&lifecycle)),
             transition_default_minimum_object_size: Some(minimum_size.into()),
         }))
     }
@@ -72,10 +72,10 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketLifecycleConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let Some(configuration) = request.input.lifecycle_configuration else {
-            let text = "The request body must contain a LifecycleConfiguration.";
+            let message = "The request body must contain a LifecycleConfiguration.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::MissingRequestBodyError,
-                text,
+                message,
             )));
         };
         let minimum_size = request.input.transition_default_minimum_object_size;
@@ -87,10 +87,11 @@ impl Operations {
             )
             .to_owned();
         if !VALID_MINIMUM_SIZES.contains(&minimum_size.as_str()) {
-            let text = format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum_size}");
+            let message =
+                format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum_size}");
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidRequest,
-                text,
+                message,
             )));
         }
         let rules = lifecycle_rules::parse_rules(configuration).map_err(to_s3_error)?;
@@ -99,10 +100,10 @@ impl Operations {
             transition_minimum: Some(minimum_size.clone()),
         };
         let change = BucketChange::Document {
-            name: DOCUMENT.to_owned(),
+            name: DOCUMENT_NAME.to_owned(),
             text: Some(lifecycle.to_text()),
         };
-        buckets::change(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
@@ -119,13 +120,13 @@ impl Operations {
             .await
             .map_err(to_s3_error)?
             .documents
-            .contains_key(DOCUMENT)
+            .contains_key(DOCUMENT_NAME)
         {
             let change = BucketChange::Document {
-                name: DOCUMENT.to_owned(),
+                name: DOCUMENT_NAME.to_owned(),
                 text: None,
             };
-            buckets::change(&*self.backend, &access, change)
+            buckets::change_settings(&*self.backend, &access, change)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -138,9 +139,9 @@ impl Operations {
         if config.settings.is_empty() {
             return None;
         }
-        let bucket = config.buckets.get(access.bucket())?.id;
+        let bucket_id = config.buckets.get(access.bucket())?.id;
         self.lifecycle_cache
-            .get(bucket, config.settings.get(&bucket)?)
+            .get(bucket_id, config.settings.get(&bucket_id)?)
     }
 
     /// Adds `x-amz-expiration` for the current version. Omits it if a version was requested by id.
@@ -178,7 +179,7 @@ impl Operations {
         let body_size = request
             .extensions
             .get::<RawBody>()
-            .map_or(0, |body_size| body_size.payload().size);
+            .map_or(0, |raw_body| raw_body.payload().size);
         let size = match body_transport(&request.headers) {
             Ok(BodyTransport::Rdma(memory)) if body_size == 0 => memory.bytes,
             _ => body_size,
@@ -225,15 +226,15 @@ impl Operations {
     ) -> Option<(Timestamp, Option<String>)> {
         let rules = self.lifecycle_rules(access)?;
         let expiry = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
-        let rule = HeaderValue::from_bytes(expiry.rule.as_bytes())
+        let rule_id = HeaderValue::from_bytes(expiry.rule_id.as_bytes())
             .is_ok()
-            .then(|| expiry.rule.to_owned());
-        Some((timestamp(expiry.at_ms), rule))
+            .then(|| expiry.rule_id.to_owned());
+        Some((timestamp_to_dto(expiry.at_ms), rule_id))
     }
 }
 
 /// Formats the `x-amz-expiration` value, with the rule id percent-encoded as in S3.
 fn expiration_header_value(expiry: Expiry<'_>) -> Option<HeaderValue> {
-    let (date, rule) = (http_date(expiry.at_ms), percent_encode(expiry.rule));
-    HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule}\"")).ok()
+    let (date, rule_id) = (http_date(expiry.at_ms), percent_encode(expiry.rule_id));
+    HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule_id}\"")).ok()
 }

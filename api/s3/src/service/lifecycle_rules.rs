@@ -1,7 +1,7 @@
 //! Converts and validates lifecycle rules in S3's format. Where the S3 documentation is silent,
 //! this follows the service's actual behaviour.
 
-use super::translate::timestamp;
+use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection};
 use s3s::S3ErrorCode;
 use s3s::dto::{
@@ -17,41 +17,41 @@ use time::OffsetDateTime;
 /// Maximum number of rules per bucket.
 const RULES_MAX: usize = 1000;
 /// Maximum length of a rule id, in characters.
-const ID_MAX: usize = 255;
+const RULE_ID_CHARS_MAX: usize = 255;
 /// Maximum object size in a filter, in bytes.
-const SIZE_MAX: u64 = 1_099_511_627_776_000;
+const FILTER_SIZE_MAX: u64 = 1_099_511_627_776_000;
 const DAY_SECONDS: i64 = 86_400;
 
 /// Tests whether a rule has a particular action.
 type HasAction = fn(&Rule) -> bool;
 
-fn malformed(reason: &str) -> Rejection {
-    let text = format!(
+fn malformed_xml(reason: &str) -> Rejection {
+    let message = format!(
         "The XML you provided was not well-formed or did not validate against our published \
          schema: {reason}."
     );
-    errors::rejection(S3ErrorCode::MalformedXML, text)
+    errors::rejection(S3ErrorCode::MalformedXML, message)
 }
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidRequest, text)
+fn invalid_request(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidRequest, message)
 }
 
-fn invalid_argument(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, text)
+fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }
 
 /// Validates and converts the rules of a lifecycle configuration.
 pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Rejection> {
     if input.rules.is_empty() || input.rules.len() > RULES_MAX {
-        return Err(malformed(&format!(
+        return Err(malformed_xml(&format!(
             "a configuration must have 1 to {RULES_MAX} rules"
         )));
     }
     let rules = input
         .rules
         .into_iter()
-        .map(rule)
+        .map(parse_rule)
         .collect::<Result<Vec<_>, _>>()?;
     let mut ids = BTreeSet::new();
     if !rules.iter().all(|rule| ids.insert(rule.id.as_str())) {
@@ -63,21 +63,21 @@ pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rul
     Ok(rules)
 }
 
-fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
+fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
     let id = input
         .id
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
-    if id.chars().count() > ID_MAX {
+    if id.chars().count() > RULE_ID_CHARS_MAX {
         return Err(invalid_argument(format!(
-            "ID length should not exceed allowed limit of {ID_MAX}"
+            "ID length should not exceed allowed limit of {RULE_ID_CHARS_MAX}"
         )));
     }
     let is_enabled = match input.status.as_str() {
         ExpirationStatus::ENABLED => true,
         ExpirationStatus::DISABLED => false,
         _ => {
-            return Err(malformed(
+            return Err(malformed_xml(
                 "the Status of a rule must be Enabled or Disabled",
             ));
         }
@@ -88,8 +88,12 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
             prefix: Some(prefix),
             ..Filter::default()
         },
-        (None, Some(input)) => filter(input)?,
-        _ => return Err(malformed("a rule must have a Filter, which may be empty")),
+        (None, Some(input)) => parse_filter(input)?,
+        _ => {
+            return Err(malformed_xml(
+                "a rule must have a Filter, which may be empty",
+            ));
+        }
     };
     check_filter(&filter)?;
     let current_classes = input
@@ -106,22 +110,22 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
         let class = class
             .as_ref()
             .map_or("another class", |class| class.as_str());
-        let text = format!(
+        let message = format!(
             "There is only one storage class, so objects cannot transition to {class}. Remove the \
              transitions from the rules."
         );
-        return Err(errors::rejection(S3ErrorCode::InvalidStorageClass, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidStorageClass, message));
     }
     let rule = Rule {
         id,
         is_enabled,
         expiration: input
             .expiration
-            .map(|input| expiration(&input, &filter))
+            .map(|input| parse_expiration(&input, &filter))
             .transpose()?,
         noncurrent: input
             .noncurrent_version_expiration
-            .map(|input| noncurrent(&input, &filter))
+            .map(|input| parse_noncurrent_expiration(&input, &filter))
             .transpose()?,
         abort_days: input
             .abort_incomplete_multipart_upload
@@ -130,14 +134,14 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
         filter,
     };
     if !rule.affects_versions() && !rule.affects_uploads() {
-        return Err(invalid(
+        return Err(invalid_request(
             "At least one action needs to be specified in a rule",
         ));
     }
     Ok(rule)
 }
 
-fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
+fn parse_filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
     let LifecycleRuleFilter {
         and,
         prefix,
@@ -148,9 +152,9 @@ fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
     let filter = Filter {
         form: FilterForm::Single,
         prefix,
-        tags: tags(tag)?,
-        larger_than: size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
-        smaller_than: size(object_size_less_than, "ObjectSizeLessThan", 1)?,
+        tags: parse_tags(tag)?,
+        larger_than: parse_size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
+        smaller_than: parse_size(object_size_less_than, "ObjectSizeLessThan", 1)?,
     };
     match and {
         None if condition_count(&filter) <= 1 => Ok(filter),
@@ -164,17 +168,17 @@ fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
             let filter = Filter {
                 form: FilterForm::And,
                 prefix,
-                tags: tags(tag_list.into_iter().flatten())?,
-                larger_than: size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
-                smaller_than: size(object_size_less_than, "ObjectSizeLessThan", 1)?,
+                tags: parse_tags(tag_list.into_iter().flatten())?,
+                larger_than: parse_size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
+                smaller_than: parse_size(object_size_less_than, "ObjectSizeLessThan", 1)?,
             };
             if condition_count(&filter) >= 2 {
                 Ok(filter)
             } else {
-                Err(malformed("And must contain at least two conditions"))
+                Err(malformed_xml("And must contain at least two conditions"))
             }
         }
-        _ => Err(malformed(
+        _ => Err(malformed_xml(
             "a Filter can have only one condition; combine several with And",
         )),
     }
@@ -194,26 +198,26 @@ fn condition_count(filter: &Filter) -> usize {
         + usize::from(smaller_than.is_some())
 }
 
-fn tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
-    let tag = |tag: Tag| {
+fn parse_tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
+    let parse_tag = |tag: Tag| {
         let key = tag
             .key
             .filter(|key| !key.is_empty())
-            .ok_or_else(|| malformed("a Tag must have a Key"))?;
+            .ok_or_else(|| malformed_xml("a Tag must have a Key"))?;
         Ok((key, tag.value.unwrap_or_default()))
     };
-    input.into_iter().map(tag).collect()
+    input.into_iter().map(parse_tag).collect()
 }
 
-fn size(input: Option<i64>, name: &str, min: u64) -> Result<Option<u64>, Rejection> {
+fn parse_size(input: Option<i64>, field_name: &str, min: u64) -> Result<Option<u64>, Rejection> {
     let Some(input) = input else { return Ok(None) };
     let size = u64::try_from(input)
         .ok()
-        .filter(|size| (min..=SIZE_MAX).contains(size));
+        .filter(|size| (min..=FILTER_SIZE_MAX).contains(size));
     match size {
         Some(size) => Ok(Some(size)),
-        None => Err(invalid(format!(
-            "'{name}' should be between {min} and {SIZE_MAX}."
+        None => Err(invalid_request(format!(
+            "'{field_name}' should be between {min} and {FILTER_SIZE_MAX}."
         ))),
     }
 }
@@ -224,18 +228,20 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
         .as_ref()
         .is_some_and(|prefix| prefix.len() > KEY_BYTES_MAX)
     {
-        return Err(invalid(format!(
+        return Err(invalid_request(format!(
             "The maximum size of a prefix is {KEY_BYTES_MAX}."
         )));
     }
-    let mut names = BTreeSet::new();
-    if !filter.tags.iter().all(|(name, _)| names.insert(name)) {
-        return Err(invalid("Duplicate Tag Keys are not allowed."));
+    let mut tag_keys = BTreeSet::new();
+    if !filter.tags.iter().all(|(key, _)| tag_keys.insert(key)) {
+        return Err(invalid_request("Duplicate Tag Keys are not allowed."));
     }
     match (filter.larger_than, filter.smaller_than) {
-        (Some(larger), Some(smaller)) if smaller <= larger => Err(invalid(
-            "'ObjectSizeLessThan' has to be a value greater than 'ObjectSizeGreaterThan'.",
-        )),
+        (Some(lower_bound), Some(upper_bound)) if upper_bound <= lower_bound => {
+            Err(invalid_request(
+                "'ObjectSizeLessThan' has to be a value greater than 'ObjectSizeGreaterThan'.",
+            ))
+        }
         _ => Ok(()),
     }
 }
@@ -244,26 +250,28 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
 /// tags or size.
 fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
-        return Err(invalid(format!("{action} cannot be specified with Tags.")));
+        return Err(invalid_request(format!(
+            "{action} cannot be specified with Tags."
+        )));
     }
     if filter.larger_than.is_some() || filter.smaller_than.is_some() {
-        return Err(invalid(format!(
+        return Err(invalid_request(format!(
             "{action} cannot be specified with Object Size."
         )));
     }
     Ok(())
 }
 
-fn parse_positive(input: i32, name: &str, action: &str) -> Result<u32, Rejection> {
+fn parse_positive(input: i32, field_name: &str, action: &str) -> Result<u32, Rejection> {
     let number = u32::try_from(input).ok().filter(|number| *number > 0);
     number.ok_or_else(|| {
         invalid_argument(format!(
-            "'{name}' for {action} action must be a positive integer"
+            "'{field_name}' for {action} action must be a positive integer"
         ))
     })
 }
 
-fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Rejection> {
+fn parse_expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Rejection> {
     let LifecycleExpiration {
         date,
         days,
@@ -274,7 +282,7 @@ fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration
         + usize::from(expire_delete_markers.is_some())
         != 1
     {
-        return Err(malformed(
+        return Err(malformed_xml(
             "Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker",
         ));
     }
@@ -299,16 +307,16 @@ fn parse_midnight_ms(date: Timestamp) -> Result<u64, Rejection> {
     Ok(seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))? * 1000)
 }
 
-fn noncurrent(
+fn parse_noncurrent_expiration(
     input: &NoncurrentVersionExpiration,
     filter: &Filter,
 ) -> Result<Noncurrent, Rejection> {
     const ACTION: &str = "NoncurrentVersionExpiration";
     let days = input
         .noncurrent_days
-        .ok_or_else(|| malformed("NoncurrentVersionExpiration must have NoncurrentDays"))?;
+        .ok_or_else(|| malformed_xml("NoncurrentVersionExpiration must have NoncurrentDays"))?;
     if input.newer_noncurrent_versions.is_some() && filter.form == FilterForm::Rule {
-        return Err(invalid(
+        return Err(invalid_request(
             "NewerNoncurrentVersions element can only be used in Lifecycle V2.",
         ));
     }
@@ -328,8 +336,9 @@ fn parse_abort_days(
     const ACTION: &str = "AbortIncompleteMultipartUpload";
     require_prefix_only(filter, ACTION)?;
     let days = input.days_after_initiation;
-    let days = days
-        .ok_or_else(|| malformed("AbortIncompleteMultipartUpload must have DaysAfterInitiation"))?;
+    let days = days.ok_or_else(|| {
+        malformed_xml("AbortIncompleteMultipartUpload must have DaysAfterInitiation")
+    })?;
     parse_positive(days, "DaysAfterInitiation", ACTION)
 }
 
@@ -339,7 +348,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
     let first_is_legacy = rules.first().is_some_and(is_legacy);
     if rules.iter().any(|rule| is_legacy(rule) != first_is_legacy) {
-        return Err(invalid(if first_is_legacy {
+        return Err(invalid_request(if first_is_legacy {
             "Filter element can only be used in Lifecycle V2."
         } else {
             "Base level prefix cannot be used in Lifecycle V2, prefixes are only supported in the \
@@ -371,11 +380,11 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
             .array_windows()
             .find(|[shorter, longer]| longer.starts_with(shorter))
         {
-            let text = format!(
+            let message = format!(
                 "Found overlapping prefixes '{shorter}' and '{longer}' for same action type \
                  '{action}'"
             );
-            return Err(invalid(text));
+            return Err(invalid_request(message));
         }
     }
     Ok(())
@@ -393,7 +402,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
         ExpirationStatus::DISABLED
     };
     let to_i32 = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
-    let bytes = |bytes: Option<u64>| bytes.and_then(|bytes| i64::try_from(bytes).ok());
+    let size_to_dto = |bytes: Option<u64>| bytes.and_then(|bytes| i64::try_from(bytes).ok());
     let Filter {
         form,
         prefix,
@@ -407,7 +416,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
         value: Some(value.clone()),
     });
     let (object_size_greater_than, object_size_less_than) =
-        (bytes(*larger_than), bytes(*smaller_than));
+        (size_to_dto(*larger_than), size_to_dto(*smaller_than));
     let (prefix, filter) = match form {
         FilterForm::Rule => (prefix, None),
         FilterForm::Single => {
@@ -447,7 +456,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
             .expiration
             .as_ref()
             .map(|expiration| LifecycleExpiration {
-                date: expiration.date_ms.map(timestamp),
+                date: expiration.date_ms.map(timestamp_to_dto),
                 days: expiration.days.map(to_i32),
                 expired_object_delete_marker: expiration.marker,
             }),
@@ -472,81 +481,91 @@ mod tests {
     use super::*;
     use s3s::xml::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    fn given(rules: &str) -> BucketLifecycleConfiguration {
-        let text = format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>");
-        BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()))
+    fn configuration_from_xml(rules: &str) -> BucketLifecycleConfiguration {
+        let xml = format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>");
+        BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(xml.as_bytes()))
             .expect("a configuration")
     }
 
     /// Wraps XML elements in a rule with an id and a status.
-    fn rule(elements: &str) -> String {
+    fn rule_xml(elements: &str) -> String {
         format!("<Rule><ID>a</ID><Status>Enabled</Status>{elements}</Rule>")
     }
 
-    const DAYS: &str = "<Expiration><Days>1</Days></Expiration>";
-    const ALL: &str = "<Filter/>";
+    const EXPIRE_AFTER_ONE_DAY: &str = "<Expiration><Days>1</Days></Expiration>";
+    const EMPTY_FILTER: &str = "<Filter/>";
 
     #[test]
     fn rules_round_trip() {
         for elements in [
-            format!("<Prefix>logs/</Prefix>{DAYS}"),
-            format!("{ALL}{DAYS}"),
-            format!("<Filter><Prefix/></Filter>{DAYS}"),
-            format!("<Filter><Tag><Key>k</Key><Value>v</Value></Tag></Filter>{DAYS}"),
-            format!("<Filter><ObjectSizeLessThan>1</ObjectSizeLessThan></Filter>{DAYS}"),
+            format!("<Prefix>logs/</Prefix>{EXPIRE_AFTER_ONE_DAY}"),
+            format!("{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}"),
+            format!("<Filter><Prefix/></Filter>{EXPIRE_AFTER_ONE_DAY}"),
             format!(
-                "<Filter><And><Prefix/><Tag><Key>k</Key><Value/></Tag><ObjectSizeGreaterThan>0</ObjectSizeGreaterThan></And></Filter>{DAYS}"
-            ),
-            format!("{ALL}<Expiration><Date>2030-01-02T00:00:00.000Z</Date></Expiration>"),
-            format!(
-                "{ALL}<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"
+                "<Filter><Tag><Key>k</Key><Value>v</Value></Tag></Filter>{EXPIRE_AFTER_ONE_DAY}"
             ),
             format!(
-                "{ALL}<NoncurrentVersionExpiration><NewerNoncurrentVersions>500</NewerNoncurrentVersions><NoncurrentDays>2</NoncurrentDays></NoncurrentVersionExpiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>7</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
+                "<Filter><ObjectSizeLessThan>1</ObjectSizeLessThan></Filter>{EXPIRE_AFTER_ONE_DAY}"
+            ),
+            format!(
+                "<Filter><And><Prefix/><Tag><Key>k</Key><Value/></Tag><ObjectSizeGreaterThan>0</ObjectSizeGreaterThan></And></Filter>{EXPIRE_AFTER_ONE_DAY}"
+            ),
+            format!("{EMPTY_FILTER}<Expiration><Date>2030-01-02T00:00:00.000Z</Date></Expiration>"),
+            format!(
+                "{EMPTY_FILTER}<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"
+            ),
+            format!(
+                "{EMPTY_FILTER}<NoncurrentVersionExpiration><NewerNoncurrentVersions>500</NewerNoncurrentVersions><NoncurrentDays>2</NoncurrentDays></NoncurrentVersionExpiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>7</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
             ),
         ] {
-            let given = given(&rule(&elements));
-            let rules = parse_rules(given.clone())
+            let original = configuration_from_xml(&rule_xml(&elements));
+            let rules = parse_rules(original.clone())
                 .unwrap_or_else(|error| panic!("{elements}: {}", error.message()));
             let rules = rules_to_dto(&Lifecycle {
                 rules,
                 transition_minimum: None,
             });
-            let text = |configuration: BucketLifecycleConfiguration| {
+            let to_xml = |configuration: BucketLifecycleConfiguration| {
                 let mut bytes = Vec::new();
                 configuration
                     .serialize(&mut Serializer::new(&mut bytes))
                     .expect("XML");
                 String::from_utf8(bytes).expect("text")
             };
-            assert_eq!(text(BucketLifecycleConfiguration { rules }), text(given));
+            assert_eq!(
+                to_xml(BucketLifecycleConfiguration { rules }),
+                to_xml(original)
+            );
         }
     }
 
     #[test]
     fn invalid_rules_get_s3_error_codes_and_messages() {
-        let filter = |inner: &str| rule(&format!("<Filter>{inner}</Filter>{DAYS}"));
-        let action = |inner: &str| rule(&format!("{ALL}{inner}"));
+        let rule_with_filter =
+            |inner: &str| rule_xml(&format!("<Filter>{inner}</Filter>{EXPIRE_AFTER_ONE_DAY}"));
+        let rule_with_action = |inner: &str| rule_xml(&format!("{EMPTY_FILTER}{inner}"));
         let tag = "<Tag><Key>k</Key><Value>v</Value></Tag>";
         let size_filter = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
-        let abort = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
-        let marker =
+        let abort_action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
+        let delete_marker_action =
             "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
         let legacy_rule = |id: &str, prefix: &str| {
             format!(
-                "<Rule><ID>{id}</ID><Status>Enabled</Status><Prefix>{prefix}</Prefix>{DAYS}</Rule>"
+                "<Rule><ID>{id}</ID><Status>Enabled</Status><Prefix>{prefix}</Prefix>{EXPIRE_AFTER_ONE_DAY}</Rule>"
             )
         };
-        let filter_rule = format!("<Rule><ID>new</ID><Status>Enabled</Status>{ALL}{DAYS}</Rule>");
+        let filter_rule = format!(
+            "<Rule><ID>new</ID><Status>Enabled</Status>{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}</Rule>"
+        );
         let too_many_rules: String = (0..1001)
             .map(|id| legacy_rule(&id.to_string(), &format!("{id:04}")))
             .collect();
-        let (malformed, invalid, invalid_argument) =
+        let (malformed_xml, invalid_request, invalid_argument) =
             ("MalformedXML", "InvalidRequest", "InvalidArgument");
-        for (rules, code, text) in [
-            (too_many_rules, malformed, "1000 rules"),
+        for (rules, code, expected_message) in [
+            (too_many_rules, malformed_xml, "1000 rules"),
             (
-                action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
+                rule_with_action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
                 invalid_argument,
                 "ID length should not exceed",
             ),
@@ -556,113 +575,127 @@ mod tests {
                 "Rule ID must be unique",
             ),
             (
-                rule(&format!("{ALL}{DAYS}")).replace("Enabled", "enabled"),
-                malformed,
+                rule_xml(&format!("{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}"))
+                    .replace("Enabled", "enabled"),
+                malformed_xml,
                 "Enabled or Disabled",
             ),
-            (rule(DAYS), malformed, "must have a Filter"),
             (
-                rule(&format!("<Prefix/>{ALL}{DAYS}")),
-                malformed,
+                rule_xml(EXPIRE_AFTER_ONE_DAY),
+                malformed_xml,
                 "must have a Filter",
             ),
             (
-                filter(&format!("<Prefix/>{tag}")),
-                malformed,
+                rule_xml(&format!("<Prefix/>{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}")),
+                malformed_xml,
+                "must have a Filter",
+            ),
+            (
+                rule_with_filter(&format!("<Prefix/>{tag}")),
+                malformed_xml,
                 "combine several with And",
             ),
             (
-                filter(&format!("<And>{tag}</And>")),
-                malformed,
+                rule_with_filter(&format!("<And>{tag}</And>")),
+                malformed_xml,
                 "two conditions",
             ),
             (
-                filter(&format!("{tag}<And>{tag}{size_filter}</And>")),
-                malformed,
+                rule_with_filter(&format!("{tag}<And>{tag}{size_filter}</And>")),
+                malformed_xml,
                 "combine several with And",
             ),
             (
-                filter(&format!("<And>{tag}{tag}</And>")),
-                invalid,
+                rule_with_filter(&format!("<And>{tag}{tag}</And>")),
+                invalid_request,
                 "Duplicate Tag Keys",
             ),
             (
-                filter(&format!("<Prefix>{}</Prefix>", "x".repeat(1025))),
-                invalid,
+                rule_with_filter(&format!("<Prefix>{}</Prefix>", "x".repeat(1025))),
+                invalid_request,
                 "size of a prefix is 1024",
             ),
             (
-                filter("<ObjectSizeLessThan>0</ObjectSizeLessThan>"),
-                invalid,
+                rule_with_filter("<ObjectSizeLessThan>0</ObjectSizeLessThan>"),
+                invalid_request,
                 "between 1 and 1099511627776000",
             ),
             (
-                filter("<ObjectSizeGreaterThan>-1</ObjectSizeGreaterThan>"),
-                invalid,
+                rule_with_filter("<ObjectSizeGreaterThan>-1</ObjectSizeGreaterThan>"),
+                invalid_request,
                 "between 0 and",
             ),
             (
-                filter(&format!(
+                rule_with_filter(&format!(
                     "<And>{size_filter}<ObjectSizeLessThan>5</ObjectSizeLessThan></And>"
                 )),
-                invalid,
+                invalid_request,
                 "has to be a value greater than",
             ),
-            (action(""), invalid, "At least one action"),
-            (action("<Expiration/>"), malformed, "one of Days"),
+            (rule_with_action(""), invalid_request, "At least one action"),
             (
-                action(&DAYS.replace("</Days>", "</Days><Date>2030-01-02T00:00:00Z</Date>")),
-                malformed,
+                rule_with_action("<Expiration/>"),
+                malformed_xml,
                 "one of Days",
             ),
             (
-                action(&marker.replace("</Exp", "<Days>1</Days></Exp").replacen(
-                    "<Days>1</Days>",
-                    "",
-                    1,
-                )),
-                malformed,
+                rule_with_action(
+                    &EXPIRE_AFTER_ONE_DAY
+                        .replace("</Days>", "</Days><Date>2030-01-02T00:00:00Z</Date>"),
+                ),
+                malformed_xml,
                 "one of Days",
             ),
             (
-                action(&DAYS.replace('1', "0")),
+                rule_with_action(
+                    &delete_marker_action
+                        .replace("</Exp", "<Days>1</Days></Exp")
+                        .replacen("<Days>1</Days>", "", 1),
+                ),
+                malformed_xml,
+                "one of Days",
+            ),
+            (
+                rule_with_action(&EXPIRE_AFTER_ONE_DAY.replace('1', "0")),
                 invalid_argument,
                 "'Days' for Expiration action must be a positive integer",
             ),
             (
-                action("<Expiration><Date>2030-01-02T00:00:01Z</Date></Expiration>"),
+                rule_with_action("<Expiration><Date>2030-01-02T00:00:01Z</Date></Expiration>"),
                 invalid_argument,
                 "'Date' must be at midnight GMT",
             ),
             (
-                rule(&format!("<Filter>{tag}</Filter>{marker}")),
-                invalid,
+                rule_xml(&format!("<Filter>{tag}</Filter>{delete_marker_action}")),
+                invalid_request,
                 "ExpiredObjectDeleteMarker cannot be specified with Tags.",
             ),
             (
-                rule(&format!("<Filter>{size_filter}</Filter>{marker}")),
-                invalid,
+                rule_xml(&format!(
+                    "<Filter>{size_filter}</Filter>{delete_marker_action}"
+                )),
+                invalid_request,
                 "with Object Size.",
             ),
             (
-                rule(&format!("<Filter>{tag}</Filter>{abort}")),
-                invalid,
+                rule_xml(&format!("<Filter>{tag}</Filter>{abort_action}")),
+                invalid_request,
                 "AbortIncompleteMultipartUpload cannot be specified with Tags.",
             ),
             (
-                action(&abort.replace('1', "0")),
+                rule_with_action(&abort_action.replace('1', "0")),
                 invalid_argument,
                 "'DaysAfterInitiation' for AbortIncomplete",
             ),
             (
-                action(
+                rule_with_action(
                     "<NoncurrentVersionExpiration><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration>",
                 ),
-                malformed,
+                malformed_xml,
                 "NoncurrentDays",
             ),
             (
-                action(
+                rule_with_action(
                     "<NoncurrentVersionExpiration><NoncurrentDays>0</NoncurrentDays></NoncurrentVersionExpiration>",
                 ),
                 invalid_argument,
@@ -670,7 +703,7 @@ mod tests {
                  integer",
             ),
             (
-                action(
+                rule_with_action(
                     "<Transition><Days>30</Days><StorageClass>GLACIER</StorageClass></Transition>",
                 ),
                 "InvalidStorageClass",
@@ -678,25 +711,25 @@ mod tests {
             ),
             (
                 format!("{}{filter_rule}", legacy_rule("a", "")),
-                invalid,
+                invalid_request,
                 "Filter element can only be used in Lifecycle V2.",
             ),
             (
                 format!("{filter_rule}{}", legacy_rule("a", "")),
-                invalid,
+                invalid_request,
                 "Base level prefix cannot be used",
             ),
             (
                 format!("{}{}", legacy_rule("a", "a/b"), legacy_rule("b", "a/")),
-                invalid,
+                invalid_request,
                 "overlapping prefixes 'a/' and 'a/b'",
             ),
         ] {
-            let error = parse_rules(given(&rules)).expect_err(text);
+            let error = parse_rules(configuration_from_xml(&rules)).expect_err(expected_message);
             assert_eq!(error.code(), code, "{rules}");
             assert!(
-                error.message().contains(text),
-                "{text}: {}",
+                error.message().contains(expected_message),
+                "{expected_message}: {}",
                 error.message()
             );
         }

@@ -1,7 +1,9 @@
 //! Handlers for ListObjects (V1 and V2), ListMultipartUploads and ListParts.
 
 use super::operations::{Operations, access_request};
-use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp};
+use super::translate::{
+    self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto, timestamp_to_dto,
+};
 use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
 use crate::response::xml::echoable;
@@ -33,10 +35,10 @@ impl KeyEncoding {
                 is_url_encoded: true,
             }),
             Some(_) => {
-                let text = "Invalid Encoding Method specified in Request";
+                let message = "Invalid Encoding Method specified in Request";
                 Err(to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidArgument,
-                    text,
+                    message,
                 )))
             }
         }
@@ -65,13 +67,13 @@ struct RenderedPage {
 
 fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>) -> RenderedPage {
     let last_key = page.entries.last().map(|entry| entry.sort_key().to_owned());
-    let mut rendered = RenderedPage {
+    let mut rendered_page = RenderedPage {
         contents: Vec::new(),
         prefixes: Vec::new(),
         next_marker: if page.has_more { last_key } else { None },
     };
     for entry in page.entries {
-        let (key, size, object_etag, modified_ms, checksums, class) = match entry {
+        let (key, size, object_etag, modified_ms, checksums, storage_class) = match entry {
             ListEntry::Object {
                 key,
                 size,
@@ -88,27 +90,27 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
                 class,
             } => (key, size, etag, modified_ms, checksums, Some(class)),
             ListEntry::CommonPrefix(prefix) => {
-                rendered.prefixes.push(CommonPrefix {
+                rendered_page.prefixes.push(CommonPrefix {
                     prefix: Some(key_encoding.encode(&prefix)),
                 });
                 continue;
             }
         };
-        rendered.contents.push(Object {
+        rendered_page.contents.push(Object {
             key: Some(key_encoding.encode(&key)),
             size: i64::try_from(size).ok(),
-            e_tag: Some(etag(object_etag)),
-            last_modified: Some(timestamp(modified_ms)),
+            e_tag: Some(etag_to_dto(object_etag)),
+            last_modified: Some(timestamp_to_dto(modified_ms)),
             storage_class: Some(ObjectStorageClass::from(
-                class.unwrap_or_else(|| STANDARD.to_owned()),
+                storage_class.unwrap_or_else(|| STANDARD.to_owned()),
             )),
             checksum_type: translate::listed_checksum_type(object_etag, &checksums),
-            checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
+            checksum_algorithm: non_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
             owner: owner.cloned(),
             ..Object::default()
         });
     }
-    rendered
+    rendered_page
 }
 
 pub(super) fn non_empty_string(value: Option<&String>) -> Option<String> {
@@ -127,18 +129,18 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
-            after: non_empty_string(input.marker.as_ref()),
+            start_after: non_empty_string(input.marker.as_ref()),
             limit,
         };
-        let results = listing::page(&*self.backend, &access, &page_request)
+        let page = listing::list_page(&*self.backend, &access, &page_request)
             .await
             .map_err(to_s3_error)?;
         let owner = self.bucket_owner(&access).await?;
-        let rendered = render_page(results, key_encoding, Some(&owner));
+        let rendered = render_page(page, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
             prefix: Some(key_encoding.encode(&page_request.prefix)),
@@ -161,8 +163,8 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
-        let after = match input.continuation_token.as_deref() {
+        let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let start_after = match input.continuation_token.as_deref() {
             Some(token) => Some(listing::parse_token(token).ok_or_else(|| {
                 to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidArgument,
@@ -174,10 +176,10 @@ impl Operations {
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
-            after,
+            start_after,
             limit,
         };
-        let results = listing::page(&*self.backend, &access, &page_request)
+        let page = listing::list_page(&*self.backend, &access, &page_request)
             .await
             .map_err(to_s3_error)?;
         let owner = if input.fetch_owner == Some(true) {
@@ -185,7 +187,7 @@ impl Operations {
         } else {
             None
         };
-        let rendered = render_page(results, key_encoding, owner.as_ref());
+        let rendered = render_page(page, key_encoding, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket),
             prefix: Some(key_encoding.encode(&page_request.prefix)),
@@ -225,7 +227,7 @@ impl Operations {
         let config = self.backend.config();
         let bucket = config.buckets.get(access.bucket());
         let has_acls = bucket.is_some_and(|bucket| {
-            tenfour_ops::stored_acls::are_enabled(&config.settings_of(bucket.id))
+            tenfour_ops::stored_acls::are_enabled(&config.bucket_settings(bucket.id))
         });
         let (_, attributes) = split(upload.headers.clone());
         attributes
@@ -249,30 +251,32 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_uploads, "max-uploads").map_err(to_s3_error)?;
+        let limit =
+            translate::parse_list_limit(input.max_uploads, "max-uploads").map_err(to_s3_error)?;
         let upload_marker = non_empty_string(input.upload_id_marker.as_ref());
-        let marker = upload_marker
+        let upload_id_marker = upload_marker
             .map(|text| translate::parse_upload_id(&text))
             .transpose()
             .map_err(to_s3_error)?;
         let page_request = upload_listing::UploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
-            after: non_empty_string(input.key_marker.as_ref()).map(|key| (key, marker)),
+            start_after: non_empty_string(input.key_marker.as_ref())
+                .map(|key| (key, upload_id_marker)),
             limit,
         };
-        let results = upload_listing::list(&*self.backend, &access, &page_request)
+        let page = upload_listing::list(&*self.backend, &access, &page_request)
             .await
             .map_err(to_s3_error)?;
         let owner = self.bucket_owner(&access).await?;
-        let uploads = results
+        let uploads = page
             .uploads
             .into_iter()
             .map(|upload| (self.uploader(&access, &upload, &owner), upload));
         let uploads = uploads.map(|(owner, upload)| MultipartUpload {
             key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
-            initiated: Some(timestamp(upload.created_ms)),
+            initiated: Some(timestamp_to_dto(upload.created_ms)),
             initiator: Some(self.initiator(&upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(
@@ -282,22 +286,22 @@ impl Operations {
                     .unwrap_or(STANDARD)
                     .to_owned(),
             )),
-            checksum_algorithm: upload.checksum.map(|(kind, _)| algorithm(kind)),
+            checksum_algorithm: upload.checksum.map(|(kind, _)| algorithm_to_dto(kind)),
             checksum_type: upload
                 .checksum
-                .map(|(_, full_object)| checksum_type(full_object)),
+                .map(|(_, full_object)| checksum_type_to_dto(full_object)),
         });
-        let prefixes = results.prefixes.iter().map(|prefix| CommonPrefix {
+        let prefixes = page.prefixes.iter().map(|prefix| CommonPrefix {
             prefix: Some(key_encoding.encode(prefix)),
         });
-        let next = results.next.as_ref();
+        let next_marker = page.next_marker.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
             uploads: non_empty(uploads.collect()),
             common_prefixes: non_empty(prefixes.collect()),
-            is_truncated: Some(next.is_some()),
-            next_key_marker: next.map(|(key, _)| key_encoding.encode(key)),
-            next_upload_id_marker: next
+            is_truncated: Some(next_marker.is_some()),
+            next_key_marker: next_marker.map(|(key, _)| key_encoding.encode(key)),
+            next_upload_id_marker: next_marker
                 .and_then(|(_, upload)| upload.map(|upload| upload.to_string())),
             key_marker: key_encoding.encode_optional(input.key_marker.as_ref()),
             upload_id_marker: input.upload_id_marker,
@@ -315,41 +319,53 @@ impl Operations {
     ) -> S3Result<S3Response<ListPartsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
-        let limit = translate::list_limit(input.max_parts, "max-parts").map_err(to_s3_error)?;
-        let after = input
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
+        let limit =
+            translate::parse_list_limit(input.max_parts, "max-parts").map_err(to_s3_error)?;
+        let part_number_marker = input
             .part_number_marker
             .map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
-        let view = upload::list_parts(&*self.backend, &access, &key, id, after, limit)
-            .await
-            .map_err(to_s3_error)?;
-        if let Some(encryption) = encryption(&view.upload.headers) {
+        let parts_page = upload::list_parts(
+            &*self.backend,
+            &access,
+            &key,
+            upload_id,
+            part_number_marker,
+            limit,
+        )
+        .await
+        .map_err(to_s3_error)?;
+        if let Some(encryption) = encryption(&parts_page.upload.headers) {
             check_checksum_access(&*self.backend, &access, &encryption)
                 .await
                 .map_err(to_s3_error)?;
         }
-        let owner = self.uploader(&access, &view.upload, &self.bucket_owner(&access).await?);
+        let owner = self.uploader(
+            &access,
+            &parts_page.upload,
+            &self.bucket_owner(&access).await?,
+        );
         let (abort_date, abort_rule_id) = self
-            .abort_date_and_rule(&access, &key, view.upload.created_ms)
+            .abort_date_and_rule(&access, &key, parts_page.upload.created_ms)
             .unzip();
-        let last_part_number = view
+        let last_part_number = parts_page
             .parts
             .last()
             .and_then(|part| i32::try_from(part.number).ok());
-        let class = view
+        let storage_class = parts_page
             .upload
             .headers
             .get(STORAGE_CLASS)
             .unwrap_or(STANDARD)
             .to_owned();
-        let parts = view.parts.into_iter().map(|part| {
+        let parts = parts_page.parts.into_iter().map(|part| {
             let checksums = ChecksumFields::new(&part.checksums);
             Part {
                 part_number: i32::try_from(part.number).ok(),
                 size: i64::try_from(part.size).ok(),
-                e_tag: Some(etag(part.etag)),
-                last_modified: Some(timestamp(part.modified_ms)),
+                e_tag: Some(etag_to_dto(part.etag)),
+                last_modified: Some(timestamp_to_dto(part.modified_ms)),
                 checksum_crc32: checksums.crc32,
                 checksum_crc32c: checksums.crc32c,
                 checksum_crc64nvme: checksums.crc64nvme,
@@ -362,18 +378,21 @@ impl Operations {
             key: echoable(&input.key),
             upload_id: Some(input.upload_id),
             parts: non_empty(parts.collect()),
-            is_truncated: Some(view.has_more),
+            is_truncated: Some(parts_page.has_more),
             next_part_number_marker: last_part_number,
             part_number_marker: input.part_number_marker.or(Some(0)),
             max_parts: i32::try_from(limit).ok(),
-            initiator: Some(self.initiator(&view.upload.headers, &owner)),
+            initiator: Some(self.initiator(&parts_page.upload.headers, &owner)),
             owner: Some(owner),
-            storage_class: Some(StorageClass::from(class)),
-            checksum_algorithm: view.upload.checksum.map(|(kind, _)| algorithm(kind)),
-            checksum_type: view
+            storage_class: Some(StorageClass::from(storage_class)),
+            checksum_algorithm: parts_page
                 .upload
                 .checksum
-                .map(|(_, full_object)| checksum_type(full_object)),
+                .map(|(kind, _)| algorithm_to_dto(kind)),
+            checksum_type: parts_page
+                .upload
+                .checksum
+                .map(|(_, full_object)| checksum_type_to_dto(full_object)),
             abort_date,
             abort_rule_id: abort_rule_id.flatten(),
             request_charged: None,

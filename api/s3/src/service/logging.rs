@@ -1,9 +1,9 @@
 //! Handlers for a bucket's server access logging configuration.
 
 use super::operations::{Operations, access_request};
-use super::settings::malformed;
-use crate::errors::{Rejection, custom, not_implemented, to_s3_error};
-use crate::request::auth::bucket_name;
+use super::settings::malformed_xml;
+use crate::errors::{Rejection, custom_rejection, not_implemented, to_s3_error};
+use crate::request::auth::parse_bucket_name;
 use s3s::dto::{
     GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource,
     PartitionedPrefix, PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix,
@@ -13,7 +13,7 @@ use s3s::{S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::actions::PUT_OBJECT;
-use tenfour_ops::audit::buckets::{DOCUMENT, LogKeyFormat, LogTarget};
+use tenfour_ops::audit::buckets::{LOGGING_DOCUMENT, LogKeyFormat, LogTarget};
 use tenfour_ops::requester::{AccessRequest, LogDelivery};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
@@ -43,7 +43,7 @@ impl Operations {
         request: S3Request<PutBucketLoggingInput>,
     ) -> S3Result<S3Response<PutBucketLoggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let text = match request.input.bucket_logging_status.logging_enabled {
+        let document = match request.input.bucket_logging_status.logging_enabled {
             Some(logging) => {
                 let target = parse_target(logging).map_err(to_s3_error)?;
                 let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
@@ -52,15 +52,15 @@ impl Operations {
             }
             None => None,
         };
-        let existing = buckets::settings(&*self.backend, &access)
+        let current_settings = buckets::settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        if text.is_some() || existing.documents.contains_key(DOCUMENT) {
+        if document.is_some() || current_settings.documents.contains_key(LOGGING_DOCUMENT) {
             let change = BucketChange::Document {
-                name: DOCUMENT.to_owned(),
-                text,
+                name: LOGGING_DOCUMENT.to_owned(),
+                text: document,
             };
-            buckets::change(&*self.backend, &access, change)
+            buckets::change_settings(&*self.backend, &access, change)
                 .await
                 .map_err(to_s3_error)?;
             self.refresh_config().await;
@@ -85,20 +85,23 @@ fn check_target(
     target: &LogTarget,
     region: &str,
 ) -> Result<(), Rejection> {
-    let invalid = |text: &'static str| custom("InvalidTargetBucketForLogging", 400, text);
-    let source = access.check(config).map_err(OpError::from)?;
-    let bucket = config.buckets.get(&bucket_name(&target.bucket)?);
-    let bucket = bucket.ok_or_else(|| invalid("The target bucket for logging does not exist"))?;
-    if bucket.owner != source.owner {
-        return Err(invalid(
+    let invalid_target =
+        |message: &'static str| custom_rejection("InvalidTargetBucketForLogging", 400, message);
+    let source_bucket = access.check(config).map_err(OpError::from)?;
+    let target_bucket = config.buckets.get(&parse_bucket_name(&target.bucket)?);
+    let target_bucket = target_bucket
+        .ok_or_else(|| invalid_target("The target bucket for logging does not exist"))?;
+    if target_bucket.owner != source_bucket.owner {
+        return Err(invalid_target(
             "The owner for the bucket to be logged and the target bucket must be the same.",
         ));
     }
-    let key = target.key(&source.name, region, now_ms());
-    let key = key.ok_or_else(|| invalid("TargetPrefix does not produce valid object keys."))?;
+    let key = target.generate_key(&source_bucket.name, region, now_ms());
+    let key =
+        key.ok_or_else(|| invalid_target("TargetPrefix does not produce valid object keys."))?;
     let write_access = access
         .requester()
-        .access_request(bucket.name.clone(), None)
+        .access_request(target_bucket.name.clone(), None)
         .for_actions(&[PUT_OBJECT], Some(key.as_str()));
     // This request's headers do not apply to the log objects.
     let write_access = write_access.replacing_condition_keys(
@@ -110,11 +113,11 @@ fn check_target(
         ],
         condition_keys::from_operation("PutObject"),
     );
-    match LogDelivery::evaluate(config, &source.name, bucket, &key) {
-        LogDelivery::Denied => Err(invalid(
+    match LogDelivery::evaluate(config, &source_bucket.name, target_bucket, &key) {
+        LogDelivery::Denied => Err(invalid_target(
             "The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com.",
         )),
-        LogDelivery::Unspecified if write_access.check(config).is_err() => Err(invalid(
+        LogDelivery::Unspecified if write_access.check(config).is_err() => Err(invalid_target(
             "You must have s3:PutObject permission for the target prefix, or the target bucket \
              must grant it to logging.s3.amazonaws.com.",
         )),
@@ -132,7 +135,7 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
         ));
     }
     if logging.target_prefix.len() > PREFIX_BYTES_MAX {
-        return Err(custom(
+        return Err(custom_rejection(
             "InvalidArgument",
             400,
             "The TargetPrefix is longer than 800 bytes.",
@@ -156,14 +159,14 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
                 Some(PartitionDateSource::EVENT_TIME) => LogKeyFormat::ByEventTime,
                 Some(PartitionDateSource::DELIVERY_TIME) | None => LogKeyFormat::ByDeliveryTime,
                 Some(_) => {
-                    return Err(malformed(
+                    return Err(malformed_xml(
                         "PartitionDateSource must be EventTime or DeliveryTime",
                     ));
                 }
             }
         }
         Some(_) => {
-            return Err(malformed(
+            return Err(malformed_xml(
                 "TargetObjectKeyFormat must be SimplePrefix or PartitionedPrefix",
             ));
         }
@@ -176,7 +179,7 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
 }
 
 fn target_to_dto(target: LogTarget) -> LoggingEnabled {
-    let partitioned = |source| TargetObjectKeyFormat {
+    let partitioned_format = |source| TargetObjectKeyFormat {
         partitioned_prefix: Some(PartitionedPrefix {
             partition_date_source: Some(PartitionDateSource::from_static(source)),
         }),
@@ -188,8 +191,10 @@ fn target_to_dto(target: LogTarget) -> LoggingEnabled {
             partitioned_prefix: None,
             simple_prefix: Some(SimplePrefix {}),
         }),
-        LogKeyFormat::ByEventTime => Some(partitioned(PartitionDateSource::EVENT_TIME)),
-        LogKeyFormat::ByDeliveryTime => Some(partitioned(PartitionDateSource::DELIVERY_TIME)),
+        LogKeyFormat::ByEventTime => Some(partitioned_format(PartitionDateSource::EVENT_TIME)),
+        LogKeyFormat::ByDeliveryTime => {
+            Some(partitioned_format(PartitionDateSource::DELIVERY_TIME))
+        }
     };
     LoggingEnabled {
         target_bucket: target.bucket,

@@ -35,16 +35,16 @@ use s3s::{S3, S3Request, S3Response, S3Result};
 /// Defines one trait method per line, from its name, handler, input and output, in the form that
 /// `async_trait` generates.
 macro_rules! operations {
-    ($($name:ident = $answer:ident($($with:expr)?): $input:ident -> $output:ident;)*) => {$(
-        fn $name<'this, 'answer>(
+    ($($name:ident = $method:ident($($handler:expr)?): $input:ident -> $output:ident;)*) => {$(
+        fn $name<'this, 'response>(
             &'this self,
             request: S3Request<dto::$input>,
-        ) -> BoxFuture<'answer, S3Result<S3Response<dto::$output>>>
+        ) -> BoxFuture<'response, S3Result<S3Response<dto::$output>>>
         where
-            'this: 'answer,
-            Self: 'answer,
+            'this: 'response,
+            Self: 'response,
         {
-            Box::pin(self.$answer($($with,)? request))
+            Box::pin(self.$method($($handler,)? request))
         }
     )*};
 }
@@ -290,27 +290,27 @@ impl S3 for Operations {
         get_bucket_encryption = on_get_bucket_encryption(): GetBucketEncryptionInput -> GetBucketEncryptionOutput;
         put_bucket_encryption = on_put_bucket_encryption(): PutBucketEncryptionInput -> PutBucketEncryptionOutput;
         delete_bucket_encryption = on_delete_bucket_encryption(): DeleteBucketEncryptionInput -> DeleteBucketEncryptionOutput;
-        get_bucket_website = rejected(settings::NO_WEBSITE): GetBucketWebsiteInput -> GetBucketWebsiteOutput;
-        put_bucket_website = rejected(settings::WEBSITES_UNSUPPORTED): PutBucketWebsiteInput -> PutBucketWebsiteOutput;
+        get_bucket_website = error_response(settings::NO_WEBSITE): GetBucketWebsiteInput -> GetBucketWebsiteOutput;
+        put_bucket_website = error_response(settings::WEBSITES_UNSUPPORTED): PutBucketWebsiteInput -> PutBucketWebsiteOutput;
         delete_bucket_website = empty_response(): DeleteBucketWebsiteInput -> DeleteBucketWebsiteOutput;
-        get_bucket_replication = rejected(settings::NO_REPLICATION): GetBucketReplicationInput -> GetBucketReplicationOutput;
-        put_bucket_replication = rejected(settings::REPLICATION_UNSUPPORTED): PutBucketReplicationInput -> PutBucketReplicationOutput;
+        get_bucket_replication = error_response(settings::NO_REPLICATION): GetBucketReplicationInput -> GetBucketReplicationOutput;
+        put_bucket_replication = error_response(settings::REPLICATION_UNSUPPORTED): PutBucketReplicationInput -> PutBucketReplicationOutput;
         delete_bucket_replication = empty_response(): DeleteBucketReplicationInput -> DeleteBucketReplicationOutput;
         list_bucket_analytics_configurations = empty_response(): ListBucketAnalyticsConfigurationsInput -> ListBucketAnalyticsConfigurationsOutput;
-        get_bucket_analytics_configuration = rejected(settings::NO_CONFIGURATION): GetBucketAnalyticsConfigurationInput -> GetBucketAnalyticsConfigurationOutput;
-        put_bucket_analytics_configuration = rejected(settings::REPORTS_UNSUPPORTED): PutBucketAnalyticsConfigurationInput -> PutBucketAnalyticsConfigurationOutput;
-        delete_bucket_analytics_configuration = rejected(settings::NO_CONFIGURATION): DeleteBucketAnalyticsConfigurationInput -> DeleteBucketAnalyticsConfigurationOutput;
+        get_bucket_analytics_configuration = error_response(settings::NO_CONFIGURATION): GetBucketAnalyticsConfigurationInput -> GetBucketAnalyticsConfigurationOutput;
+        put_bucket_analytics_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketAnalyticsConfigurationInput -> PutBucketAnalyticsConfigurationOutput;
+        delete_bucket_analytics_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketAnalyticsConfigurationInput -> DeleteBucketAnalyticsConfigurationOutput;
         list_bucket_intelligent_tiering_configurations = empty_response(): ListBucketIntelligentTieringConfigurationsInput -> ListBucketIntelligentTieringConfigurationsOutput;
-        get_bucket_intelligent_tiering_configuration = rejected(settings::NO_CONFIGURATION): GetBucketIntelligentTieringConfigurationInput -> GetBucketIntelligentTieringConfigurationOutput;
-        put_bucket_intelligent_tiering_configuration = rejected(settings::REPORTS_UNSUPPORTED): PutBucketIntelligentTieringConfigurationInput -> PutBucketIntelligentTieringConfigurationOutput;
-        delete_bucket_intelligent_tiering_configuration = rejected(settings::NO_CONFIGURATION): DeleteBucketIntelligentTieringConfigurationInput -> DeleteBucketIntelligentTieringConfigurationOutput;
+        get_bucket_intelligent_tiering_configuration = error_response(settings::NO_CONFIGURATION): GetBucketIntelligentTieringConfigurationInput -> GetBucketIntelligentTieringConfigurationOutput;
+        put_bucket_intelligent_tiering_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketIntelligentTieringConfigurationInput -> PutBucketIntelligentTieringConfigurationOutput;
+        delete_bucket_intelligent_tiering_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketIntelligentTieringConfigurationInput -> DeleteBucketIntelligentTieringConfigurationOutput;
         list_bucket_inventory_configurations = empty_response(): ListBucketInventoryConfigurationsInput -> ListBucketInventoryConfigurationsOutput;
-        get_bucket_inventory_configuration = rejected(settings::NO_CONFIGURATION): GetBucketInventoryConfigurationInput -> GetBucketInventoryConfigurationOutput;
-        put_bucket_inventory_configuration = rejected(settings::REPORTS_UNSUPPORTED): PutBucketInventoryConfigurationInput -> PutBucketInventoryConfigurationOutput;
-        delete_bucket_inventory_configuration = rejected(settings::NO_CONFIGURATION): DeleteBucketInventoryConfigurationInput -> DeleteBucketInventoryConfigurationOutput;
+        get_bucket_inventory_configuration = error_response(settings::NO_CONFIGURATION): GetBucketInventoryConfigurationInput -> GetBucketInventoryConfigurationOutput;
+        put_bucket_inventory_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketInventoryConfigurationInput -> PutBucketInventoryConfigurationOutput;
+        delete_bucket_inventory_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketInventoryConfigurationInput -> DeleteBucketInventoryConfigurationOutput;
         list_bucket_metrics_configurations = empty_response(): ListBucketMetricsConfigurationsInput -> ListBucketMetricsConfigurationsOutput;
-        get_bucket_metrics_configuration = rejected(settings::NO_CONFIGURATION): GetBucketMetricsConfigurationInput -> GetBucketMetricsConfigurationOutput;
-        put_bucket_metrics_configuration = rejected(settings::REPORTS_UNSUPPORTED): PutBucketMetricsConfigurationInput -> PutBucketMetricsConfigurationOutput;
-        delete_bucket_metrics_configuration = rejected(settings::NO_CONFIGURATION): DeleteBucketMetricsConfigurationInput -> DeleteBucketMetricsConfigurationOutput;
+        get_bucket_metrics_configuration = error_response(settings::NO_CONFIGURATION): GetBucketMetricsConfigurationInput -> GetBucketMetricsConfigurationOutput;
+        put_bucket_metrics_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketMetricsConfigurationInput -> PutBucketMetricsConfigurationOutput;
+        delete_bucket_metrics_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketMetricsConfigurationInput -> DeleteBucketMetricsConfigurationOutput;
     }
 }

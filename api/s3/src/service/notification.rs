@@ -13,7 +13,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::iso_date;
-use tenfour_ops::notification::{DOCUMENT, NotificationRules, Rule, parse_arn};
+use tenfour_ops::notification::{DOCUMENT_NAME, NotificationRules, Rule, parse_arn};
 use tenfour_ops::requester::RequestContext;
 use tenfour_ops::{buckets, now_ms};
 
@@ -29,7 +29,7 @@ impl Operations {
             .map_err(to_s3_error)?;
         let notification_rules = settings
             .documents
-            .get(DOCUMENT)
+            .get(DOCUMENT_NAME)
             .map(|text| NotificationRules::from_text(text).0);
         let queues = notification_rules
             .map(|notification_rules| notification_rules.into_iter().map(rule_to_dto).collect());
@@ -55,7 +55,7 @@ impl Operations {
             parse_rules(input.notification_configuration).map_err(to_s3_error)?;
         notification_rules
             .check()
-            .map_err(|error| to_s3_error(invalid(error.to_string())))?;
+            .map_err(|error| to_s3_error(invalid_argument(error.to_string())))?;
         let target_names = self
             .resolve_targets(&notification_rules)
             .map_err(to_s3_error)?;
@@ -70,12 +70,12 @@ impl Operations {
                     .map_err(to_s3_error)?;
             }
         }
-        let text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
+        let document = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
         let change = BucketChange::Document {
-            name: DOCUMENT.to_owned(),
-            text,
+            name: DOCUMENT_NAME.to_owned(),
+            text: document,
         };
-        buckets::change(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(
@@ -90,19 +90,19 @@ impl Operations {
         notification_rules: &NotificationRules,
     ) -> Result<BTreeSet<String>, Rejection> {
         let configured_targets = self.backend.event_targets();
-        let target = |rule: &Rule| match parse_arn(&rule.arn) {
+        let resolve_target = |rule: &Rule| match parse_arn(&rule.arn) {
             Some((name, kind)) if configured_targets.has_kind(name, kind) => Ok(name.to_owned()),
             Some((name, kind)) => {
-                let text =
+                let reason =
                     format!("the gateway's configuration has no target {name:?} of type {kind:?}");
-                Err(destination_error(&rule.arn, &text))
+                Err(destination_error(&rule.arn, &reason))
             }
-            None => Err(invalid(format!(
+            None => Err(invalid_argument(format!(
                 "The ARN is not well formed: expected arn:tenfour:sqs::NAME:KIND, got {:?}",
                 rule.arn
             ))),
         };
-        notification_rules.0.iter().map(target).collect()
+        notification_rules.0.iter().map(resolve_target).collect()
     }
 
     async fn send_test_event(
@@ -130,12 +130,12 @@ impl Operations {
     }
 }
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, text)
+fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }
 
 fn destination_error(target: &str, reason: &str) -> Rejection {
-    invalid(format!(
+    invalid_argument(format!(
         "Unable to validate the following destination configurations: {target}: {reason}"
     ))
 }
@@ -149,20 +149,20 @@ fn parse_rules(input: NotificationConfiguration) -> Result<NotificationRules, Re
             .is_some_and(|list| !list.is_empty())
         || input.event_bridge_configuration.is_some();
     if has_unsupported_destination {
-        let text = "Only QueueConfigurations are supported. Use one that names a target configured on \
+        let message = "Only QueueConfigurations are supported. Use one that names a target configured on \
              the gateways, as arn:tenfour:sqs::NAME:KIND.";
-        return Err(invalid(text));
+        return Err(invalid_argument(message));
     }
     input
         .queue_configurations
         .unwrap_or_default()
         .into_iter()
-        .map(rule)
+        .map(parse_rule)
         .collect::<Result<_, _>>()
         .map(NotificationRules)
 }
 
-fn rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
+fn parse_rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
     let mut rule = Rule {
         id: input
             .id
@@ -188,10 +188,14 @@ fn rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
         let field = match name.as_str() {
             "prefix" => &mut rule.prefix,
             "suffix" => &mut rule.suffix,
-            _ => return Err(invalid("filter rule name must be either prefix or suffix")),
+            _ => {
+                return Err(invalid_argument(
+                    "filter rule name must be either prefix or suffix",
+                ));
+            }
         };
         if field.replace(value.unwrap_or_default()).is_some() {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "Cannot specify more than one {name} rule in a filter."
             )));
         }
@@ -200,15 +204,15 @@ fn rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
 }
 
 fn rule_to_dto(rule: Rule) -> QueueConfiguration {
-    let filter = |name: &'static str, value: Option<String>| {
+    let to_filter_rule = |name: &'static str, value: Option<String>| {
         value.map(|value| FilterRule {
             name: Some(FilterRuleName::from_static(name)),
             value: Some(value),
         })
     };
-    let filters: Vec<_> = filter("Prefix", rule.prefix)
+    let filters: Vec<_> = to_filter_rule("Prefix", rule.prefix)
         .into_iter()
-        .chain(filter("Suffix", rule.suffix))
+        .chain(to_filter_rule("Suffix", rule.suffix))
         .collect();
     let key = (!filters.is_empty()).then_some(S3KeyFilter {
         filter_rules: Some(filters),

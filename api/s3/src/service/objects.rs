@@ -3,11 +3,11 @@
 use super::encryption::to_header_map;
 use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, header, requester};
 use super::retention::require_checksum;
-use super::translate::{self, ChecksumFields, etag, timestamp};
+use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
 use crate::body::expected::{ExpectedDigests, reject_transient};
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::percent_encode;
-use crate::request::auth::bucket_name;
+use crate::request::auth::parse_bucket_name;
 use crate::request::headers::stored_headers;
 use crate::request::normalize::original_headers;
 use crate::response::headers;
@@ -20,7 +20,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
-use tenfour_metadata_client::api::index::Conditions;
+use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_ops::copy::{CopyOrigin, CopyTarget, with_source_tags};
 use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
@@ -54,8 +54,8 @@ impl Operations {
             .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut headers);
         let (key, precondition) = (
-            translate::key(&request.input.key).map_err(to_s3_error)?,
-            precondition(&request.input)?,
+            translate::parse_key(&request.input.key).map_err(to_s3_error)?,
+            parse_precondition(&request.input)?,
         );
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
@@ -65,26 +65,31 @@ impl Operations {
             headers,
             precondition,
         };
-        let default_kinds = if has_checksum_header(&request.headers) {
+        let default_checksum_kinds = if has_checksum_header(&request.headers) {
             &[][..]
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let (stored, mut headers) = self
-            .store(&request, &access, (destination, &encryption), default_kinds)
+        let (put_result, mut headers) = self
+            .store(
+                &request,
+                &access,
+                (destination, &encryption),
+                default_checksum_kinds,
+            )
             .await?;
         headers.extend(to_header_map(encryption.response_headers()));
-        self.add_expiration_header_for_put(&mut headers, &access, &request, stored.modified_ms);
-        let checksums = ChecksumFields::new(&stored.summary.checksums);
+        self.add_expiration_header_for_put(&mut headers, &access, &request, put_result.modified_ms);
+        let checksums = ChecksumFields::new(&put_result.summary.checksums);
         let output = PutObjectOutput {
-            e_tag: Some(etag(stored.summary.etag)),
+            e_tag: Some(etag_to_dto(put_result.summary.etag)),
             checksum_crc32: checksums.crc32,
             checksum_crc32c: checksums.crc32c,
             checksum_crc64nvme: checksums.crc64nvme,
             checksum_sha1: checksums.sha1,
             checksum_sha256: checksums.sha256,
             checksum_type: checksums.checksum_type,
-            version_id: stored.version_id.map(|id| id.to_string()),
+            version_id: put_result.version_id.map(|id| id.to_string()),
             ..PutObjectOutput::default()
         };
         Ok(S3Response::with_headers(output, headers))
@@ -97,26 +102,26 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let deletion = Deletion {
-            key: translate::key(&input.key).map_err(to_s3_error)?,
+            key: translate::parse_key(&input.key).map_err(to_s3_error)?,
             version: translate::parse_version_id(input.version_id.as_deref())
                 .map_err(to_s3_error)?,
-            conditions: Conditions {
-                object: translate::precondition(input.if_match.as_ref(), None)
+            conditions: DeleteConditions {
+                object: translate::parse_precondition(input.if_match.as_ref(), None)
                     .map_err(to_s3_error)?,
                 modified_s: input
                     .if_match_last_modified_time
                     .map(translate::modified_time_condition),
                 size: input.if_match_size.map(translate::size_condition),
-                ..Conditions::default()
+                ..DeleteConditions::default()
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let deleted = delete::delete_one(&*self.backend, &access, &deletion)
+        let outcome = delete::delete_one(&*self.backend, &access, &deletion)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteObjectOutput {
-            delete_marker: deleted.is_marker.then_some(true),
-            version_id: deleted
+            delete_marker: outcome.is_marker.then_some(true),
+            version_id: outcome
                 .version_id
                 .map(|id| id.to_string())
                 .or(input.version_id),
@@ -132,24 +137,26 @@ impl Operations {
         let identifiers = request.input.delete.objects;
         let quiet = request.input.delete.quiet == Some(true);
         if identifiers.is_empty() || identifiers.len() > LIST_KEYS_MAX {
-            let text = "The XML you provided was not well-formed: it must list 1 to 1,000 objects.";
+            let message =
+                "The XML you provided was not well-formed: it must list 1 to 1,000 objects.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::MalformedXML,
-                text,
+                message,
             )));
         }
         let bypass_governance = request.input.bypass_governance_retention == Some(true);
-        let (mut deleted, mut failed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut deleted_objects, mut failures, mut deletions) =
+            (Vec::new(), Vec::new(), Vec::new());
         for identifier in identifiers {
-            match deletion(&identifier, bypass_governance) {
+            match parse_deletion(&identifier, bypass_governance) {
                 Ok(_)
                     if access.requester().is_anonymous()
                         && !self.may_delete(&access, &identifier) =>
                 {
-                    failed.push(to_delete_error(&identifier, AccessError::Denied.into()));
+                    failures.push(to_delete_error(&identifier, AccessError::Denied.into()));
                 }
                 Ok(deletion) => deletions.push((deletion, identifier)),
-                Err(rejection) => failed.push(to_delete_error(&identifier, rejection)),
+                Err(rejection) => failures.push(to_delete_error(&identifier, rejection)),
             }
         }
         if access.requester().is_anonymous() && deletions.is_empty() {
@@ -163,14 +170,14 @@ impl Operations {
         for ((_, identifier), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
                 Ok(_) if quiet => {}
-                Ok(outcome) => deleted.push(to_deleted_object(identifier, outcome)),
-                Err(error) => failed.push(to_delete_error(&identifier, error.into())),
+                Ok(outcome) => deleted_objects.push(to_deleted_object(identifier, outcome)),
+                Err(error) => failures.push(to_delete_error(&identifier, error.into())),
             }
         }
         let non_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
-        let errors = (!failed.is_empty()).then_some(failed);
+        let errors = (!failures.is_empty()).then_some(failures);
         Ok(S3Response::new(DeleteObjectsOutput {
-            deleted: non_empty(deleted),
+            deleted: non_empty(deleted_objects),
             errors,
             request_charged: None,
         }))
@@ -183,8 +190,8 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         reject_transient(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::conditions(
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let conditions = translate::parse_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
@@ -194,7 +201,7 @@ impl Operations {
         let origin = CopyOrigin {
             conditions,
             customer_key: source_customer_key,
-            ..origin(&request, &input.copy_source)?
+            ..parse_copy_origin(&request, &input.copy_source)?
         };
         let requested_encryption =
             self.requested_encryption(&request.extensions, original_headers(&request))?;
@@ -237,12 +244,12 @@ impl Operations {
                 .await?
                 .is_none()
         {
-            let text = "This copy request is illegal because it is trying to copy an object to itself \
+            let message = "This copy request is illegal because it is trying to copy an object to itself \
                  without changing the object's metadata, storage class, website redirect location \
                  or encryption attributes.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidRequest,
-                text,
+                message,
             )));
         }
         let precondition =
@@ -275,13 +282,13 @@ impl Operations {
         encryption.add_to_headers(&mut stored_metadata);
         let (new_headers, new_attributes) = attributes::split(stored_metadata);
         let requested_checksum =
-            translate::upload_checksum(input.checksum_algorithm.as_ref(), None)
+            translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)
                 .map_err(to_s3_error)?;
         let build_target = |manifest: &Manifest, source_attributes: &Attributes| {
-            let source_kind = manifest.checksums.first().map(|checksum| checksum.kind);
-            let kind = requested_checksum
+            let source_checksum_kind = manifest.checksums.first().map(|checksum| checksum.kind);
+            let checksum_kind = requested_checksum
                 .map(|(kind, _)| kind)
-                .or(source_kind)
+                .or(source_checksum_kind)
                 .unwrap_or(DEFAULT_CHECKSUM);
             let headers = if replaces_metadata {
                 new_headers
@@ -319,18 +326,18 @@ impl Operations {
             };
             Ok(CopyTarget {
                 destination,
-                checksum_kinds: vec![kind],
+                checksum_kinds: vec![checksum_kind],
             })
         };
         let copy_result = self
             .copy_limiter
             .run(&*self.backend, &origin, &access, &encryption, build_target)
             .await;
-        let (stored, source_version_id) = copy_result.map_err(to_s3_error)?;
-        let checksums = ChecksumFields::new(&stored.summary.checksums);
+        let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
+        let checksums = ChecksumFields::new(&put_result.summary.checksums);
         let result = CopyObjectResult {
-            e_tag: Some(etag(stored.summary.etag)),
-            last_modified: Some(timestamp(stored.modified_ms)),
+            e_tag: Some(etag_to_dto(put_result.summary.etag)),
+            last_modified: Some(timestamp_to_dto(put_result.modified_ms)),
             checksum_crc32: checksums.crc32,
             checksum_crc32c: checksums.crc32c,
             checksum_crc64nvme: checksums.crc64nvme,
@@ -341,10 +348,10 @@ impl Operations {
         let output = CopyObjectOutput {
             copy_object_result: Some(result),
             copy_source_version_id: source_version_id.map(|id| id.to_string()),
-            version_id: stored.version_id.map(|id| id.to_string()),
+            version_id: put_result.version_id.map(|id| id.to_string()),
             ..CopyObjectOutput::default()
         };
-        let mut headers = headers::transport_headers(stored.transports);
+        let mut headers = headers::transport_headers(put_result.transports);
         headers.extend(to_header_map(encryption.response_headers()));
         headers.extend(self.expiration_headers(&access, &key).await);
         Ok(S3Response::with_headers(output, headers))
@@ -374,11 +381,11 @@ impl Operations {
         let config = self.backend.config();
         let read_actions = actions::for_operation("GetObjectTagging", origin.version.is_some())
             .unwrap_or_default();
-        let source = origin.access.with_object(Some(source_attributes.clone()));
+        let source_access = origin.access.with_object(Some(source_attributes.clone()));
         // The tags belong to the new object, so ignore any existing destination object.
         read_actions
             .iter()
-            .all(|action| source.also_allows(&config, action))
+            .all(|action| source_access.also_allows(&config, action))
             && access
                 .with_object(None)
                 .also_allows(&config, "s3:PutObjectTagging")
@@ -386,7 +393,10 @@ impl Operations {
 }
 
 /// Describes the source of a copy, initially as the whole object and without conditions.
-pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result<CopyOrigin> {
+pub(super) fn parse_copy_origin<T>(
+    request: &S3Request<T>,
+    source: &CopySource,
+) -> S3Result<CopyOrigin> {
     let CopySource::Bucket {
         bucket,
         key,
@@ -397,16 +407,18 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
             "An access point as the source of a copy",
         )));
     };
-    let owner = header(request, "x-amz-source-expected-bucket-owner");
+    let expected_owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
-    let access =
-        requester(request)?.access_request(bucket_name(bucket).map_err(to_s3_error)?, owner);
+    let access = requester(request)?.access_request(
+        parse_bucket_name(bucket).map_err(to_s3_error)?,
+        expected_owner,
+    );
     let access = access.with_separate_audit_entry(version_id.as_deref());
     Ok(CopyOrigin {
         access: access
             .for_actions(actions, Some(key))
             .with_condition_keys(condition_keys::from_version(version_id.as_deref())),
-        key: translate::key(key).map_err(to_s3_error)?,
+        key: translate::parse_key(key).map_err(to_s3_error)?,
         version: translate::parse_version_id(version_id.as_deref()).map_err(to_s3_error)?,
         range: ReadRange::All,
         conditions: tenfour_ops::conditions::Conditions::default(),
@@ -414,25 +426,28 @@ pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result
     })
 }
 
-fn precondition(input: &PutObjectInput) -> S3Result<Precondition> {
-    translate::precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
+fn parse_precondition(input: &PutObjectInput) -> S3Result<Precondition> {
+    translate::parse_precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
         .map_err(to_s3_error)
 }
 
 /// Returns whether the request's headers select a checksum algorithm.
 pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
-    ExpectedDigests::from_headers(headers).is_ok_and(|expected| expected.kind().is_some())
+    ExpectedDigests::from_headers(headers).is_ok_and(|digests| digests.kind().is_some())
 }
 
-fn deletion(identifier: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Rejection> {
+fn parse_deletion(
+    identifier: &ObjectIdentifier,
+    bypass_governance: bool,
+) -> Result<Deletion, Rejection> {
     let expected_etag = identifier
         .e_tag
         .as_ref()
         .map(|expected_etag| tenfour_ops::conditions::parse_etag(expected_etag.value()));
     Ok(Deletion {
-        key: translate::key(&identifier.key)?,
+        key: translate::parse_key(&identifier.key)?,
         version: translate::parse_version_id(identifier.version_id.as_deref())?,
-        conditions: Conditions {
+        conditions: DeleteConditions {
             object: expected_etag.map_or(Precondition::None, |expected_etag| {
                 Precondition::Match(expected_etag.into_iter().collect())
             }),
@@ -441,7 +456,7 @@ fn deletion(identifier: &ObjectIdentifier, bypass_governance: bool) -> Result<De
                 .clone()
                 .map(translate::modified_time_condition),
             size: identifier.size.map(translate::size_condition),
-            ..Conditions::default()
+            ..DeleteConditions::default()
         },
         bypass_governance,
     })

@@ -4,7 +4,7 @@
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
 use crate::errors::{self, to_s3_error};
-use crate::request::auth::bucket_name;
+use crate::request::auth::parse_bucket_name;
 use crate::request::signature::RequestRules;
 use hyper::body::Incoming;
 use s3s::dto::Owner;
@@ -42,8 +42,12 @@ pub struct Operations {
 }
 
 impl Operations {
-    pub fn new(backend: Arc<dyn Backend>, rules: &RequestRules, tokens: Arc<TokenService>) -> Self {
-        let copies = Arc::new(CopyLimiter::new(backend.memory_bytes()));
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        rules: &RequestRules,
+        token_service: Arc<TokenService>,
+    ) -> Self {
+        let copy_limiter = Arc::new(CopyLimiter::new(backend.memory_bytes()));
         let (region, is_tls) = (rules.region.as_str().into(), rules.is_tls);
         let domain = rules.domain.as_deref().map(Arc::from);
         let anonymous_uploads = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
@@ -52,8 +56,8 @@ impl Operations {
             region,
             domain,
             is_tls,
-            copy_limiter: copies,
-            token_service: tokens,
+            copy_limiter,
+            token_service,
             lifecycle_cache: Arc::default(),
             anonymous_uploads,
         }
@@ -81,7 +85,7 @@ impl Operations {
 
     /// Returns the user with this canonical id as a response DTO.
     pub(super) fn user_dto(&self, id: &str) -> Owner {
-        owner(
+        owner_dto(
             id,
             self.backend
                 .config()
@@ -94,9 +98,9 @@ impl Operations {
     /// Reconstructs the URL that the client used, without its query. A proxy may have terminated
     /// TLS.
     pub(super) fn request_url<T>(&self, request: &S3Request<T>) -> String {
-        let forwarded = header(request, "x-forwarded-proto")
+        let forwarded_scheme = header(request, "x-forwarded-proto")
             .filter(|scheme| ["http", "https"].contains(scheme));
-        let scheme = forwarded.unwrap_or(if self.is_tls { "https" } else { "http" });
+        let scheme = forwarded_scheme.unwrap_or(if self.is_tls { "https" } else { "http" });
         format!(
             "{scheme}://{}{}",
             header(request, "host").unwrap_or_default(),
@@ -134,7 +138,7 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     {
         return Ok(access.clone());
     }
-    let bucket = bucket_name(bucket).map_err(to_s3_error)?;
+    let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
@@ -142,18 +146,23 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
 /// are the checksums to compute if the client chose none.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
-    default_kinds: &[ChecksumKind],
+    default_checksum_kinds: &[ChecksumKind],
 ) -> S3Result<(BodySource<Incoming>, bool)> {
     let body = request.extensions.get::<RawBody>();
-    let expected = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
+    let expected_digests = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
     let requester = requester(request)?;
     let date = header(request, "x-amz-date").unwrap_or_default();
-    let opened = body.and_then(|body| {
-        let source = body.open(expected, requester.secret_key(), date, default_kinds)?;
+    let opened_body = body.and_then(|body| {
+        let source = body.open(
+            expected_digests,
+            requester.secret_key(),
+            date,
+            default_checksum_kinds,
+        )?;
         Some((source, body.has_signed_chunks()))
     });
     // There is no body only if request validation did not recognise the path as an object path.
-    opened.ok_or_else(|| {
+    opened_body.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
             "Couldn't parse the specified URI.",
@@ -164,15 +173,18 @@ pub(super) fn open_body<T>(
 /// Converts a write error, distinguishing a bad chunk signature from a payload hash mismatch.
 pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
-        let text =
+        let message =
             "The signature of a chunk or of the trailers does not match the calculated signature.";
-        return to_s3_error(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
+        return to_s3_error(errors::rejection(
+            S3ErrorCode::SignatureDoesNotMatch,
+            message,
+        ));
     }
     to_s3_error(error)
 }
 
 /// Builds the `Owner` DTO for a user.
-pub(super) fn owner(id: &str, display_name: &str) -> Owner {
+pub(super) fn owner_dto(id: &str, display_name: &str) -> Owner {
     Owner {
         id: Some(id.to_owned()),
         display_name: Some(

@@ -2,8 +2,8 @@
 //! ACLs are enabled.
 
 use super::operations::{Operations, access_request};
-use super::settings::{REMOVED, malformed};
-use crate::errors::{self, Rejection, custom, to_s3_error};
+use super::settings::{REMOVED, malformed_xml};
+use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use s3s::dto::{
     DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput,
     GetBucketOwnershipControlsInput, GetBucketOwnershipControlsOutput, ObjectOwnership,
@@ -13,18 +13,18 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::acl_request::{AclError, Ownership};
 use tenfour_ops::buckets;
-use tenfour_ops::stored_acls::{OWNERSHIP, bucket_acl, ownership};
+use tenfour_ops::stored_acls::{OWNERSHIP_DOCUMENT, bucket_acl, ownership};
 use tenfour_ops::transfer::Authorize as _;
 
 /// Parses the `x-amz-object-ownership` header of CreateBucket.
 pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {
-    let invalid = || {
+    let invalid_header = || {
         errors::rejection(
             S3ErrorCode::InvalidArgument,
             "Invalid x-amz-object-ownership header",
         )
     };
-    name.map(|name| Ownership::from_name(name).ok_or_else(invalid))
+    name.map(|name| Ownership::from_name(name).ok_or_else(invalid_header))
         .transpose()
 }
 
@@ -39,14 +39,14 @@ impl Operations {
             .map_err(to_s3_error)?;
         if settings
             .documents
-            .get(OWNERSHIP)
+            .get(OWNERSHIP_DOCUMENT)
             .is_some_and(|text| text == REMOVED)
         {
-            let text = "The bucket ownership controls were not found";
-            return Err(to_s3_error(custom(
+            let message = "The bucket ownership controls were not found";
+            return Err(to_s3_error(custom_rejection(
                 "OwnershipControlsNotFoundError",
                 404,
-                text,
+                message,
             )));
         }
         let object_ownership = ObjectOwnership::from_static(ownership(&settings).name());
@@ -66,22 +66,24 @@ impl Operations {
         let [OwnershipControlsRule { object_ownership }] =
             request.input.ownership_controls.rules.as_slice()
         else {
-            return Err(to_s3_error(malformed(
+            return Err(to_s3_error(malformed_xml(
                 "ownership controls must have exactly one rule",
             )));
         };
         let new_ownership = Ownership::from_name(object_ownership.as_str());
         let new_ownership = new_ownership.ok_or_else(|| {
-            to_s3_error(malformed("unknown setting for the ownership of objects"))
+            to_s3_error(malformed_xml(
+                "unknown setting for the ownership of objects",
+            ))
         })?;
         if new_ownership == Ownership::BucketOwnerEnforced {
             let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
             let bucket = access.check(&config).map_err(to_s3_error)?;
-            if !bucket_acl(&bucket, &config.settings_of(bucket.id)).is_private() {
+            if !bucket_acl(&bucket, &config.bucket_settings(bucket.id)).is_private() {
                 return Err(to_s3_error(AclError::BucketOwnerEnforced));
             }
         }
-        self.set_setting(&access, OWNERSHIP, new_ownership.name().to_owned())
+        self.set_setting(&access, OWNERSHIP_DOCUMENT, new_ownership.name().to_owned())
             .await?;
         Ok(S3Response::new(PutBucketOwnershipControlsOutput::default()))
     }
@@ -91,7 +93,7 @@ impl Operations {
         request: S3Request<DeleteBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<DeleteBucketOwnershipControlsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        self.set_setting(&access, OWNERSHIP, REMOVED.to_owned())
+        self.set_setting(&access, OWNERSHIP_DOCUMENT, REMOVED.to_owned())
             .await?;
         Ok(S3Response::new(
             DeleteBucketOwnershipControlsOutput::default(),

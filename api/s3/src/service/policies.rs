@@ -11,7 +11,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Policy;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
-use tenfour_ops::requester::{POLICY, PublicAccess, StoredPolicy, directory};
+use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccess, StoredPolicy, directory};
 use tenfour_ops::stored_acls;
 use tenfour_ops::transfer::Authorize as _;
 
@@ -54,8 +54,9 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
         let bucket = access.check(&config).map_err(to_s3_error)?;
-        let settings = config.settings_of(bucket.id);
-        let policy = StoredPolicy::from_settings(&settings).and_then(|stored| stored.parse().ok());
+        let settings = config.bucket_settings(bucket.id);
+        let policy = StoredPolicy::from_settings(&settings)
+            .and_then(|stored_policy| stored_policy.parse().ok());
         let is_public = policy.is_some_and(|policy| policy.is_public())
             || stored_acls::bucket_acl(&bucket, &settings).is_public();
         let policy_status = Some(PolicyStatus {
@@ -79,21 +80,21 @@ impl Operations {
         let policy = parse_policy(&text, &request.input.bucket).map_err(to_s3_error)?;
         let principal_ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
         let principal_ids =
-            principal_ids.map_err(|error| to_s3_error(malformed(error.to_string())))?;
+            principal_ids.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
         if policy.is_public() && PublicAccess::from_settings(&settings).blocks_policy {
-            let text = "Access Denied: the policy is public, and the bucket's public access block \
+            let message = "Access Denied: the policy is public, and the bucket's public access block \
                  (BlockPublicPolicy) does not allow public policies.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::AccessDenied,
-                text,
+                message,
             )));
         }
         let document = StoredPolicy {
             text: &text,
             ids: principal_ids,
         }
-        .to_document(self.backend.level());
-        self.set_setting(&access, POLICY, document).await?;
+        .to_document(self.backend.feature_level());
+        self.set_setting(&access, POLICY_DOCUMENT, document).await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
 
@@ -102,12 +103,12 @@ impl Operations {
         request: S3Request<DeleteBucketPolicyInput>,
     ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.get_setting(&access, POLICY).await?.is_some() {
+        if self.get_setting(&access, POLICY_DOCUMENT).await?.is_some() {
             let change = BucketChange::Document {
-                name: POLICY.to_owned(),
+                name: POLICY_DOCUMENT.to_owned(),
                 text: None,
             };
-            buckets::change(&*self.backend, &access, change)
+            buckets::change_settings(&*self.backend, &access, change)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -115,28 +116,28 @@ impl Operations {
     }
 }
 
-fn malformed(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+fn malformed_policy(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
     errors::rejection(S3ErrorCode::MalformedPolicy, reason)
 }
 
 /// Parses and validates a new policy for this bucket.
 fn parse_policy(text: &str, bucket: &str) -> Result<Policy, Rejection> {
     if text.is_empty() {
-        let text = "The request body must contain a policy.";
+        let message = "The request body must contain a policy.";
         return Err(errors::rejection(
             S3ErrorCode::MissingRequestBodyError,
-            text,
+            message,
         ));
     }
     if text.len() > POLICY_BYTES_MAX {
-        return Err(malformed(
+        return Err(malformed_policy(
             "Policy exceeds the maximum allowed document size.",
         ));
     }
     let policy =
-        Policy::parse_bucket(text, bucket).map_err(|error| malformed(error.to_string()))?;
+        Policy::parse_bucket(text, bucket).map_err(|error| malformed_policy(error.to_string()))?;
     policy
         .check_bucket_conditions()
-        .map_err(|error| malformed(error.to_string()))?;
+        .map_err(|error| malformed_policy(error.to_string()))?;
     Ok(policy)
 }

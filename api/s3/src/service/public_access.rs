@@ -2,14 +2,14 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, parse_document, serialize_document};
-use crate::errors::{custom, to_s3_error};
+use crate::errors::{custom_rejection, to_s3_error};
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
     GetPublicAccessBlockOutput, PublicAccessBlockConfiguration, PutPublicAccessBlockInput,
     PutPublicAccessBlockOutput,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use tenfour_ops::requester::PUBLIC_ACCESS;
+use tenfour_ops::requester::PUBLIC_ACCESS_DOCUMENT;
 
 impl Operations {
     pub(super) async fn on_get_public_access_block(
@@ -17,17 +17,21 @@ impl Operations {
         request: S3Request<GetPublicAccessBlockInput>,
     ) -> S3Result<S3Response<GetPublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let configuration = match self.get_setting(&access, PUBLIC_ACCESS).await?.as_deref() {
+        let configuration = match self
+            .get_setting(&access, PUBLIC_ACCESS_DOCUMENT)
+            .await?
+            .as_deref()
+        {
             Some(REMOVED) => {
-                let text = "The public access block configuration was not found";
-                return Err(to_s3_error(custom(
+                let message = "The public access block configuration was not found";
+                return Err(to_s3_error(custom_rejection(
                     "NoSuchPublicAccessBlockConfiguration",
                     404,
-                    text,
+                    message,
                 )));
             }
             Some(text) => parse_document(text).map_err(to_s3_error)?,
-            None => all_blocked(),
+            None => block_all_config(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {
             public_access_block_configuration: Some(configuration),
@@ -41,7 +45,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = request.input.public_access_block_configuration;
         let default_to_false = |setting: Option<bool>| Some(setting == Some(true));
-        let normalized = PublicAccessBlockConfiguration {
+        let normalized_config = PublicAccessBlockConfiguration {
             block_public_acls: default_to_false(configuration.block_public_acls),
             block_public_policy: default_to_false(configuration.block_public_policy),
             ignore_public_acls: default_to_false(configuration.ignore_public_acls),
@@ -49,8 +53,8 @@ impl Operations {
         };
         self.set_setting(
             &access,
-            PUBLIC_ACCESS,
-            serialize_document(&normalized).map_err(to_s3_error)?,
+            PUBLIC_ACCESS_DOCUMENT,
+            serialize_document(&normalized_config).map_err(to_s3_error)?,
         )
         .await?;
         Ok(S3Response::new(PutPublicAccessBlockOutput::default()))
@@ -61,14 +65,14 @@ impl Operations {
         request: S3Request<DeletePublicAccessBlockInput>,
     ) -> S3Result<S3Response<DeletePublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        self.set_setting(&access, PUBLIC_ACCESS, REMOVED.to_owned())
+        self.set_setting(&access, PUBLIC_ACCESS_DOCUMENT, REMOVED.to_owned())
             .await?;
         Ok(S3Response::new(DeletePublicAccessBlockOutput::default()))
     }
 }
 
 /// The default for a new bucket.
-fn all_blocked() -> PublicAccessBlockConfiguration {
+fn block_all_config() -> PublicAccessBlockConfiguration {
     PublicAccessBlockConfiguration {
         block_public_acls: Some(true),
         block_public_policy: Some(true),

@@ -13,7 +13,7 @@ use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, to_s3_error};
 use crate::request::normalize::original_headers;
 use crate::request::signature::RDMA_INFO;
-use crate::response::headers::{self, TRANSPORT, transport_value_for};
+use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for};
 use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use tenfour_api_rdma::token::{DeliverError, ExpectedChecksums, TokenMemory, TransferError};
 use tenfour_ops::counters::TokenCounters;
 use tenfour_ops::encryption::WriteEncryption;
-use tenfour_ops::headers::USER_PREFIX;
+use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{BodyStream, Destination, PutResult};
 use tenfour_ops::transport::Transports;
@@ -66,18 +66,19 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
 /// any successful response as a completed transfer.
 fn vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma = |name: &str| {
-        name == META_TOKEN_HEADER || name.contains("-rdma-") && !name.starts_with(USER_PREFIX)
+        name == META_TOKEN_HEADER
+            || name.contains("-rdma-") && !name.starts_with(USER_METADATA_PREFIX)
     };
     let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO);
     rdma_info_header.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
 }
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
-    let invalid = |text: String| to_s3_error(TransferError::Invalid(text));
-    let text = value
-        .to_str()
-        .map_err(|_| invalid("The RDMA descriptor contains invalid characters.".to_owned()))?;
-    Ok(match text.parse().map_err(|error| invalid(format!("The RDMA token is not valid: {error}.")))? {
+    let invalid_descriptor = |message: String| to_s3_error(TransferError::Invalid(message));
+    let text = value.to_str().map_err(|_| {
+        invalid_descriptor("The RDMA descriptor contains invalid characters.".to_owned())
+    })?;
+    Ok(match text.parse().map_err(|error| invalid_descriptor(format!("The RDMA token is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
             Some(memory) => BodyTransport::Rdma(memory),
@@ -105,7 +106,7 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
 }
 
 /// Counts a completed RDMA transfer's bytes, and returns its response headers.
-pub(crate) fn transfer_headers(
+pub(crate) fn record_transfer(
     counters: &TokenCounters,
     status: &'static str,
     bytes: u64,
@@ -116,7 +117,7 @@ pub(crate) fn transfer_headers(
     headers.insert(REPLY, HeaderValue::from_static(status));
     headers.insert(BYTES_TRANSFERRED, bytes.into());
     headers.insert(
-        TRANSPORT,
+        TRANSPORT_HEADER,
         transport_value_for("http+verbs", shard_transports),
     );
     headers
@@ -141,20 +142,25 @@ impl Operations {
         request: &S3Request<T>,
         access: &AccessRequest,
         destination: (Destination, &WriteEncryption),
-        default_kinds: &[ChecksumKind],
+        default_checksum_kinds: &[ChecksumKind],
     ) -> S3Result<(PutResult, HeaderMap)> {
         let transport = body_transport(original_headers(request))?;
-        let is_empty = request
+        let has_empty_body = request
             .extensions
             .get::<RawBody>()
             .is_none_or(|body| body.payload().size == 0);
-        let reason = match transport {
-            BodyTransport::Rdma(memory) if is_empty => {
+        let decline_reason = match transport {
+            BodyTransport::Rdma(memory) if has_empty_body => {
                 return self
-                    .store_by_rdma(request, access, destination, (memory, default_kinds))
+                    .store_by_rdma(
+                        request,
+                        access,
+                        destination,
+                        (memory, default_checksum_kinds),
+                    )
                     .await;
             }
-            BodyTransport::Declined(reason) if is_empty => {
+            BodyTransport::Declined(reason) if has_empty_body => {
                 return Err(to_s3_error(
                     self.count_error(TransferError::NotSupported(reason)),
                 ));
@@ -164,31 +170,31 @@ impl Operations {
                 Some("The request has an HTTP body, which was stored instead.".to_owned())
             }
             BodyTransport::Rdma(_) => {
-                let text =
+                let message =
                     "The request has both an HTTP body and an RDMA descriptor: send only one.";
                 return Err(to_s3_error(errors::rejection(
                     S3ErrorCode::InvalidRequest,
-                    text,
+                    message,
                 )));
             }
             BodyTransport::Declined(reason) => Some(reason),
             BodyTransport::Http => None,
         };
-        let (mut source, has_signed_chunks) = open_body(request, default_kinds)?;
+        let (mut source, has_signed_chunks) = open_body(request, default_checksum_kinds)?;
         let (destination, encryption) = destination;
-        let stored = encryption
+        let put_result = encryption
             .store(&*self.backend, access, destination, &mut source)
             .await;
-        let stored = stored.map_err(|error| map_write_error(error, has_signed_chunks))?;
-        let mut headers = headers::transport_headers(stored.transports);
-        if let Some(reason) = reason {
+        let put_result = put_result.map_err(|error| map_write_error(error, has_signed_chunks))?;
+        let mut headers = headers::transport_headers(put_result.transports);
+        if let Some(reason) = decline_reason {
             self.token_service
                 .counters()
                 .declined
                 .fetch_add(1, Ordering::Relaxed);
             add_declined_headers(&mut headers, &reason);
         }
-        Ok((stored, headers))
+        Ok((put_result, headers))
     }
 
     async fn store_by_rdma<T>(
@@ -196,71 +202,76 @@ impl Operations {
         request: &S3Request<T>,
         access: &AccessRequest,
         (mut destination, encryption): (Destination, &WriteEncryption),
-        (memory, default_kinds): (TokenMemory, &[ChecksumKind]),
+        (memory, default_checksum_kinds): (TokenMemory, &[ChecksumKind]),
     ) -> S3Result<(PutResult, HeaderMap)> {
-        check_no_body(request)?;
+        check_empty_payload(request)?;
         if let Destination::Object { headers, .. } = &mut destination {
             // The descriptor grants access to the client's memory, so it must not be stored where
             // readers of the object can see it.
             headers.0.retain(|(name, _)| name != META_TOKEN_HEADER);
         }
-        let expected = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
-        if expected.awaits_trailer() {
-            let text = "Trailers are not supported for a body sent over RDMA: send the checksum in an \
+        let expected_digests =
+            ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
+        if expected_digests.expects_trailer() {
+            let message = "Trailers are not supported for a body sent over RDMA: send the checksum in an \
                  x-amz-checksum-* header.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidRequest,
-                text,
+                message,
             )));
         }
         let ExpectedDigests {
             md5,
             checksum,
             transient,
-            algorithm,
+            sdk_algorithm: algorithm,
             ..
-        } = expected;
-        let kinds = default_kinds.iter().copied().chain(algorithm).collect();
+        } = expected_digests;
+        let stored_kinds = default_checksum_kinds
+            .iter()
+            .copied()
+            .chain(algorithm)
+            .collect();
         let expected_checksums = ExpectedChecksums {
             md5,
             checksum,
             transient,
-            stored_kinds: kinds,
+            stored_kinds,
         };
-        let owner = requester(request)?.access_key;
+        let access_key = requester(request)?.access_key;
         let source = self
             .token_service
-            .pull(&owner, &memory, expected_checksums)
+            .pull(&access_key, &memory, expected_checksums)
             .await;
         let mut source = source.map_err(|rejection| to_s3_error(self.count_error(rejection)))?;
-        let stored = encryption
+        let put_result = encryption
             .store(&*self.backend, access, destination, &mut source)
             .await;
-        if stored.is_err() {
+        if put_result.is_err() {
             source.drain().await;
         }
-        let stored =
-            stored.map_err(|error| to_s3_error(self.count_error(source.map_error(error))))?;
+        let put_result =
+            put_result.map_err(|error| to_s3_error(self.count_error(source.map_error(error))))?;
         let counters = self.token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
-        let headers = transfer_headers(counters, "200", memory.bytes, stored.transports);
-        Ok((stored, headers))
+        let headers = record_transfer(counters, "200", memory.bytes, put_result.transports);
+        Ok((put_result, headers))
     }
 
     /// Writes an object or range into the client's memory, and adjusts `headers` for an empty body.
     /// If the transfer is not supported, returns the reason, and the caller must still send the
     /// data.
-    pub(super) async fn deliver<T>(
+    pub(super) async fn deliver_by_rdma<T>(
         &self,
         request: &S3Request<T>,
         memory: &TokenMemory,
         body: &mut dyn BodyStream,
         (headers, is_partial, bytes, shard_transports): (&mut HeaderMap, bool, u64, Transports),
     ) -> S3Result<Option<String>> {
-        let owner = requester(request)?.access_key;
+        let access_key = requester(request)?.access_key;
         match self
             .token_service
-            .deliver(&owner, memory, body, bytes)
+            .deliver(&access_key, memory, body, bytes)
             .await
         {
             Ok(()) => {}
@@ -271,7 +282,7 @@ impl Operations {
         }
         let counters = self.token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
-        headers.extend(transfer_headers(
+        headers.extend(record_transfer(
             counters,
             if is_partial { "206" } else { "200" },
             bytes,
@@ -311,7 +322,7 @@ impl Operations {
 
 /// Checks that the payload is unsigned or has the SHA-256 of an empty body, so that the signature
 /// does not cover bytes that differ from those stored.
-fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
+fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
         return Err(to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
@@ -323,11 +334,11 @@ fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
         .sha256
         .is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
     if payload.framing != Framing::Plain || !is_empty_or_unsigned {
-        let text = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and \
+        let message = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and \
              x-amz-content-sha256: UNSIGNED-PAYLOAD.";
         return Err(to_s3_error(errors::rejection(
             S3ErrorCode::InvalidRequest,
-            text,
+            message,
         )));
     }
     Ok(())

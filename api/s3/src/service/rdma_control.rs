@@ -5,13 +5,13 @@
 //! That service verifies the signature as usual, over every `x-amz-*` header, and sessions belong
 //! to the signer. The operations are implemented in the `token` module of `api/rdma`.
 
-use super::rdma_body::{count_rejection, transfer_headers};
+use super::rdma_body::{count_rejection, record_transfer};
 use super::translate;
 use crate::body::buffered::verify;
 use crate::body::expected::ExpectedDigests;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::{Query, percent_decode};
-use crate::request::auth::bucket_name;
+use crate::request::auth::parse_bucket_name;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
@@ -30,7 +30,7 @@ use tenfour_ops::{Backend, actions, condition_keys, upload};
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
     Connect, ControlError, HeaderList, HeaderLookup, Op, Prepare, Ready, check_hipobj_protocol,
-    session,
+    parse_session,
 };
 use tenfour_types::rdma_token::headers::{
     CANCEL_PATH, CONNECT_PATH, COOKIE, DISCONNECT_PATH, ETAG, PREPARE_PATH, PROTOCOL,
@@ -99,7 +99,7 @@ impl S3Route for ControlRoute {
         let requester = requester
             .with_request_context(request.extensions.get())
             .with_session(request.extensions.get());
-        match self.answer(&request, &requester).await {
+        match self.handle_request(&request, &requester).await {
             Ok(reply) => {
                 let mut response = S3Response::with_headers(Body::empty(), reply.headers);
                 response.status = Some(reply.status);
@@ -114,19 +114,19 @@ impl S3Route for ControlRoute {
 }
 
 impl ControlRoute {
-    pub fn new(backend: Arc<dyn Backend>, tokens: Arc<TokenService>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, token_service: Arc<TokenService>) -> Self {
         Self {
             backend,
-            token_service: tokens,
+            token_service,
         }
     }
 
-    async fn answer(
+    async fn handle_request(
         &self,
         request: &S3Request<Body>,
         requester: &Requester,
     ) -> Result<ControlResponse, Rejection> {
-        let (headers, user) = (SingleHeaders(&request.headers), &*requester.access_key);
+        let (headers, access_key) = (SingleHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
         if ![
             CONNECT_PATH,
@@ -137,7 +137,7 @@ impl ControlRoute {
         ]
         .contains(&path)
         {
-            return Err(errors::custom(
+            return Err(errors::custom_rejection(
                 "NoSuchControl",
                 404,
                 "Unknown RDMA control request.",
@@ -149,8 +149,8 @@ impl ControlRoute {
                 "RDMA control requests must use POST.",
             ));
         }
-        let length = headers.header(CONTENT_LENGTH.as_str()).unwrap_or("0");
-        if length != "0" || request.headers.contains_key(TRANSFER_ENCODING) {
+        let content_length = headers.header(CONTENT_LENGTH.as_str()).unwrap_or("0");
+        if content_length != "0" || request.headers.contains_key(TRANSFER_ENCODING) {
             return Err(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 "An RDMA control request must not have a body.",
@@ -162,46 +162,52 @@ impl ControlRoute {
         match path {
             CONNECT_PATH => {
                 let connect_request = Connect::from_headers(&headers).map_err(control_error)?;
-                let connected = self.token_service.connect(user, &connect_request).await?;
-                Ok(ControlResponse::new(StatusCode::OK, connected.to_headers()))
+                let connect_response = self
+                    .token_service
+                    .connect(access_key, &connect_request)
+                    .await?;
+                Ok(ControlResponse::new(
+                    StatusCode::OK,
+                    connect_response.to_headers(),
+                ))
             }
             DISCONNECT_PATH => {
                 self.token_service
-                    .disconnect(user, session(&headers).map_err(control_error)?);
+                    .disconnect(access_key, parse_session(&headers).map_err(control_error)?);
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error)?;
                 self.token_service
-                    .cancel(user, session(&headers).map_err(control_error)?);
+                    .cancel(access_key, parse_session(&headers).map_err(control_error)?);
                 let fields = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, fields))
             }
             PREPARE_PATH => self
-                .prepare(requester, &headers)
+                .handle_prepare(requester, &headers)
                 .await
                 .map_err(with_unsupported_marker),
             _ => self
-                .ready(requester, &headers)
+                .handle_ready(requester, &headers)
                 .await
                 .map_err(with_unsupported_marker),
         }
     }
 
-    async fn prepare(
+    async fn handle_prepare(
         &self,
         requester: &Requester,
         headers: &SingleHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
-        let prepare = Prepare::from_headers(headers).map_err(control_error)?;
-        let target = TransferTarget::from_prepare(&prepare)?;
-        let access = target.access_request(requester, prepare.op)?;
+        let prepare_request = Prepare::from_headers(headers).map_err(control_error)?;
+        let target = TransferTarget::from_prepare(&prepare_request)?;
+        let access = target.access_request(requester, prepare_request.op)?;
         let access =
             authorize_early(&*self.backend, access, Some(&target.key), target.version).await?;
         if let Some(reason) = self.token_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
-        match (prepare.op, target.part) {
+        match (prepare_request.op, target.part) {
             (Op::Get, _) => {
                 let mut object = open(
                     &*self.backend,
@@ -220,8 +226,8 @@ impl ControlRoute {
                 )
                 .await?;
                 let size = object.manifest.size;
-                if prepare.offset + prepare.bytes > size {
-                    return Err(ReadError::Range { size }.into());
+                if prepare_request.offset + prepare_request.bytes > size {
+                    return Err(ReadError::InvalidRange { size }.into());
                 }
             }
             (Op::Put, Some((upload, _))) => {
@@ -229,29 +235,29 @@ impl ControlRoute {
             }
             (Op::Put, None) => {}
         }
-        let prepared = self
+        let prepare_response = self
             .token_service
-            .prepare(&requester.access_key, prepare)
+            .params(&requester.access_key, prepare_request)
             .await?;
         Ok(ControlResponse::new(
             StatusCode::OK,
-            prepared.to_prepare_headers(),
+            prepare_response.to_prepare_headers(),
         ))
     }
 
-    async fn ready(
+    async fn handle_ready(
         &self,
         requester: &Requester,
         headers: &SingleHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
-        let ready = Ready::from_headers(headers).map_err(control_error)?;
+        let ready_request = Ready::from_headers(headers).map_err(control_error)?;
         let mut transfer = self
             .token_service
-            .ready(&requester.access_key, &ready)
+            .mark_ready(&requester.access_key, &ready_request)
             .await?;
-        let target = TransferTarget::from_prepare(transfer.prepare())?;
-        let access = target.access_request(requester, transfer.prepare().op)?;
-        let (extra_headers, etag) = match transfer.prepare().op {
+        let target = TransferTarget::from_prepare(transfer.params())?;
+        let access = target.access_request(requester, transfer.params().op)?;
+        let (extra_headers, etag) = match transfer.params().op {
             Op::Get => self.handle_get(&access, &target, &transfer).await?,
             Op::Put => self.handle_put(&access, target, &mut transfer).await?,
         };
@@ -260,7 +266,7 @@ impl ControlRoute {
             StatusCode::OK,
             vec![
                 (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
-                (COOKIE, format!("{:08x}", ready.cookie)),
+                (COOKIE, format!("{:08x}", ready_request.cookie)),
                 (ETAG, etag),
             ],
         );
@@ -274,11 +280,11 @@ impl ControlRoute {
         target: &TransferTarget,
         transfer: &NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
-        let Prepare { bytes, offset, .. } = *transfer.prepare();
+        let Prepare { bytes, offset, .. } = *transfer.params();
         let range = ReadRange::From(offset, Some(offset + bytes));
         let mut object = open(&*self.backend, access, &target.key, target.version, range).await?;
         if object.range != (offset, offset + bytes) {
-            return Err(ReadError::Range {
+            return Err(ReadError::InvalidRange {
                 size: object.manifest.size,
             }
             .into());
@@ -289,7 +295,7 @@ impl ControlRoute {
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", object.manifest.etag);
         Ok((
-            transfer_headers(counters, "200", bytes, object.transports),
+            record_transfer(counters, "200", bytes, object.transports),
             etag,
         ))
     }
@@ -300,8 +306,8 @@ impl ControlRoute {
         target: TransferTarget,
         transfer: &mut NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
-        let bytes = transfer.prepare().bytes;
-        let (destination, kind, encryption) = match target.part {
+        let bytes = transfer.params().bytes;
+        let (destination, checksum_kind, encryption) = match target.part {
             Some((upload, number)) => {
                 let (kind, encryption) = self.part_settings(access, &target.key, upload).await?;
                 (
@@ -328,19 +334,19 @@ impl ControlRoute {
         };
         let mut source = transfer
             .receive(ExpectedChecksums {
-                stored_kinds: vec![kind],
+                stored_kinds: vec![checksum_kind],
                 ..ExpectedChecksums::default()
             })
             .await?;
-        let stored = encryption
+        let put_result = encryption
             .store(&*self.backend, access, destination, &mut source)
             .await;
-        let stored = stored.map_err(|error| source.map_error(error))?;
+        let put_result = put_result.map_err(|error| source.map_error(error))?;
         let counters = self.token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
-        let etag = format!("\"{}\"", stored.summary.etag);
+        let etag = format!("\"{}\"", put_result.summary.etag);
         Ok((
-            transfer_headers(counters, "200", bytes, stored.transports),
+            record_transfer(counters, "200", bytes, put_result.transports),
             etag,
         ))
     }
@@ -350,15 +356,15 @@ impl ControlRoute {
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
-        id: UploadId,
+        upload_id: UploadId,
     ) -> Result<(ChecksumKind, WriteEncryption), Rejection> {
-        let view = upload::list_parts(&*self.backend, access, key, id, 0, 1)
+        let upload_view = upload::list_parts(&*self.backend, access, key, upload_id, 0, 1)
             .await?
             .upload;
-        let kind = upload::part_checksum_kind(&view, None)?;
+        let checksum_kind = upload::part_checksum_kind(&upload_view, None)?;
         Ok((
-            kind,
-            WriteEncryption::for_part(&*self.backend, access, &view.headers, None).await?,
+            checksum_kind,
+            WriteEncryption::for_part(&*self.backend, access, &upload_view.headers, None).await?,
         ))
     }
 }
@@ -376,8 +382,10 @@ struct TransferTarget {
 
 impl TransferTarget {
     fn from_prepare(prepare: &Prepare) -> Result<Self, Rejection> {
-        let invalid = |text: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, text);
-        let malformed = || invalid("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
+        let invalid_argument =
+            |message: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, message);
+        let malformed_target =
+            || invalid_argument("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
         let (path, query) = prepare
             .target
             .split_once('?')
@@ -385,26 +393,26 @@ impl TransferTarget {
         let (bucket, key) = path
             .strip_prefix('/')
             .and_then(|path| path.split_once('/'))
-            .ok_or_else(malformed)?;
+            .ok_or_else(malformed_target)?;
         let decode = |text| {
             percent_decode(text, false)
                 .filter(|text| !text.is_empty())
-                .ok_or_else(malformed)
+                .ok_or_else(malformed_target)
         };
-        let query = Query::parse(Some(query)).ok_or_else(malformed)?;
+        let query = Query::parse(Some(query)).ok_or_else(malformed_target)?;
         let part = match (prepare.op, query.get("uploadId"), query.get("partNumber")) {
             (_, None, None) => None,
             (Op::Put, Some(upload), Some(number)) => {
                 let number = number
                     .parse()
-                    .map_err(|_| invalid("partNumber is not a number."))?;
+                    .map_err(|_| invalid_argument("partNumber is not a number."))?;
                 Some((
                     translate::parse_upload_id(upload)?,
-                    translate::part_number(number)?,
+                    translate::parse_part_number(number)?,
                 ))
             }
             _ => {
-                return Err(invalid(
+                return Err(invalid_argument(
                     "To name a part, x-amz-rdma-target must have both uploadId and partNumber, \
                      and the operation must be a PUT.",
                 ));
@@ -422,18 +430,18 @@ impl TransferTarget {
                 usize::from(version.is_some())
             }
         {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "x-amz-rdma-target has unsupported query parameters.",
             ));
         }
         if prepare.op == Op::Put && prepare.offset != 0 {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "x-amz-rdma-offset must be 0 for a PUT: writing at an offset is not supported.",
             ));
         }
         Ok(Self {
             bucket: decode(bucket)?,
-            key: translate::key(&decode(key)?)?,
+            key: translate::parse_key(&decode(key)?)?,
             part,
             version,
             version_id,
@@ -447,7 +455,7 @@ impl TransferTarget {
             (Op::Put, None) => "PutObject",
         };
         let actions = actions::for_operation(operation, self.version.is_some()).unwrap_or_default();
-        let access = requester.access_request(bucket_name(&self.bucket)?, None);
+        let access = requester.access_request(parse_bucket_name(&self.bucket)?, None);
         let keys = [
             condition_keys::from_operation(operation),
             condition_keys::from_version(self.version_id.as_deref()),
@@ -461,15 +469,15 @@ impl TransferTarget {
 
 /// Maps a parse error of a control request to an S3 error.
 fn control_error(error: ControlError) -> Rejection {
-    let text = format!("{error}.");
+    let message = format!("{error}.");
     match error {
-        ControlError::Protocol => errors::custom("RDMANotSupported", 501, text)
-            .header(PROTOCOL_STATUS, "unsupported")
-            .header(REPLY, "501"),
-        ControlError::NotReliable => TransferError::NotSupported(text).into(),
-        ControlError::Token(_) => TransferError::Invalid(text).into(),
+        ControlError::Protocol => errors::custom_rejection("RDMANotSupported", 501, message)
+            .with_header(PROTOCOL_STATUS, "unsupported")
+            .with_header(REPLY, "501"),
+        ControlError::NotReliable => TransferError::NotSupported(message).into(),
+        ControlError::Token(_) => TransferError::Invalid(message).into(),
         ControlError::Missing(_) | ControlError::Malformed(..) => {
-            errors::rejection(S3ErrorCode::InvalidArgument, text)
+            errors::rejection(S3ErrorCode::InvalidArgument, message)
         }
     }
 }
@@ -477,7 +485,7 @@ fn control_error(error: ControlError) -> Rejection {
 /// Adds the header by which `hipobj-rc-v2` clients recognise a 501 as "unsupported".
 fn with_unsupported_marker(error: Rejection) -> Rejection {
     if error.status() == Some(501) {
-        error.header(PROTOCOL_STATUS, "unsupported")
+        error.with_header(PROTOCOL_STATUS, "unsupported")
     } else {
         error
     }

@@ -43,28 +43,28 @@ fn build_read_request<T>(
     part: Option<i32>,
     version: Option<&String>,
     conditions: Conditions,
-    key: Option<CustomerKey>,
+    customer_key: Option<CustomerKey>,
 ) -> S3Result<ReadRequest> {
     let version = translate::parse_version_id(version.map(String::as_str)).map_err(to_s3_error)?;
-    let requested_range = translate::read_range(range, part).map_err(to_s3_error)?;
+    let requested_range = translate::parse_read_range(range, part).map_err(to_s3_error)?;
     let if_range = range
         .and_then(|_| header(request, "if-range"))
-        .map(translate::if_range);
+        .map(translate::parse_if_range);
     Ok(ReadRequest {
         version,
         range: requested_range,
         conditions,
         if_range,
-        customer_key: key,
-        checksums: false,
+        customer_key,
+        wants_checksums: false,
     })
 }
 
 /// Returns the opened object, or a 304 Not Modified error.
 fn object_or_not_modified(outcome: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
     match outcome {
-        ReadOutcome::Reading(requested_range, object) => Ok((requested_range, object)),
-        ReadOutcome::NotModified(metadata) => Err(not_modified(&metadata)),
+        ReadOutcome::Open(requested_range, object) => Ok((requested_range, object)),
+        ReadOutcome::NotModified(metadata) => Err(not_modified_error(&metadata)),
     }
 }
 
@@ -76,8 +76,8 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::conditions(
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let conditions = translate::parse_conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
@@ -93,7 +93,7 @@ impl Operations {
             conditions,
             customer_key,
         )?;
-        let transport_choice = body_transport(original_headers(&request))?;
+        let requested_transport = body_transport(original_headers(&request))?;
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .get(&*self.backend, &access, &key)
@@ -104,7 +104,7 @@ impl Operations {
             manifest,
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             range,
             transports,
             mut body,
@@ -137,16 +137,17 @@ impl Operations {
             .get("content-range")
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        let (decline_reason, is_delivered) = match transport_choice {
+        let (decline_reason, is_delivered) = match requested_transport {
             BodyTransport::Rdma(memory) => {
-                let response = (
+                let delivery_args = (
                     &mut headers,
                     content_range.is_some(),
                     range.1 - range.0,
                     transports,
                 );
                 let decline_reason =
-                    Box::pin(self.deliver(&request, &memory, &mut *body, response)).await?;
+                    Box::pin(self.deliver_by_rdma(&request, &memory, &mut *body, delivery_args))
+                        .await?;
                 let is_delivered = decline_reason.is_none();
                 (decline_reason, is_delivered)
             }
@@ -177,8 +178,8 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::conditions(
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let conditions = translate::parse_conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
@@ -195,7 +196,7 @@ impl Operations {
             customer_key,
         )?;
         let read_request = ReadRequest {
-            checksums: input.checksum_mode.is_some(),
+            wants_checksums: input.checksum_mode.is_some(),
             ..read_request
         };
         let (requested_range, object) = object_or_not_modified(
@@ -208,7 +209,7 @@ impl Operations {
             manifest,
             attributes,
             version_id,
-            parts,
+            part_count: parts,
             range,
             body,
             ..
@@ -220,7 +221,7 @@ impl Operations {
                 let size = manifest.size;
                 requested_range
                     .resolve(size)
-                    .ok_or_else(|| to_s3_error(ReadError::Range { size }))?
+                    .ok_or_else(|| to_s3_error(ReadError::InvalidRange { size }))?
             }
         };
         let range = response_range(requested_range, range, manifest.size);
@@ -230,7 +231,7 @@ impl Operations {
             version_id,
             part_count: input.part_number.and(parts),
             range,
-            include_checksums: read_request.checksums,
+            include_checksums: read_request.wants_checksums,
             overrides: &overrides,
             customer_key: read_request.customer_key.as_ref(),
         };
@@ -270,16 +271,16 @@ impl Operations {
             attributes,
             ..
         } = response;
-        let composite = manifest
+        let composite_checksum = manifest
             .checksums
             .iter()
             .find(|checksum| checksum.parts.is_some());
-        let (Some(composite), tenfour_types::Body::Parts { parts, .. }) =
-            (composite, &manifest.body)
+        let (Some(composite_checksum), tenfour_types::Body::Parts { parts, .. }) =
+            (composite_checksum, &manifest.body)
         else {
             return Ok(HeaderMap::new());
         };
-        let after = parts
+        let part_number_marker = parts
             .first()
             .map_or(0, |part| part.number.saturating_sub(1));
         let page = reading::list_parts(
@@ -287,7 +288,7 @@ impl Operations {
             access,
             key,
             (manifest.version, attributes.id),
-            after,
+            part_number_marker,
             1,
         )
         .await;
@@ -296,8 +297,8 @@ impl Operations {
             .parts
             .into_iter()
             .flat_map(|part| part.checksums);
-        let matching = checksums.filter(|checksum| checksum.kind == composite.kind);
-        let headers = matching.flat_map(|part_checksum| {
+        let part_checksums = checksums.filter(|checksum| checksum.kind == composite_checksum.kind);
+        let headers = part_checksums.flat_map(|part_checksum| {
             [
                 (
                     checksum::header(part_checksum.kind),
@@ -310,7 +311,7 @@ impl Operations {
     }
 }
 
-fn not_modified(
+fn not_modified_error(
     ObjectMetadata {
         manifest,
         attributes,
@@ -350,7 +351,7 @@ fn response_range(requested_range: ReadRange, range: (u64, u64), size: u64) -> O
 /// could choose how a browser interprets a public object.
 fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
-    let value = |parameter: &str| {
+    let query_value = |parameter: &str| {
         query
             .as_ref()
             .and_then(|query| query.get(parameter))
@@ -358,36 +359,37 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
     };
     let overrides = OVERRIDABLE_HEADERS
         .into_iter()
-        .filter_map(|(name, parameter)| Some((name, value(parameter)?)));
-    let replaced: Vec<_> = overrides.collect();
-    if requester.is_anonymous() && !replaced.is_empty() {
-        let text = "Request specific response headers cannot be used for anonymous GET requests.";
+        .filter_map(|(name, parameter)| Some((name, query_value(parameter)?)));
+    let overridden_headers: Vec<_> = overrides.collect();
+    if requester.is_anonymous() && !overridden_headers.is_empty() {
+        let message =
+            "Request specific response headers cannot be used for anonymous GET requests.";
         return Err(to_s3_error(errors::rejection(
             S3ErrorCode::InvalidRequest,
-            text,
+            message,
         )));
     }
-    Ok(replaced)
+    Ok(overridden_headers)
 }
 
 /// Returns the body stream after reading its first chunk, so that an unreadable object gets an
 /// error status.
 async fn prefetched_stream(mut body: Box<dyn BodyStream>) -> S3Result<StreamingBlob> {
     let first_chunk = body.next().await.transpose().map_err(to_s3_error)?;
-    Ok(stream(first_chunk, body))
+    Ok(stream_body(first_chunk, body))
 }
 
 /// Streams the body. An error closes the connection, since the length has already been sent.
-fn stream(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> StreamingBlob {
+fn stream_body(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> StreamingBlob {
     let frames = futures::stream::unfold(
         (first_chunk, Some(body)),
         |(first_chunk, body)| async move {
             let mut body = body?;
-            let next = match first_chunk {
+            let next_chunk = match first_chunk {
                 Some(bytes) => Ok(bytes),
                 None => body.next().await?,
             };
-            match next {
+            match next_chunk {
                 Ok(bytes) => Some((Ok(Frame::data(bytes)), (None, Some(body)))),
                 Err(error) => {
                     tracing::warn!(

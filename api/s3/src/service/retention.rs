@@ -3,7 +3,7 @@
 
 use super::operations::{Operations, access_request};
 use super::translate;
-use crate::errors::{self, Rejection, custom, to_s3_error};
+use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use hyper::HeaderMap;
 use s3s::dto::{
     self, GetObjectLegalHoldInput, GetObjectLegalHoldOutput, GetObjectLockConfigurationInput,
@@ -23,8 +23,8 @@ use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
 /// Maximum default retention (the S3 limit).
-const DAYS_MAX: i32 = 36_500;
-const YEARS_MAX: i32 = 100;
+const RETENTION_DAYS_MAX: i32 = 36_500;
+const RETENTION_YEARS_MAX: i32 = 100;
 
 impl Operations {
     pub(super) async fn on_get_object_lock_configuration(
@@ -36,12 +36,16 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let lock = settings.object_lock.ok_or_else(|| {
-            let text = "Object Lock configuration does not exist for this bucket";
-            to_s3_error(custom("ObjectLockConfigurationNotFoundError", 404, text))
+            let message = "Object Lock configuration does not exist for this bucket";
+            to_s3_error(custom_rejection(
+                "ObjectLockConfigurationNotFoundError",
+                404,
+                message,
+            ))
         })?;
         let object_lock_configuration = Some(ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
-            rule: lock.default.map(rule),
+            rule: lock.default.map(default_retention_to_dto),
         });
         Ok(S3Response::new(GetObjectLockConfigurationOutput {
             object_lock_configuration,
@@ -53,9 +57,9 @@ impl Operations {
         request: S3Request<PutObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let lock = lock(request.input.object_lock_configuration.unwrap_or_default())
+        let lock = parse_object_lock(request.input.object_lock_configuration.unwrap_or_default())
             .map_err(to_s3_error)?;
-        buckets::change(&*self.backend, &access, BucketChange::ObjectLock(lock))
+        buckets::change_settings(&*self.backend, &access, BucketChange::ObjectLock(lock))
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
@@ -73,8 +77,8 @@ impl Operations {
             .retention
             .ok_or_else(|| to_s3_error(not_locked_error()))?;
         let retention = ObjectLockRetention {
-            mode: Some(mode(retention.mode)),
-            retain_until_date: Some(dates::date(retention.until_ms).into()),
+            mode: Some(mode_to_dto(retention.mode)),
+            retain_until_date: Some(dates::datetime_from_ms(retention.until_ms).into()),
         };
         Ok(S3Response::new(GetObjectRetentionOutput {
             retention: Some(retention),
@@ -90,10 +94,11 @@ impl Operations {
         let retention = parse_retention(input.retention.unwrap_or_default());
         let access = match &retention {
             Ok(Some(Retention { mode, until_ms })) => {
-                let (mode, until) = (attributes::mode_name(*mode), dates::iso_date(*until_ms));
+                let (mode, retain_until) =
+                    (attributes::mode_name(*mode), dates::iso_date(*until_ms));
                 access.with_condition_keys(condition_keys::from_headers(|name| match name {
                     attributes::LOCK_MODE => Some(mode),
-                    attributes::LOCK_UNTIL => Some(&*until),
+                    attributes::LOCK_UNTIL => Some(&*retain_until),
                     _ => None,
                 }))
             }
@@ -104,10 +109,10 @@ impl Operations {
             .map_err(to_s3_error)?;
         let retention = retention.map_err(to_s3_error)?;
         let bypass_governance = input.bypass_governance_retention == Some(true);
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        retention::set(
+        retention::set_retention(
             &*self.backend,
             &access,
             &key,
@@ -153,9 +158,11 @@ impl Operations {
         retention::require_object_lock(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let is_held = status.and_then(|status| attributes::parse_legal_hold(status.as_str()).ok());
-        let change = AttributeChange::LegalHold(is_held.ok_or_else(|| to_s3_error(malformed()))?);
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
+        let legal_hold =
+            status.and_then(|status| attributes::parse_legal_hold(status.as_str()).ok());
+        let change =
+            AttributeChange::LegalHold(legal_hold.ok_or_else(|| to_s3_error(malformed_xml()))?);
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         amend::change_attributes(&*self.backend, &access, &key, version, change)
@@ -174,7 +181,7 @@ impl Operations {
         retention::require_object_lock(&*self.backend, access)
             .await
             .map_err(to_s3_error)?;
-        let key = translate::key(key).map_err(to_s3_error)?;
+        let key = translate::parse_key(key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(version).map_err(to_s3_error)?;
         let object = open(&*self.backend, access, &key, version, ReadRange::Head)
             .await
@@ -192,28 +199,28 @@ pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     if headers.keys().any(|name| is_checksum(name.as_str())) || trailer.is_some_and(is_checksum) {
         return Ok(());
     }
-    let text = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
+    let message = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
          Object Lock parameters";
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
 fn not_locked_error() -> Rejection {
-    let text = "The specified object does not have a ObjectLock configuration";
-    custom("NoSuchObjectLockConfiguration", 404, text)
+    let message = "The specified object does not have a ObjectLock configuration";
+    custom_rejection("NoSuchObjectLockConfiguration", 404, message)
 }
 
-fn malformed() -> Rejection {
-    let text =
+fn malformed_xml() -> Rejection {
+    let message =
         "The XML you provided was not well-formed or did not validate against our published schema";
-    errors::rejection(S3ErrorCode::MalformedXML, text)
+    errors::rejection(S3ErrorCode::MalformedXML, message)
 }
 
-fn mode(mode: RetentionMode) -> ObjectLockRetentionMode {
+fn mode_to_dto(mode: RetentionMode) -> ObjectLockRetentionMode {
     ObjectLockRetentionMode::from_static(attributes::mode_name(mode))
 }
 
 fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection> {
-    attributes::parse_mode(mode.as_str()).map_err(|_| malformed())
+    attributes::parse_mode(mode.as_str()).map_err(|_| malformed_xml())
 }
 
 /// Parses the requested retention. An empty `Retention` element removes the current retention.
@@ -223,7 +230,7 @@ fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Reje
         (Some(mode), Some(retain_until)) => {
             (parse_mode(&mode)?, time::OffsetDateTime::from(retain_until))
         }
-        _ => return Err(malformed()),
+        _ => return Err(malformed_xml()),
     };
     let until_ms = u64::try_from(retain_until.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
     let new_retention = Retention { mode, until_ms };
@@ -231,7 +238,7 @@ fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Reje
     Ok(Some(new_retention))
 }
 
-fn rule(
+fn default_retention_to_dto(
     DefaultRetention {
         mode: retention_mode,
         count,
@@ -247,36 +254,37 @@ fn rule(
     ObjectLockRule {
         default_retention: Some(dto::DefaultRetention {
             days,
-            mode: Some(mode(retention_mode)),
+            mode: Some(mode_to_dto(retention_mode)),
             years,
         }),
     }
 }
 
-fn lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
+fn parse_object_lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
     if input
         .object_lock_enabled
-        .is_none_or(|text| text.as_str() != ObjectLockEnabled::ENABLED)
+        .is_none_or(|status| status.as_str() != ObjectLockEnabled::ENABLED)
     {
-        return Err(malformed());
+        return Err(malformed_xml());
     }
     let Some(rule) = input.rule else {
         return Ok(ObjectLock::default());
     };
-    let input = rule.default_retention.ok_or_else(malformed)?;
-    let mode = parse_mode(input.mode.as_ref().ok_or_else(malformed)?)?;
-    let (count, max, is_years) = match (input.days, input.years) {
-        (Some(days), None) => (days, DAYS_MAX, false),
-        (None, Some(years)) => (years, YEARS_MAX, true),
-        _ => return Err(malformed()),
+    let input = rule.default_retention.ok_or_else(malformed_xml)?;
+    let mode = parse_mode(input.mode.as_ref().ok_or_else(malformed_xml)?)?;
+    let (count, max_count, is_years) = match (input.days, input.years) {
+        (Some(days), None) => (days, RETENTION_DAYS_MAX, false),
+        (None, Some(years)) => (years, RETENTION_YEARS_MAX, true),
+        _ => return Err(malformed_xml()),
     };
-    let invalid = |text: String| Err(custom("InvalidRetentionPeriod", 400, text));
+    let invalid_period =
+        |message: String| Err(custom_rejection("InvalidRetentionPeriod", 400, message));
     match u32::try_from(count) {
         Err(_) | Ok(0) => {
-            invalid("Default retention period must be a positive integer value.".to_owned())
+            invalid_period("Default retention period must be a positive integer value.".to_owned())
         }
-        Ok(_) if count > max => invalid(format!(
-            "Default retention period must be at most {DAYS_MAX} days or {YEARS_MAX} years."
+        Ok(_) if count > max_count => invalid_period(format!(
+            "Default retention period must be at most {RETENTION_DAYS_MAX} days or {RETENTION_YEARS_MAX} years."
         )),
         Ok(count) => Ok(ObjectLock {
             default: Some(DefaultRetention {
@@ -304,18 +312,27 @@ mod tests {
                 default_retention: Some(dto::DefaultRetention { days, mode, years }),
             }),
         };
-        lock(input)
+        parse_object_lock(input)
             .map(|lock| lock.default)
             .map_err(|error| error.code().to_owned())
     }
 
     #[test]
     fn default_retention_needs_days_or_years() {
-        let years = parse_default_retention(None, Some(2), "COMPLIANCE")
+        let two_year_retention = parse_default_retention(None, Some(2), "COMPLIANCE")
             .unwrap()
             .unwrap();
-        assert_eq!((years.mode, years.days()), (RetentionMode::Compliance, 730));
-        assert_eq!(rule(years).default_retention.unwrap().years, Some(2));
+        assert_eq!(
+            (two_year_retention.mode, two_year_retention.days()),
+            (RetentionMode::Compliance, 730)
+        );
+        assert_eq!(
+            default_retention_to_dto(two_year_retention)
+                .default_retention
+                .unwrap()
+                .years,
+            Some(2)
+        );
         assert_eq!(
             parse_default_retention(Some(36_500), None, "GOVERNANCE")
                 .unwrap()
@@ -339,7 +356,9 @@ mod tests {
             );
         }
         assert_eq!(
-            lock(ObjectLockConfiguration::default()).unwrap_err().code(),
+            parse_object_lock(ObjectLockConfiguration::default())
+                .unwrap_err()
+                .code(),
             "MalformedXML"
         );
     }

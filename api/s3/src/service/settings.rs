@@ -3,7 +3,7 @@
 //! the same response as S3, because bucket management tools query every setting.
 
 use super::operations::{Operations, access_request};
-use crate::errors::{self, Rejection, custom, to_s3_error};
+use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
     GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput,
@@ -17,8 +17,8 @@ use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
 use tenfour_ops::requester::AccessRequest;
 
-const ACCELERATE: &str = "accelerate";
-const PAYMENT: &str = "requestPayment";
+const ACCELERATE_SETTING: &str = "accelerate";
+const PAYMENT_SETTING: &str = "requestPayment";
 /// Stored value that marks a default setting as deleted from this bucket.
 pub(super) const REMOVED: &str = "";
 
@@ -61,15 +61,15 @@ pub(super) const REPORTS_UNSUPPORTED: FixedError = (
 
 impl Operations {
     /// Handler that always fails with the given error.
-    pub(super) async fn rejected<I, O>(
+    pub(super) async fn error_response<I, O>(
         &self,
-        (code, status, text): FixedError,
+        (code, status, message): FixedError,
         _: S3Request<I>,
     ) -> S3Result<S3Response<O>>
     where
         I: Send,
     {
-        Err(to_s3_error(custom(code, status, text)))
+        Err(to_s3_error(custom_rejection(code, status, message)))
     }
 
     /// Handler that always succeeds with an empty response.
@@ -101,7 +101,7 @@ impl Operations {
             name: name.to_owned(),
             text: Some(text),
         };
-        buckets::change(&*self.backend, access, change)
+        buckets::change_settings(&*self.backend, access, change)
             .await
             .map_err(to_s3_error)
     }
@@ -111,12 +111,12 @@ impl Operations {
         request: S3Request<GetBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let stored = self.get_setting(&access, ACCELERATE).await?;
-        let stored = stored
+        let document = self.get_setting(&access, ACCELERATE_SETTING).await?;
+        let configuration = document
             .map(|text| parse_document::<AccelerateConfiguration>(&text))
             .transpose()
             .map_err(to_s3_error)?;
-        let status = stored.and_then(|stored| stored.status);
+        let status = configuration.and_then(|configuration| configuration.status);
         Ok(S3Response::new(GetBucketAccelerateConfigurationOutput {
             status,
             request_charged: None,
@@ -136,21 +136,21 @@ impl Operations {
         {
             Some(BucketAccelerateStatus::SUSPENDED) => {}
             Some(BucketAccelerateStatus::ENABLED) => {
-                let text = "Transfer acceleration is not supported.";
+                let message = "Transfer acceleration is not supported.";
                 return Err(to_s3_error(errors::rejection(
                     S3ErrorCode::NotImplemented,
-                    text,
+                    message,
                 )));
             }
             _ => {
-                return Err(to_s3_error(malformed(
+                return Err(to_s3_error(malformed_xml(
                     "the acceleration status must be Enabled or Suspended",
                 )));
             }
         }
         self.set_setting(
             &access,
-            ACCELERATE,
+            ACCELERATE_SETTING,
             serialize_document(&configuration).map_err(to_s3_error)?,
         )
         .await?;
@@ -164,7 +164,7 @@ impl Operations {
         request: S3Request<GetBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<GetBucketRequestPaymentOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let payer = match self.get_setting(&access, PAYMENT).await? {
+        let payer = match self.get_setting(&access, PAYMENT_SETTING).await? {
             Some(text) => {
                 parse_document::<RequestPaymentConfiguration>(&text)
                     .map_err(to_s3_error)?
@@ -185,13 +185,13 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = request.input.request_payment_configuration;
         if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&configuration.payer.as_str()) {
-            return Err(to_s3_error(malformed(
+            return Err(to_s3_error(malformed_xml(
                 "the payer must be BucketOwner or Requester",
             )));
         }
         self.set_setting(
             &access,
-            PAYMENT,
+            PAYMENT_SETTING,
             serialize_document(&configuration).map_err(to_s3_error)?,
         )
         .await?;
@@ -199,7 +199,7 @@ impl Operations {
     }
 }
 
-pub(super) fn malformed(reason: &str) -> Rejection {
+pub(super) fn malformed_xml(reason: &str) -> Rejection {
     errors::rejection(
         S3ErrorCode::MalformedXML,
         format!("The XML you provided was not well-formed: {reason}."),
@@ -208,8 +208,8 @@ pub(super) fn malformed(reason: &str) -> Rejection {
 
 /// Parses a stored XML bucket setting.
 pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Rejection> {
-    let parsed = T::deserialize(&mut Deserializer::new(text.as_bytes()));
-    parsed.map_err(|error| {
+    let parse_result = T::deserialize(&mut Deserializer::new(text.as_bytes()));
+    parse_result.map_err(|error| {
         errors::rejection(
             S3ErrorCode::InternalError,
             format!("Failed to parse a stored bucket setting: {error}"),
@@ -220,9 +220,10 @@ pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Resu
 /// Serialises a bucket setting as XML for storage.
 pub(super) fn serialize_document<T: Serialize>(value: &T) -> Result<String, Rejection> {
     let mut xml = Vec::new();
-    let serialized = value
+    let serialize_result = value
         .serialize(&mut Serializer::new(&mut xml))
         .map_err(|error| error.to_string());
-    let text = serialized.and_then(|()| String::from_utf8(xml).map_err(|error| error.to_string()));
+    let text =
+        serialize_result.and_then(|()| String::from_utf8(xml).map_err(|error| error.to_string()));
     text.map_err(|reason| errors::rejection(S3ErrorCode::InternalError, reason))
 }

@@ -28,18 +28,18 @@ impl Operations {
         request: S3Request<GetObjectTaggingInput>,
     ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
-        let tag = |(name, value)| Tag {
+        let to_tag_dto = |(name, value)| Tag {
             key: Some(name),
             value: Some(value),
         };
         Ok(S3Response::new(GetObjectTaggingOutput {
-            tag_set: object.attributes.tags.into_iter().map(tag).collect(),
+            tag_set: object.attributes.tags.into_iter().map(to_tag_dto).collect(),
             version_id: object.version_id.map(|id| id.to_string()),
         }))
     }
@@ -50,7 +50,7 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let tags = tags(input.tagging, OBJECT_TAGS_MAX).map_err(to_s3_error)?;
+        let tags = parse_tags(input.tagging, OBJECT_TAGS_MAX).map_err(to_s3_error)?;
         let access = access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
         let version_id = self
             .set_object_tags(&access, &input.key, input.version_id.as_deref(), tags)
@@ -77,7 +77,7 @@ impl Operations {
         version: Option<&str>,
         tags: Vec<(String, String)>,
     ) -> S3Result<Option<String>> {
-        let key = translate::key(key).map_err(to_s3_error)?;
+        let key = translate::parse_key(key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(version).map_err(to_s3_error)?;
         let result = amend::change_attributes(
             &*self.backend,
@@ -113,8 +113,8 @@ impl Operations {
         request: S3Request<PutBucketTaggingInput>,
     ) -> S3Result<S3Response<PutBucketTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let text = serialize_bucket_tags(request.input.tagging).map_err(to_s3_error)?;
-        self.store_bucket_tags(&access, text).await?;
+        let document = serialize_bucket_tags(request.input.tagging).map_err(to_s3_error)?;
+        self.store_bucket_tags(&access, document).await?;
         Ok(S3Response::new(PutBucketTaggingOutput::default()))
     }
 
@@ -136,16 +136,19 @@ impl Operations {
             name: TAGGING.to_owned(),
             text,
         };
-        buckets::change(&*self.backend, access, change)
+        buckets::change_settings(&*self.backend, access, change)
             .await
             .map_err(to_s3_error)
     }
 }
 
 /// Validates a tag set, and converts it to key-value pairs.
-pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String)>, Rejection> {
-    let pair = |tag: Tag| Some((tag.key?, tag.value?));
-    let tags: Option<Vec<_>> = tagging.tag_set.into_iter().map(pair).collect();
+pub(super) fn parse_tags(
+    tagging: Tagging,
+    limit: usize,
+) -> Result<Vec<(String, String)>, Rejection> {
+    let to_pair = |tag: Tag| Some((tag.key?, tag.value?));
+    let tags: Option<Vec<_>> = tagging.tag_set.into_iter().map(to_pair).collect();
     let tags = tags.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::MalformedXML,
@@ -158,6 +161,6 @@ pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String
 
 /// Validates and serialises a bucket's tags. Returns `None` for an empty set.
 pub(super) fn serialize_bucket_tags(tagging: Tagging) -> Result<Option<String>, Rejection> {
-    let has_tags = !tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
+    let has_tags = !parse_tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
     has_tags.then(|| serialize_document(&tagging)).transpose()
 }

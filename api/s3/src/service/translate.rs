@@ -2,7 +2,7 @@
 
 use crate::body::expected::{parse, to_header_value};
 use crate::errors::{self, Rejection};
-use crate::response::headers::date;
+use crate::response::headers::datetime_from_ms;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
 use s3s::S3ErrorCode;
@@ -14,12 +14,12 @@ use tenfour_ops::transfer::ReadRange;
 use tenfour_types::{Checksum, ChecksumKind, ETag, ObjectKey, UploadId, VersionRef};
 use time::OffsetDateTime;
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidArgument, text)
+fn invalid_argument(message: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, message)
 }
 
 /// Validates an object key.
-pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
+pub fn parse_key(key: &str) -> Result<ObjectKey, Rejection> {
     ObjectKey::new(key)
         .map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
@@ -28,11 +28,11 @@ pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
 /// the deletion of a version into a deletion of the object.
 pub fn parse_version_id(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
-        return Err(invalid("Version id cannot be the empty string"));
+        return Err(invalid_argument("Version id cannot be the empty string"));
     }
     text.map(|text| {
         text.parse()
-            .map_err(|_| invalid("Invalid version id specified"))
+            .map_err(|_| invalid_argument("Invalid version id specified"))
     })
     .transpose()
 }
@@ -44,31 +44,33 @@ pub fn parse_upload_id(text: &str) -> Result<UploadId, Rejection> {
 }
 
 /// Validates a part number (1 to 10,000).
-pub fn part_number(number: i32) -> Result<u32, Rejection> {
+pub fn parse_part_number(number: i32) -> Result<u32, Rejection> {
     u32::try_from(number)
         .ok()
         .filter(|number| (1..=tenfour_types::limits::PARTS_MAX).contains(number))
-        .ok_or_else(|| invalid("Part number must be an integer between 1 and 10000, inclusive"))
+        .ok_or_else(|| {
+            invalid_argument("Part number must be an integer between 1 and 10000, inclusive")
+        })
 }
 
 /// Validates a listing's page size, and caps it at 1,000.
-pub fn list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
+pub fn parse_list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
     let limit = u32::try_from(value.unwrap_or(1000));
     limit.map(|limit| limit.min(1000)).map_err(|_| {
-        invalid(format!(
+        invalid_argument(format!(
             "Argument {name} must be an integer between 0 and 2147483647"
         ))
     })
 }
 
-pub fn etag(etag: ETag) -> dto::ETag {
+pub fn etag_to_dto(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
 /// Converts a time for a response body, truncated to whole seconds as in headers. Clients that
 /// compare the body's time with the header's treat any difference as a changed object.
-pub fn timestamp(ms: u64) -> Timestamp {
-    Timestamp::from(date(ms / 1000 * 1000))
+pub fn timestamp_to_dto(ms: u64) -> Timestamp {
+    Timestamp::from(datetime_from_ms(ms / 1000 * 1000))
 }
 
 /// Converts a modification time condition to Unix seconds. A time before 1970 matches no object.
@@ -87,71 +89,75 @@ fn unix_seconds(time: Timestamp) -> i64 {
 
 /// Parses the ETags of a condition. s3s treats a list as one ETag with embedded quotes; splitting
 /// at commas is safe because our ETags contain none.
-fn tag(condition: &ETagCondition) -> ETagMatch {
-    let Some(listed) = condition.as_etag() else {
+fn parse_etag_condition(condition: &ETagCondition) -> ETagMatch {
+    let Some(etag_list) = condition.as_etag() else {
         return ETagMatch::Any;
     };
     let parse_one = |text: &str| {
         let text = text.trim();
         parse_etag(text.strip_prefix("W/").unwrap_or(text).trim_matches('"'))
     };
-    ETagMatch::OneOf(listed.value().split(',').filter_map(parse_one).collect())
+    ETagMatch::OneOf(etag_list.value().split(',').filter_map(parse_one).collect())
 }
 
 /// Converts `If-Match` and `If-None-Match` to a write precondition.
-pub fn precondition(
+pub fn parse_precondition(
     if_match: Option<&ETagCondition>,
     if_none_match: Option<&ETagCondition>,
 ) -> Result<Precondition, Rejection> {
-    match (if_match.map(tag), if_none_match.map(tag)) {
+    match (
+        if_match.map(parse_etag_condition),
+        if_none_match.map(parse_etag_condition),
+    ) {
         (None, None) => Ok(Precondition::None),
         (None, Some(ETagMatch::Any)) => Ok(Precondition::Absent),
         (Some(ETagMatch::Any), None) => Ok(Precondition::Present),
-        (Some(ETagMatch::OneOf(tags)), None) => Ok(Precondition::Match(tags)),
+        (Some(ETagMatch::OneOf(etags)), None) => Ok(Precondition::Match(etags)),
         (None, Some(ETagMatch::OneOf(_))) => {
-            let text = "If-None-Match on a write supports only *.";
-            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
+            let message = "If-None-Match on a write supports only *.";
+            Err(errors::rejection(S3ErrorCode::NotImplemented, message))
         }
         (Some(_), Some(_)) => {
-            let text = "If-Match and If-None-Match cannot be used together.";
-            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
+            let message = "If-Match and If-None-Match cannot be used together.";
+            Err(errors::rejection(S3ErrorCode::NotImplemented, message))
         }
     }
 }
 
 /// Parses a write precondition from the headers, for operations where s3s does not.
 pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Rejection> {
-    let condition = |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
-        None => Ok(None),
-        Some(value) => ETagCondition::parse_http_header(value.as_bytes())
-            .map(Some)
-            .map_err(|_| invalid(format!("The header {name} must be * or an ETag."))),
-    };
-    precondition(
-        condition(header::IF_MATCH)?.as_ref(),
-        condition(header::IF_NONE_MATCH)?.as_ref(),
+    let parse_condition =
+        |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
+            None => Ok(None),
+            Some(value) => ETagCondition::parse_http_header(value.as_bytes())
+                .map(Some)
+                .map_err(|_| invalid_argument(format!("The header {name} must be * or an ETag."))),
+        };
+    parse_precondition(
+        parse_condition(header::IF_MATCH)?.as_ref(),
+        parse_condition(header::IF_NONE_MATCH)?.as_ref(),
     )
 }
 
 /// Converts the conditional headers of a read.
-pub fn conditions(
+pub fn parse_conditions(
     if_match: Option<&ETagCondition>,
     if_none_match: Option<&ETagCondition>,
     modified_since: Option<Timestamp>,
     unmodified_since: Option<Timestamp>,
 ) -> Conditions {
     Conditions {
-        if_match: if_match.map(tag),
-        if_none_match: if_none_match.map(tag),
+        if_match: if_match.map(parse_etag_condition),
+        if_none_match: if_none_match.map(parse_etag_condition),
         modified_since: modified_since.map(unix_seconds),
         unmodified_since: unmodified_since.map(unix_seconds),
     }
 }
 
 /// Parses `If-Range`: a strong ETag or a date. Any other value matches no object.
-pub fn if_range(text: &str) -> IfRange {
+pub fn parse_if_range(text: &str) -> IfRange {
     let text = text.trim();
-    let date = || {
+    let parse_date = || {
         Timestamp::parse(TimestampFormat::HttpDate, text)
             .ok()
             .map(unix_seconds)
@@ -160,21 +166,21 @@ pub fn if_range(text: &str) -> IfRange {
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
     {
-        Some(tag) => parse_etag(tag).map_or(IfRange::Never, IfRange::ETag),
-        None => date().map_or(IfRange::Never, IfRange::Date),
+        Some(etag) => parse_etag(etag).map_or(IfRange::Never, IfRange::ETag),
+        None => parse_date().map_or(IfRange::Never, IfRange::Date),
     }
 }
 
 /// Converts `Range` or `partNumber` to a read range.
-pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, Rejection> {
+pub fn parse_read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, Rejection> {
     match (range, part) {
         (None, None) => Ok(ReadRange::All),
         (Some(Range::Int { first, last }), None) => Ok(ReadRange::From(
             first,
             last.map(|last| last.saturating_add(1)),
         )),
-        (Some(Range::Suffix { length }), None) => Ok(ReadRange::Last(length)),
-        (None, Some(part)) => part_number(part).map(ReadRange::Part),
+        (Some(Range::Suffix { length }), None) => Ok(ReadRange::Suffix(length)),
+        (None, Some(part)) => parse_part_number(part).map(ReadRange::Part),
         (Some(_), Some(_)) => Err(errors::rejection(
             S3ErrorCode::InvalidRequest,
             "Cannot specify both Range header and partNumber query parameter",
@@ -195,7 +201,7 @@ pub fn parse_copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     };
     match bounds.and_then(|(first, last)| Some((parse_offset(first)?, parse_offset(last)?))) {
         Some((first, last)) if first <= last && last < u64::MAX => Ok((first, last + 1)),
-        _ => Err(invalid(
+        _ => Err(invalid_argument(
             "The x-amz-copy-source-range value must be of the form bytes=first-last where first \
              and last are the zero-based offsets of the first and last bytes to copy",
         )),
@@ -226,7 +232,7 @@ impl ChecksumFields {
                 ChecksumKind::Sha256 => &mut fields.sha256,
             };
             *field = Some(to_header_value(checksum));
-            fields.checksum_type = Some(checksum_type(checksum.parts.is_none()));
+            fields.checksum_type = Some(checksum_type_to_dto(checksum.parts.is_none()));
         }
         fields
     }
@@ -262,7 +268,7 @@ impl ChecksumFields {
     }
 }
 
-pub fn checksum_type(full_object: bool) -> dto::ChecksumType {
+pub fn checksum_type_to_dto(full_object: bool) -> dto::ChecksumType {
     dto::ChecksumType::from_static(if full_object {
         dto::ChecksumType::FULL_OBJECT
     } else {
@@ -274,44 +280,48 @@ pub fn checksum_type(full_object: bool) -> dto::ChecksumType {
 /// for CRC32 and CRC32C of multipart uploads.
 pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::ChecksumType> {
     match kinds.first()? {
-        _ if etag.parts.is_none() => Some(checksum_type(true)),
-        ChecksumKind::Crc64Nvme => Some(checksum_type(true)),
-        ChecksumKind::Sha1 | ChecksumKind::Sha256 => Some(checksum_type(false)),
+        _ if etag.parts.is_none() => Some(checksum_type_to_dto(true)),
+        ChecksumKind::Crc64Nvme => Some(checksum_type_to_dto(true)),
+        ChecksumKind::Sha1 | ChecksumKind::Sha256 => Some(checksum_type_to_dto(false)),
         ChecksumKind::Crc32 | ChecksumKind::Crc32c => None,
     }
 }
 
 /// Returns the algorithm's name as used in XML.
-pub fn algorithm(kind: ChecksumKind) -> dto::ChecksumAlgorithm {
+pub fn algorithm_to_dto(kind: ChecksumKind) -> dto::ChecksumAlgorithm {
     dto::ChecksumAlgorithm::from(checksum::name(kind).to_uppercase())
 }
 
 /// Validates the checksum algorithm and type of CreateMultipartUpload. Returns the kind, and
 /// whether it is a full-object checksum.
-pub fn upload_checksum(
-    kind: Option<&dto::ChecksumAlgorithm>,
+pub fn parse_upload_checksum(
+    algorithm_name: Option<&dto::ChecksumAlgorithm>,
     requested_type: Option<&dto::ChecksumType>,
 ) -> Result<Option<(ChecksumKind, bool)>, Rejection> {
-    let Some(name) = kind else {
-        let text = "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm \
+    let Some(name) = algorithm_name else {
+        let message = "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm \
              header.";
         return if requested_type.is_some() {
-            Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+            Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
         } else {
             Ok(None)
         };
     };
-    let kind = checksum::kind(name.as_str()).ok_or_else(|| {
-        let text =
+    let kind = checksum::parse_kind(name.as_str()).ok_or_else(|| {
+        let message =
             "Checksum algorithm provided is unsupported. Use CRC32, CRC32C, CRC64NVME, SHA1 or \
              SHA256.";
-        errors::rejection(S3ErrorCode::InvalidRequest, text)
+        errors::rejection(S3ErrorCode::InvalidRequest, message)
     })?;
     let full_object = match requested_type.map(dto::ChecksumType::as_str) {
         None => kind == ChecksumKind::Crc64Nvme,
         Some(dto::ChecksumType::FULL_OBJECT) => true,
         Some(dto::ChecksumType::COMPOSITE) => false,
-        Some(_) => return Err(invalid("Value for x-amz-checksum-type header is invalid.")),
+        Some(_) => {
+            return Err(invalid_argument(
+                "Value for x-amz-checksum-type header is invalid.",
+            ));
+        }
     };
     let is_supported = if full_object {
         checksum::is_combinable(kind)
@@ -326,11 +336,11 @@ pub fn upload_checksum(
     } else {
         "COMPOSITE"
     };
-    let text = format!(
+    let message = format!(
         "The {requested_type} checksum type cannot be used with the {} checksum algorithm.",
         checksum::name(kind)
     );
-    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
 #[cfg(test)]
@@ -344,13 +354,13 @@ mod tests {
     #[test]
     fn write_preconditions_are_parsed() {
         let etag = format!("\"{}\"", "ab".repeat(16));
-        assert_eq!(precondition(None, None).unwrap(), Precondition::None);
+        assert_eq!(parse_precondition(None, None).unwrap(), Precondition::None);
         assert_eq!(
-            precondition(None, Some(&condition("*"))).unwrap(),
+            parse_precondition(None, Some(&condition("*"))).unwrap(),
             Precondition::Absent
         );
         assert_eq!(
-            precondition(Some(&condition("*")), None).unwrap(),
+            parse_precondition(Some(&condition("*")), None).unwrap(),
             Precondition::Present
         );
         let single_match = Precondition::Match(vec![ETag {
@@ -358,15 +368,15 @@ mod tests {
             parts: None,
         }]);
         assert_eq!(
-            precondition(Some(&condition(&etag)), None).unwrap(),
+            parse_precondition(Some(&condition(&etag)), None).unwrap(),
             single_match
         );
         assert_eq!(
-            precondition(Some(&condition("\"other\"")), None).unwrap(),
+            parse_precondition(Some(&condition("\"other\"")), None).unwrap(),
             Precondition::Match(vec![])
         );
         let list = format!("{etag}, \"other\", W/\"{}-2\"", "cd".repeat(16));
-        let both = [
+        let listed_etags = [
             ETag {
                 md5: [0xab; 16],
                 parts: None,
@@ -377,41 +387,41 @@ mod tests {
             },
         ];
         assert_eq!(
-            precondition(Some(&condition(&list)), None).unwrap(),
-            Precondition::Match(both.to_vec()),
+            parse_precondition(Some(&condition(&list)), None).unwrap(),
+            Precondition::Match(listed_etags.to_vec()),
             "a list"
         );
-        assert!(precondition(None, Some(&condition(&etag))).is_err());
-        assert!(precondition(Some(&condition("*")), Some(&condition("*"))).is_err());
+        assert!(parse_precondition(None, Some(&condition(&etag))).is_err());
+        assert!(parse_precondition(Some(&condition("*")), Some(&condition("*"))).is_err());
     }
 
     #[test]
     fn range_and_part_number_are_parsed() {
-        let range = |text: &str| Range::parse(text).ok();
-        assert_eq!(read_range(None, None).unwrap(), ReadRange::All);
+        let parse_range = |text: &str| Range::parse(text).ok();
+        assert_eq!(parse_read_range(None, None).unwrap(), ReadRange::All);
         assert_eq!(
-            read_range(range("bytes=2-4"), None).unwrap(),
+            parse_read_range(parse_range("bytes=2-4"), None).unwrap(),
             ReadRange::From(2, Some(5))
         );
         assert_eq!(
-            read_range(range("bytes=2-"), None).unwrap(),
+            parse_read_range(parse_range("bytes=2-"), None).unwrap(),
             ReadRange::From(2, None)
         );
         assert_eq!(
-            read_range(range("bytes=-7"), None).unwrap(),
-            ReadRange::Last(7)
+            parse_read_range(parse_range("bytes=-7"), None).unwrap(),
+            ReadRange::Suffix(7)
         );
-        assert_eq!(read_range(None, Some(3)).unwrap(), ReadRange::Part(3));
-        assert!(read_range(range("bytes=2-4"), Some(3)).is_err());
-        for bad in [0, -1, 10_001] {
-            assert!(read_range(None, Some(bad)).is_err());
+        assert_eq!(parse_read_range(None, Some(3)).unwrap(), ReadRange::Part(3));
+        assert!(parse_read_range(parse_range("bytes=2-4"), Some(3)).is_err());
+        for invalid_number in [0, -1, 10_001] {
+            assert!(parse_read_range(None, Some(invalid_number)).is_err());
         }
     }
 
     #[test]
     fn copy_range_requires_both_bounds() {
         assert_eq!(parse_copy_range("bytes=0-9").unwrap(), (0, 10));
-        for bad in [
+        for invalid_range in [
             "bytes=0-",
             "bytes=-5",
             "0-9",
@@ -419,19 +429,19 @@ mod tests {
             "bytes=+1-2",
             "bytes=0-18446744073709551615",
         ] {
-            assert!(parse_copy_range(bad).is_err(), "{bad}");
+            assert!(parse_copy_range(invalid_range).is_err(), "{invalid_range}");
         }
     }
 
     #[test]
     fn invalid_checksum_combinations_are_rejected() {
-        let check = |kind: &'static str, check: Option<&'static str>| {
-            upload_checksum(
-                Some(&dto::ChecksumAlgorithm::from_static(kind)),
+        let check = |algorithm_name: &'static str, check: Option<&'static str>| {
+            parse_upload_checksum(
+                Some(&dto::ChecksumAlgorithm::from_static(algorithm_name)),
                 check.map(dto::ChecksumType::from_static).as_ref(),
             )
         };
-        assert_eq!(upload_checksum(None, None).unwrap(), None);
+        assert_eq!(parse_upload_checksum(None, None).unwrap(), None);
         assert_eq!(
             check("CRC32", None).unwrap(),
             Some((ChecksumKind::Crc32, false))
@@ -451,9 +461,9 @@ mod tests {
 
     #[test]
     fn list_limit_is_validated_and_capped() {
-        assert_eq!(list_limit(None, "max-keys").unwrap(), 1000);
-        assert_eq!(list_limit(Some(0), "max-keys").unwrap(), 0);
-        assert_eq!(list_limit(Some(5000), "max-keys").unwrap(), 1000);
-        assert!(list_limit(Some(-1), "max-keys").is_err());
+        assert_eq!(parse_list_limit(None, "max-keys").unwrap(), 1000);
+        assert_eq!(parse_list_limit(Some(0), "max-keys").unwrap(), 0);
+        assert_eq!(parse_list_limit(Some(5000), "max-keys").unwrap(), 1000);
+        assert!(parse_list_limit(Some(-1), "max-keys").is_err());
     }
 }

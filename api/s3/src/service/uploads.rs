@@ -1,10 +1,11 @@
 //! Handlers for multipart uploads.
 
 use super::encryption::to_header_map;
-use super::objects::origin;
+use super::objects::parse_copy_origin;
 use super::operations::{Operations, access_request};
 use super::translate::{
-    self, ChecksumFields, algorithm, checksum_type, etag, timestamp, upload_checksum,
+    self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto,
+    parse_upload_checksum, timestamp_to_dto,
 };
 use crate::body::expected::{ExpectedDigests, reject_transient};
 use crate::errors::{self, to_s3_error};
@@ -25,12 +26,12 @@ use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::copy::{CopyOrigin, CopyTarget};
 use tenfour_ops::encryption::request_headers::{
-    BUCKET_KEY, COPY_SOURCE_KEY_HEADERS, KEY_ID, METHOD,
+    BUCKET_KEY_HEADER, COPY_SOURCE_KEY_HEADERS, KEY_ID_HEADER, METHOD_HEADER,
 };
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::requester::{AccessRequest, LookupAccess};
 use tenfour_ops::transfer::{Destination, ReadRange};
-use tenfour_ops::upload::{self, Completed, Completion, ListedPart};
+use tenfour_ops::upload::{self, CompletedUpload, Completion, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
@@ -57,13 +58,13 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let input = request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let checksum = upload_checksum(
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let checksum = parse_upload_checksum(
             input.checksum_algorithm.as_ref(),
             input.checksum_type.as_ref(),
         )
         .map_err(to_s3_error)?;
-        let created = upload::create(
+        let create_result = upload::create(
             &*self.backend,
             &access,
             &key,
@@ -72,14 +73,14 @@ impl Operations {
             checksum,
         )
         .await;
-        let id = created.map_err(to_s3_error)?;
+        let upload_id = create_result.map_err(to_s3_error)?;
         let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
             key: echoable(&input.key),
-            upload_id: Some(id.to_string()),
-            checksum_algorithm: checksum.map(|(kind, _)| algorithm(kind)),
-            checksum_type: checksum.map(|(_, full_object)| checksum_type(full_object)),
+            upload_id: Some(upload_id.to_string()),
+            checksum_algorithm: checksum.map(|(kind, _)| algorithm_to_dto(kind)),
+            checksum_type: checksum.map(|(_, full_object)| checksum_type_to_dto(full_object)),
             abort_date,
             abort_rule_id: abort_rule_id.flatten(),
             ..CreateMultipartUploadOutput::default()
@@ -95,31 +96,39 @@ impl Operations {
         request: S3Request<UploadPartInput>,
     ) -> S3Result<S3Response<UploadPartOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
-        let upload = translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
-        let number = translate::part_number(request.input.part_number).map_err(to_s3_error)?;
-        let view = self.find_upload(&access, &key, upload).await?;
-        let requested_kind = ExpectedDigests::from_headers(&request.headers)
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
+        let upload_id =
+            translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
+        let part_number =
+            translate::parse_part_number(request.input.part_number).map_err(to_s3_error)?;
+        let upload_view = self.find_upload(&access, &key, upload_id).await?;
+        let requested_checksum_kind = ExpectedDigests::from_headers(&request.headers)
             .map_err(to_s3_error)?
             .kind();
-        let kind = upload::part_checksum_kind(&view, requested_kind).map_err(to_s3_error)?;
+        let checksum_kind = upload::part_checksum_kind(&upload_view, requested_checksum_kind)
+            .map_err(to_s3_error)?;
         let customer_key = self.customer_key_for_read(&request)?;
         let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer_key)
+            WriteEncryption::for_part(&*self.backend, &access, &upload_view.headers, customer_key)
                 .await
                 .map_err(to_s3_error)?;
         let destination = Destination::Part {
             key,
-            upload,
-            number,
+            upload: upload_id,
+            number: part_number,
         };
-        let (stored, mut headers) = self
-            .store(&request, &access, (destination, &encryption), &[kind])
+        let (put_result, mut headers) = self
+            .store(
+                &request,
+                &access,
+                (destination, &encryption),
+                &[checksum_kind],
+            )
             .await?;
         headers.extend(to_header_map(encryption.response_headers()));
-        let checksums = ChecksumFields::new(&stored.summary.checksums);
+        let checksums = ChecksumFields::new(&put_result.summary.checksums);
         let output = UploadPartOutput {
-            e_tag: Some(etag(stored.summary.etag)),
+            e_tag: Some(etag_to_dto(put_result.summary.etag)),
             checksum_crc32: checksums.crc32,
             checksum_crc32c: checksums.crc32c,
             checksum_crc64nvme: checksums.crc64nvme,
@@ -134,12 +143,12 @@ impl Operations {
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
-        upload: UploadId,
+        upload_id: UploadId,
     ) -> S3Result<UploadView> {
-        let view = upload::list_parts(&*self.backend, access, key, upload, 0, 1)
+        let parts_page = upload::list_parts(&*self.backend, access, key, upload_id, 0, 1)
             .await
             .map_err(to_s3_error)?;
-        Ok(view.upload)
+        Ok(parts_page.upload)
     }
 
     pub(super) async fn on_upload_part_copy(
@@ -149,16 +158,16 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         reject_transient(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let upload = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
-        let number = translate::part_number(input.part_number).map_err(to_s3_error)?;
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
+        let part_number = translate::parse_part_number(input.part_number).map_err(to_s3_error)?;
         let range = input
             .copy_source_range
             .as_deref()
             .map(translate::parse_copy_range)
             .transpose()
             .map_err(to_s3_error)?;
-        let conditions = translate::conditions(
+        let conditions = translate::parse_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
@@ -172,41 +181,41 @@ impl Operations {
             conditions,
             range: source_range,
             customer_key,
-            ..origin(&request, &input.copy_source)?
+            ..parse_copy_origin(&request, &input.copy_source)?
         };
-        let view = self.find_upload(&access, &key, upload).await?;
-        let kind = upload::part_checksum_kind(&view, None).map_err(to_s3_error)?;
+        let upload_view = self.find_upload(&access, &key, upload_id).await?;
+        let checksum_kind = upload::part_checksum_kind(&upload_view, None).map_err(to_s3_error)?;
         let customer_key = self.customer_key_for_read(&request)?;
         let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer_key)
+            WriteEncryption::for_part(&*self.backend, &access, &upload_view.headers, customer_key)
                 .await
                 .map_err(to_s3_error)?;
         let build_target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
-                let text = format!(
+                let message = format!(
                     "Range specified is not valid for source object of size: {}",
                     manifest.size
                 );
-                return Err(OpError::Invalid(text));
+                return Err(OpError::Invalid(message));
             }
             Ok(CopyTarget {
                 destination: Destination::Part {
                     key,
-                    upload,
-                    number,
+                    upload: upload_id,
+                    number: part_number,
                 },
-                checksum_kinds: vec![kind],
+                checksum_kinds: vec![checksum_kind],
             })
         };
         let copy_result = self
             .copy_limiter
             .run(&*self.backend, &origin, &access, &encryption, build_target)
             .await;
-        let (stored, source_version_id) = copy_result.map_err(to_s3_error)?;
-        let checksums = ChecksumFields::new(&stored.summary.checksums);
+        let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
+        let checksums = ChecksumFields::new(&put_result.summary.checksums);
         let result = CopyPartResult {
-            e_tag: Some(etag(stored.summary.etag)),
-            last_modified: Some(timestamp(stored.modified_ms)),
+            e_tag: Some(etag_to_dto(put_result.summary.etag)),
+            last_modified: Some(timestamp_to_dto(put_result.modified_ms)),
             checksum_crc32: checksums.crc32,
             checksum_crc32c: checksums.crc32c,
             checksum_crc64nvme: checksums.crc64nvme,
@@ -218,7 +227,7 @@ impl Operations {
             copy_source_version_id: source_version_id.map(|id| id.to_string()),
             ..UploadPartCopyOutput::default()
         };
-        let mut headers = headers::transport_headers(stored.transports);
+        let mut headers = headers::transport_headers(put_result.transports);
         headers.extend(to_header_map(encryption.response_headers()));
         Ok(S3Response::with_headers(output, headers))
     }
@@ -230,16 +239,18 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let location = self.request_url(&request);
         let input = request.input;
-        let key = translate::key(&input.key).map_err(to_s3_error)?;
-        let id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
-        let completion = completion(&input)?;
+        let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
+        let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
+        let completion = parse_completion(&input)?;
         let this = self.clone();
         let mut completion_future = Box::pin(async move {
-            let mut completed = upload::complete(&*this.backend, &access, &key, id, &completion)
-                .await
-                .map_err(to_s3_error)?;
-            if completed.checksum.is_none() {
-                this.fill_from_object(&access, &key, &mut completed).await;
+            let mut completion_result =
+                upload::complete(&*this.backend, &access, &key, upload_id, &completion)
+                    .await
+                    .map_err(to_s3_error)?;
+            if completion_result.checksum.is_none() {
+                this.fill_from_object(&access, &key, &mut completion_result)
+                    .await;
             }
             let expiration = this.expiration_headers(&access, &key).await;
             let expiration = expiration
@@ -247,7 +258,7 @@ impl Operations {
                 .next()
                 .and_then(|value| value.to_str().ok())
                 .map(str::to_owned);
-            let output = answer(input.bucket, &input.key, &completed);
+            let output = completion_to_dto(input.bucket, &input.key, &completion_result);
             Ok(CompleteMultipartUploadOutput {
                 location: Some(location),
                 expiration,
@@ -255,7 +266,7 @@ impl Operations {
             })
         });
         match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completion_future).await {
-            Ok(completed) => completed.map(S3Response::new),
+            Ok(output) => output.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput {
                     future: Some(completion_future),
@@ -274,20 +285,24 @@ impl Operations {
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
-        completed: &mut Completed,
+        completion_result: &mut CompletedUpload,
     ) {
-        let version = completed.version_id.map(VersionRef::Id);
+        let version = completion_result.version_id.map(VersionRef::Id);
         let object = self
             .backend
             .get(&LookupAccess(access), key, version, ReadRange::Head)
             .await;
         if let Some(object) = object
             .ok()
-            .filter(|object| object.manifest.etag == completed.etag)
+            .filter(|object| object.manifest.etag == completion_result.etag)
         {
-            completed.encryption = object.attributes.encryption;
-            if may_reveal_checksums(&*self.backend, access, completed.encryption.as_deref()) {
-                completed.checksum = object.manifest.checksums.first().cloned();
+            completion_result.encryption = object.attributes.encryption;
+            if may_reveal_checksums(
+                &*self.backend,
+                access,
+                completion_result.encryption.as_deref(),
+            ) {
+                completion_result.checksum = object.manifest.checksums.first().cloned();
             }
         }
     }
@@ -297,24 +312,25 @@ impl Operations {
         request: S3Request<AbortMultipartUploadInput>,
     ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let key = translate::key(&request.input.key).map_err(to_s3_error)?;
-        let upload = translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
+        let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
+        let upload_id =
+            translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
         if let Some(initiated_s) = request
             .input
             .if_match_initiated_time
             .map(translate::modified_time_condition)
-            && self.find_upload(&access, &key, upload).await?.created_ms / 1000 != initiated_s
+            && self.find_upload(&access, &key, upload_id).await?.created_ms / 1000 != initiated_s
         {
             return Err(to_s3_error(OpError::PreconditionFailed));
         }
-        upload::abort(&*self.backend, &access, &key, upload)
+        upload::abort(&*self.backend, &access, &key, upload_id)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 }
 
-fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
+fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
     let listed_parts = input
         .multipart_upload
         .as_ref()
@@ -339,7 +355,7 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
     let size = input.mpu_object_size.map(u64::try_from).transpose();
     Ok(Completion {
         parts,
-        precondition: translate::precondition(
+        precondition: translate::parse_precondition(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
         )
@@ -375,16 +391,21 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
         ))
     })?;
     Ok(ListedPart {
-        number: translate::part_number(number).map_err(to_s3_error)?,
+        number: translate::parse_part_number(number).map_err(to_s3_error)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),
         checksums: checksums.parse().map_err(to_s3_error)?,
     })
 }
 
-fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipartUploadOutput {
-    let checksums = ChecksumFields::new(completed.checksum.as_slice());
-    let encryption_headers = response_headers::for_object(completed.encryption.as_deref(), None);
-    let encryption_headers = |name: &str| {
+fn completion_to_dto(
+    bucket: String,
+    key: &str,
+    completion_result: &CompletedUpload,
+) -> CompleteMultipartUploadOutput {
+    let checksums = ChecksumFields::new(completion_result.checksum.as_slice());
+    let encryption_headers =
+        response_headers::for_object(completion_result.encryption.as_deref(), None);
+    let encryption_header = |name: &str| {
         encryption_headers
             .iter()
             .find(|(header_name, _)| *header_name == name)
@@ -393,17 +414,17 @@ fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipart
     CompleteMultipartUploadOutput {
         bucket: Some(bucket),
         key: echoable(key),
-        e_tag: Some(etag(completed.etag)),
+        e_tag: Some(etag_to_dto(completion_result.etag)),
         checksum_crc32: checksums.crc32,
         checksum_crc32c: checksums.crc32c,
         checksum_crc64nvme: checksums.crc64nvme,
         checksum_sha1: checksums.sha1,
         checksum_sha256: checksums.sha256,
         checksum_type: checksums.checksum_type,
-        version_id: completed.version_id.map(|id| id.to_string()),
-        server_side_encryption: encryption_headers(METHOD).map(ServerSideEncryption::from),
-        ssekms_key_id: encryption_headers(KEY_ID),
-        bucket_key_enabled: encryption_headers(BUCKET_KEY).map(|_| true),
+        version_id: completion_result.version_id.map(|id| id.to_string()),
+        server_side_encryption: encryption_header(METHOD_HEADER).map(ServerSideEncryption::from),
+        ssekms_key_id: encryption_header(KEY_ID_HEADER),
+        bucket_key_enabled: encryption_header(BUCKET_KEY_HEADER).map(|_| true),
         ..CompleteMultipartUploadOutput::default()
     }
 }

@@ -2,7 +2,7 @@
 
 use super::listings::{KeyEncoding, non_empty, non_empty_string};
 use super::operations::{Operations, access_request};
-use super::translate::{self, algorithm, etag, timestamp};
+use super::translate::{self, algorithm_to_dto, etag_to_dto, timestamp_to_dto};
 use crate::errors::{self, to_s3_error};
 use crate::response::xml::VersionOrder;
 use s3s::dto::{
@@ -50,10 +50,10 @@ impl Operations {
             .mfa_delete
             .is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED)
         {
-            let text = "MFA delete is not supported. Use Object Lock to protect versions.";
+            let message = "MFA delete is not supported. Use Object Lock to protect versions.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::NotImplemented,
-                text,
+                message,
             )));
         }
         let versioning = match configuration
@@ -64,15 +64,15 @@ impl Operations {
             Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,
             Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
             _ => {
-                let text = "The versioning status must be Enabled or Suspended.";
+                let message = "The versioning status must be Enabled or Suspended.";
                 return Err(to_s3_error(errors::rejection(
                     S3ErrorCode::IllegalVersioningConfigurationException,
-                    text,
+                    message,
                 )));
             }
         };
         let change = BucketChange::Versioning(versioning);
-        buckets::change(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketVersioningOutput::default()))
@@ -88,59 +88,60 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let input = request.input.clone();
-        if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
+        if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
             let unversioned_response = self.list_unversioned(request).await?;
             // The listing refreshes a stale configuration, so check whether versioning was enabled
             // in the meantime.
-            if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
+            if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
                 return Ok(unversioned_response);
             }
         }
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
-        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
-        let version = non_empty_string(input.version_id_marker.as_ref());
-        let version = translate::parse_version_id(version.as_deref()).map_err(to_s3_error)?;
-        let key = non_empty_string(input.key_marker.as_ref());
-        if version.is_some() && key.is_none() {
-            let text = "A version-id marker cannot be specified without a key marker.";
+        let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
+        let version_marker = non_empty_string(input.version_id_marker.as_ref());
+        let version_marker =
+            translate::parse_version_id(version_marker.as_deref()).map_err(to_s3_error)?;
+        let key_marker = non_empty_string(input.key_marker.as_ref());
+        if version_marker.is_some() && key_marker.is_none() {
+            let message = "A version-id marker cannot be specified without a key marker.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
-                text,
+                message,
             )));
         }
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
-            after: None,
+            start_after: None,
             limit,
         };
-        let after = key.map(|key| (key, version));
-        let results = listing::versions(&*self.backend, &access, &page_request, after)
+        let start_after = key_marker.map(|key| (key, version_marker));
+        let page = listing::list_versions(&*self.backend, &access, &page_request, start_after)
             .await
             .map_err(to_s3_error)?;
         let owner = self.bucket_owner_dto(&bucket);
 
-        let next = results
+        let next_marker = page
             .entries
             .last()
-            .filter(|_| results.is_truncated)
-            .map(|last| match last {
+            .filter(|_| page.is_truncated)
+            .map(|last_entry| match last_entry {
                 VersionListEntry::Version(version) => {
                     (&version.key, Some(version.attributes.id.to_marker()))
                 }
                 VersionListEntry::CommonPrefix(prefix) => (prefix, None),
             });
-        let next = next.map(|(key, id)| (key_encoding.encode(key), id));
+        let next_marker = next_marker.map(|(key, id)| (key_encoding.encode(key), id));
         let is_marker = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
         };
-        let order = VersionOrder(results.entries.iter().filter_map(is_marker).collect());
-        let (mut versions, mut markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
-        for entry in results.entries {
+        let order = VersionOrder(page.entries.iter().filter_map(is_marker).collect());
+        let (mut versions, mut delete_markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
+        for entry in page.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {
-                    markers.push(marker_to_dto(entry, key_encoding, &owner));
+                    delete_markers.push(marker_to_dto(entry, key_encoding, &owner));
                 }
                 VersionListEntry::Version(entry) => {
                     versions.push(version_to_dto(entry, key_encoding, &owner));
@@ -160,11 +161,11 @@ impl Operations {
             max_keys: i32::try_from(limit).ok(),
             key_marker: Some(key_encoding.encode(input.key_marker.as_deref().unwrap_or_default())),
             version_id_marker: input.version_id_marker,
-            is_truncated: Some(next.is_some()),
-            next_version_id_marker: next.as_ref().and_then(|(_, id)| id.clone()),
-            next_key_marker: next.map(|(key, _)| key),
+            is_truncated: Some(next_marker.is_some()),
+            next_version_id_marker: next_marker.as_ref().and_then(|(_, id)| id.clone()),
+            next_key_marker: next_marker.map(|(key, _)| key),
             versions: non_empty(versions),
-            delete_markers: non_empty(markers),
+            delete_markers: non_empty(delete_markers),
             common_prefixes: non_empty(prefixes),
             ..ListObjectVersionsOutput::default()
         });
@@ -220,7 +221,7 @@ impl Operations {
             next_key_marker: page.next_marker,
             versions: page
                 .contents
-                .map(|list_request| list_request.into_iter().map(to_version).collect()),
+                .map(|objects| objects.into_iter().map(to_version).collect()),
             common_prefixes: page.common_prefixes,
             ..ListObjectVersionsOutput::default()
         }))
@@ -246,11 +247,11 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         version_id: Some(attributes.id.to_string()),
         is_latest: Some(is_latest),
         size: i64::try_from(size).ok(),
-        e_tag: Some(etag(object_etag)),
-        last_modified: Some(timestamp(modified_ms)),
+        e_tag: Some(etag_to_dto(object_etag)),
+        last_modified: Some(timestamp_to_dto(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(class)),
         checksum_type: translate::listed_checksum_type(object_etag, &checksums),
-        checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
+        checksum_algorithm: non_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()
     }
@@ -265,7 +266,7 @@ fn marker_to_dto(
         key: Some(key_encoding.encode(&entry.key)),
         version_id: Some(entry.attributes.id.to_string()),
         is_latest: Some(entry.is_latest),
-        last_modified: Some(timestamp(entry.modified_ms)),
+        last_modified: Some(timestamp_to_dto(entry.modified_ms)),
         owner: Some(owner.clone()),
     }
 }

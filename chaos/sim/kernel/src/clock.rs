@@ -3,7 +3,7 @@
 
 use super::gate::real_syscall;
 use super::threads::is_active;
-use super::world::{Clock, with};
+use super::world::{Clock, borrow_world};
 
 /// Wall-clock time at which the simulation starts: 1 January 2026.
 const EPOCH_NS: u64 = 1_767_225_600_000_000_000;
@@ -12,7 +12,7 @@ const READ_COST_NS: u64 = 25;
 
 /// Returns the wall clock's offset from the monotonic clock, in nanoseconds.
 pub fn wall_offset(clock: Clock) -> u64 {
-    EPOCH_NS.saturating_add_signed(clock.wall_offset)
+    EPOCH_NS.saturating_add_signed(clock.wall_offset_ns)
 }
 
 /// Overrides glibc's `clock_gettime`, which makes no system call and so cannot be intercepted.
@@ -20,30 +20,33 @@ pub fn wall_offset(clock: Clock) -> u64 {
 /// # Safety
 /// Same requirements as `clock_gettime`.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn clock_gettime(clock_id: libc::clockid_t, into: *mut libc::timespec) -> i32 {
+unsafe extern "C" fn clock_gettime(
+    clock_id: libc::clockid_t,
+    out_time: *mut libc::timespec,
+) -> i32 {
     if !is_active() {
         return real_syscall(
             libc::SYS_clock_gettime,
-            [clock_id as usize, into.addr(), 0, 0, 0, 0],
+            [clock_id as usize, out_time.addr(), 0, 0, 0, 0],
         ) as i32;
     }
-    let reading = with(|world| {
+    let time_ns = borrow_world(|world| {
         world.threads.spin_detector().reset();
         world.now += READ_COST_NS;
         let clock = world.clock();
-        let monotonic = clock.reading_at(world.now);
+        let monotonic_ns = clock.reading_at(world.now);
         let is_wall = matches!(clock_id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
         if is_wall {
-            monotonic + wall_offset(clock)
+            monotonic_ns + wall_offset(clock)
         } else {
-            monotonic
+            monotonic_ns
         }
     });
     let time = libc::timespec {
-        tv_sec: (reading / 1_000_000_000) as i64,
-        tv_nsec: (reading % 1_000_000_000) as i64,
+        tv_sec: (time_ns / 1_000_000_000) as i64,
+        tv_nsec: (time_ns % 1_000_000_000) as i64,
     };
     // SAFETY: the caller guarantees that `out_time` is valid for writes.
-    unsafe { into.write(time) };
+    unsafe { out_time.write(time) };
     0
 }

@@ -18,17 +18,17 @@ type Page = Option<Box<[u8; PAGE_BYTES]>>;
 /// Previous file length and page contents for a set of unflushed changes.
 #[derive(Default)]
 struct UndoRecord {
-    bytes: u64,
+    len: u64,
     pages: BTreeMap<usize, Page>,
 }
 
 #[derive(Default)]
 pub struct FileContent {
     /// File length.
-    pub bytes: u64,
+    pub len: u64,
     pages: Vec<Page>,
     /// Undo records, oldest first. There can be several while a flush is in progress.
-    undo: Vec<UndoRecord>,
+    undo_records: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
     flushing_records: usize,
 }
@@ -36,50 +36,54 @@ pub struct FileContent {
 impl FileContent {
     /// Reads at `offset`, and returns the number of bytes read.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> usize {
-        let available = self.bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        let readable_len = self.len.saturating_sub(offset).min(buffer.len() as u64) as usize;
         let mut copied = 0;
-        while copied < available {
-            let (page, page_offset) = page_and_offset(offset + copied as u64);
-            let chunk = (PAGE_BYTES - page_offset).min(available - copied);
-            let buffer = &mut buffer[copied..copied + chunk];
-            match self.pages.get(page) {
-                Some(Some(page)) => buffer.copy_from_slice(&page[page_offset..page_offset + chunk]),
+        while copied < readable_len {
+            let (page_index, page_offset) = page_and_offset(offset + copied as u64);
+            let chunk_len = (PAGE_BYTES - page_offset).min(readable_len - copied);
+            let buffer = &mut buffer[copied..copied + chunk_len];
+            match self.pages.get(page_index) {
+                Some(Some(page)) => {
+                    buffer.copy_from_slice(&page[page_offset..page_offset + chunk_len]);
+                }
                 _ => buffer.fill(0),
             }
-            copied += chunk;
+            copied += chunk_len;
         }
-        available
+        readable_len
     }
 
     pub fn write(&mut self, offset: u64, data: &[u8]) {
-        self.begin_undo();
+        self.ensure_undo_record();
         let mut written = 0;
         while written < data.len() {
-            let (page, page_offset) = page_and_offset(offset + written as u64);
-            let chunk = (PAGE_BYTES - page_offset).min(data.len() - written);
-            let bytes = &data[written..written + chunk];
-            written += chunk;
-            if self.pages.get(page).is_none_or(Option::is_none) && *bytes == ZEROS[..chunk] {
+            let (page_index, page_offset) = page_and_offset(offset + written as u64);
+            let chunk_len = (PAGE_BYTES - page_offset).min(data.len() - written);
+            let bytes = &data[written..written + chunk_len];
+            written += chunk_len;
+            if self.pages.get(page_index).is_none_or(Option::is_none)
+                && *bytes == ZEROS[..chunk_len]
+            {
                 continue;
             }
-            self.save_page(page);
-            self.pages[page].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))
-                [page_offset..page_offset + chunk]
+            self.save_page(page_index);
+            self.pages[page_index].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))
+                [page_offset..page_offset + chunk_len]
                 .copy_from_slice(bytes);
         }
-        self.bytes = self.bytes.max(offset + data.len() as u64);
+        self.len = self.len.max(offset + data.len() as u64);
     }
 
     /// Extends or truncates the file.
-    pub fn resize(&mut self, bytes: u64) {
-        self.begin_undo();
-        if bytes < self.bytes {
-            let (first_page, page_offset) = page_and_offset(bytes);
-            for page in first_page..self.pages.len() {
-                if self.pages[page].is_some() {
-                    self.save_page(page);
-                    match &mut self.pages[page] {
-                        Some(data) if page == first_page && page_offset > 0 => {
+    pub fn resize(&mut self, new_len: u64) {
+        self.ensure_undo_record();
+        if new_len < self.len {
+            let (first_page, page_offset) = page_and_offset(new_len);
+            for page_index in first_page..self.pages.len() {
+                if self.pages[page_index].is_some() {
+                    self.save_page(page_index);
+                    match &mut self.pages[page_index] {
+                        Some(data) if page_index == first_page && page_offset > 0 => {
                             data[page_offset..].fill(0);
                         }
                         slot => *slot = None,
@@ -87,63 +91,65 @@ impl FileContent {
                 }
             }
         }
-        self.bytes = bytes;
+        self.len = new_len;
     }
 
-    fn begin_undo(&mut self) {
-        if self.undo.len() == self.flushing_records {
-            self.undo.push(UndoRecord {
-                bytes: self.bytes,
+    fn ensure_undo_record(&mut self) {
+        if self.undo_records.len() == self.flushing_records {
+            self.undo_records.push(UndoRecord {
+                len: self.len,
                 pages: BTreeMap::new(),
             });
         }
     }
 
-    fn save_page(&mut self, page: usize) {
-        if self.pages.len() <= page {
-            self.pages.resize_with(page + 1, || None);
+    fn save_page(&mut self, page_index: usize) {
+        if self.pages.len() <= page_index {
+            self.pages.resize_with(page_index + 1, || None);
         }
-        if let Some(undo) = self.undo.last_mut()
-            && !undo.pages.contains_key(&page)
+        if let Some(record) = self.undo_records.last_mut()
+            && !record.pages.contains_key(&page_index)
         {
-            undo.pages.insert(page, self.pages[page].clone());
+            record
+                .pages
+                .insert(page_index, self.pages[page_index].clone());
         }
     }
 
     /// Starts a flush, which does not cover later writes. Returns whether there are unflushed
     /// changes.
-    pub fn begin_flush(&mut self) -> bool {
-        self.flushing_records = self.undo.len();
+    pub fn start_flush(&mut self) -> bool {
+        self.flushing_records = self.undo_records.len();
         self.flushing_records > 0
     }
 
     /// Completes all flushes in progress.
-    pub fn end_flush(&mut self) {
-        self.undo.drain(..self.flushing_records);
+    pub fn finish_flush(&mut self) {
+        self.undo_records.drain(..self.flushing_records);
         self.flushing_records = 0;
     }
 
     /// Simulates a power cut: randomly keeps, reverts or tears each unflushed page.
     pub fn power_cut(&mut self, random: &mut Random) {
-        for undo in std::mem::take(&mut self.undo).into_iter().rev() {
+        for record in std::mem::take(&mut self.undo_records).into_iter().rev() {
             // An unflushed extension may survive, possibly filled with zeros. An unflushed
             // truncation is always reverted.
-            if self.bytes < undo.bytes || random.once_in(2) {
-                self.bytes = undo.bytes;
+            if self.len < record.len || random.once_in(2) {
+                self.len = record.len;
             }
-            for (number, old) in undo.pages {
+            for (page_index, old_page) in record.pages {
                 match random.below(8) {
                     0..3 => {}
-                    3..7 => self.pages[number] = old,
-                    _ => tear(&mut self.pages[number], &old, random),
+                    3..7 => self.pages[page_index] = old_page,
+                    _ => tear(&mut self.pages[page_index], &old_page, random),
                 }
             }
         }
         self.flushing_records = 0;
-        let (first_page, page_offset) = page_and_offset(self.bytes);
-        for (page, content) in self.pages.iter_mut().enumerate().skip(first_page) {
+        let (first_page, page_offset) = page_and_offset(self.len);
+        for (page_index, content) in self.pages.iter_mut().enumerate().skip(first_page) {
             match content {
-                Some(data) if page == first_page => data[page_offset..].fill(0),
+                Some(data) if page_index == first_page => data[page_offset..].fill(0),
                 slot => *slot = None,
             }
         }
@@ -151,14 +157,14 @@ impl FileContent {
 }
 
 /// Simulates a torn write by reverting a random subset of the page's sectors.
-fn tear(page: &mut Page, old: &Page, random: &mut Random) {
-    let new = page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]));
-    for sector in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {
+fn tear(page: &mut Page, old_page: &Page, random: &mut Random) {
+    let new_page = page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]));
+    for sector_offset in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {
         if random.once_in(2) {
-            let range = sector..sector + SECTOR_BYTES;
-            match old {
-                Some(old) => new[range.clone()].copy_from_slice(&old[range]),
-                None => new[range].fill(0),
+            let range = sector_offset..sector_offset + SECTOR_BYTES;
+            match old_page {
+                Some(old_page) => new_page[range.clone()].copy_from_slice(&old_page[range]),
+                None => new_page[range].fill(0),
             }
         }
     }
@@ -176,27 +182,33 @@ mod tests {
     use super::*;
 
     fn read_all(content: &FileContent) -> Vec<u8> {
-        let mut bytes = vec![9; content.bytes as usize + 3];
-        let read = content.read(0, &mut bytes);
-        bytes.truncate(read);
+        let mut bytes = vec![9; content.len as usize + 3];
+        let bytes_read = content.read(0, &mut bytes);
+        bytes.truncate(bytes_read);
         bytes
     }
 
     #[test]
-    fn only_flushed_data_is_sure_to_survive_power_cut() {
-        let (mut lost, mut kept) = (0, 0);
+    fn only_flushed_data_is_guaranteed_to_survive_power_cut() {
+        let (mut lost_count, mut survived_count) = (0, 0);
         for seed in 0..64 {
             let mut content = FileContent::default();
             content.write(0, b"flushed");
-            assert!(content.begin_flush());
+            assert!(content.start_flush());
             content.write(10_000, b"during the flush");
-            content.end_flush();
+            content.finish_flush();
             content.power_cut(&mut Random::new(seed));
             assert!(read_all(&content).starts_with(b"flushed"));
             let survived = read_all(&content).ends_with(b"during the flush");
-            (lost, kept) = (lost + usize::from(!survived), kept + usize::from(survived));
+            (lost_count, survived_count) = (
+                lost_count + usize::from(!survived),
+                survived_count + usize::from(survived),
+            );
         }
-        assert!(lost > 8 && kept > 8, "{lost} {kept}");
+        assert!(
+            lost_count > 8 && survived_count > 8,
+            "{lost_count} {survived_count}"
+        );
     }
 
     #[test]

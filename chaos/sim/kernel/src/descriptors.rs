@@ -33,7 +33,7 @@ pub enum FileKind {
         is_appending: bool,
     },
     /// `eventfd`.
-    Event(u64),
+    EventFd(u64),
     /// `epoll`.
     Epoll(EpollSet),
     /// A listening socket.
@@ -62,21 +62,21 @@ struct Interest {
 pub struct Descriptors {
     fds: Vec<Option<(usize, Machine)>>,
     files: BTreeMap<usize, OpenFile>,
-    last_id: usize,
+    last_file_id: usize,
 }
 
 impl Descriptors {
     /// Creates an open file without a descriptor, and returns its id.
     pub fn create(&mut self, kind: FileKind) -> usize {
-        self.last_id += 1;
+        self.last_file_id += 1;
         let file = OpenFile {
             ref_count: 0,
             is_blocking: true,
             watchers: Vec::new(),
             kind,
         };
-        self.files.insert(self.last_id, file);
-        self.last_id
+        self.files.insert(self.last_file_id, file);
+        self.last_file_id
     }
 
     /// Allocates a descriptor for an open file.
@@ -85,16 +85,16 @@ impl Descriptors {
             file.ref_count += 1;
             file.is_blocking = is_blocking;
         }
-        let free = self
+        let free_index = self
             .fds
             .iter()
             .position(Option::is_none)
             .unwrap_or(self.fds.len());
-        if free == self.fds.len() {
+        if free_index == self.fds.len() {
             self.fds.push(None);
         }
-        self.fds[free] = Some((file_id, machine));
-        FIRST_FD + free as i32
+        self.fds[free_index] = Some((file_id, machine));
+        FIRST_FD + free_index as i32
     }
 
     /// Prevents reuse of a descriptor, so that leftover I/O of a killed machine cannot reach
@@ -139,10 +139,10 @@ impl Descriptors {
 
     /// Returns the descriptors held by a machine's processes.
     pub fn fds_of(&self, machine: Machine) -> Vec<i32> {
-        let owned = (FIRST_FD..)
+        let owned_fds = (FIRST_FD..)
             .zip(&self.fds)
             .filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
-        owned.map(|(fd, _)| fd).collect()
+        owned_fds.map(|(fd, _)| fd).collect()
     }
 }
 
@@ -166,16 +166,16 @@ impl World {
         let Some(closed_file) = self.descriptors.files.remove(&file_id) else {
             return;
         };
-        for (set, fd) in closed_file.watchers {
-            if let Some(set) = self.epoll_set(set) {
-                set.interests.remove(&fd);
+        for (epoll_id, fd) in closed_file.watchers {
+            if let Some(epoll) = self.epoll_set(epoll_id) {
+                epoll.interests.remove(&fd);
             }
         }
         match closed_file.kind {
             FileKind::File { inode, .. } => self.disks.on_close(inode, file_id),
             FileKind::Stream(stream) => self.on_stream_closed(&stream),
             FileKind::Listener(listener) => self.on_listener_closed(&listener),
-            FileKind::Event(_) | FileKind::Epoll(_) => {}
+            FileKind::EventFd(_) | FileKind::Epoll(_) => {}
         }
     }
 
@@ -192,18 +192,18 @@ impl World {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return;
         };
-        for (set, fd) in file.watchers.clone() {
-            let Some(set) = self.epoll_set(set) else {
+        for (epoll_id, fd) in file.watchers.clone() {
+            let Some(epoll) = self.epoll_set(epoll_id) else {
                 continue;
             };
-            let Some(interest) = set.interests.get_mut(&fd) else {
+            let Some(interest) = epoll.interests.get_mut(&fd) else {
                 continue;
             };
             if !interest.is_queued {
                 interest.is_queued = true;
-                set.ready.push_back(fd);
+                epoll.ready.push_back(fd);
             }
-            for waiter in std::mem::take(&mut set.waiters) {
+            for waiter in std::mem::take(&mut epoll.waiters) {
                 self.threads.wake(waiter);
             }
         }
@@ -212,25 +212,27 @@ impl World {
     /// Implements `epoll_ctl`. Returns 0 or `-errno`.
     pub fn epoll_ctl(
         &mut self,
-        set: usize,
-        action: i32,
+        epoll_id: usize,
+        op: i32,
         fd: i32,
         event: Option<libc::epoll_event>,
     ) -> i32 {
         let Some(file_id) = self.descriptors.find(fd) else {
             return -libc::EBADF;
         };
-        let Some(epoll) = self.epoll_set(set) else {
+        let Some(epoll) = self.epoll_set(epoll_id) else {
             return -libc::EINVAL;
         };
-        let is_known = epoll.interests.contains_key(&fd);
-        match (action, event) {
-            (libc::EPOLL_CTL_ADD, _) if is_known => return -libc::EEXIST,
-            (libc::EPOLL_CTL_MOD | libc::EPOLL_CTL_DEL, _) if !is_known => return -libc::ENOENT,
+        let is_registered = epoll.interests.contains_key(&fd);
+        match (op, event) {
+            (libc::EPOLL_CTL_ADD, _) if is_registered => return -libc::EEXIST,
+            (libc::EPOLL_CTL_MOD | libc::EPOLL_CTL_DEL, _) if !is_registered => {
+                return -libc::ENOENT;
+            }
             (libc::EPOLL_CTL_DEL, _) => {
                 epoll.interests.remove(&fd);
                 if let Some(file) = self.descriptors.files.get_mut(&file_id) {
-                    file.watchers.retain(|watcher| *watcher != (set, fd));
+                    file.watchers.retain(|watcher| *watcher != (epoll_id, fd));
                 }
                 return 0;
             }
@@ -245,10 +247,8 @@ impl World {
             }
             _ => return -libc::EINVAL,
         }
-        if let (libc::EPOLL_CTL_ADD, Some(file)) =
-            (action, self.descriptors.files.get_mut(&file_id))
-        {
-            file.watchers.push((set, fd));
+        if let (libc::EPOLL_CTL_ADD, Some(file)) = (op, self.descriptors.files.get_mut(&file_id)) {
+            file.watchers.push((epoll_id, fd));
         }
         if self.readiness(file_id) != 0 {
             self.notify_watchers(file_id);
@@ -259,12 +259,12 @@ impl World {
     /// Returns up to `max_events` ready events, or `None` if `epoll_id` is not an epoll instance.
     pub fn collect_events(
         &mut self,
-        set: usize,
+        epoll_id: usize,
         max_events: usize,
     ) -> Option<Vec<libc::epoll_event>> {
-        let (mut ready_events, mut requeue) = (Vec::new(), Vec::new());
+        let (mut ready_events, mut fds_to_requeue) = (Vec::new(), Vec::new());
         while ready_events.len() < max_events {
-            let epoll = self.epoll_set(set)?;
+            let epoll = self.epoll_set(epoll_id)?;
             let Some(fd) = epoll.ready.pop_front() else {
                 break;
             };
@@ -273,20 +273,20 @@ impl World {
             };
             interest.is_queued = false;
             let (file_id, events, data) = (interest.file_id, interest.events, interest.data);
-            let requested = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
-            let events_now = self.readiness(file_id) & requested;
-            if events_now != 0 {
+            let requested_events = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
+            let active_events = self.readiness(file_id) & requested_events;
+            if active_events != 0 {
                 ready_events.push(libc::epoll_event {
-                    events: events_now,
+                    events: active_events,
                     u64: data,
                 });
                 if events & libc::EPOLLET as u32 == 0 {
-                    requeue.push(fd);
+                    fds_to_requeue.push(fd);
                 }
             }
         }
-        let epoll = self.epoll_set(set)?;
-        for fd in requeue {
+        let epoll = self.epoll_set(epoll_id)?;
+        for fd in fds_to_requeue {
             if let Some(interest) = epoll.interests.get_mut(&fd) {
                 interest.is_queued = true;
                 epoll.ready.push_back(fd);
@@ -296,19 +296,19 @@ impl World {
     }
 
     /// Registers the current thread as waiting on an epoll set.
-    pub fn add_epoll_waiter(&mut self, set: usize) {
-        let current = self.threads.current();
-        if let Some(set) = self.epoll_set(set)
-            && !set.waiters.contains(&current)
+    pub fn add_epoll_waiter(&mut self, epoll_id: usize) {
+        let current_thread = self.threads.current();
+        if let Some(epoll) = self.epoll_set(epoll_id)
+            && !epoll.waiters.contains(&current_thread)
         {
-            set.waiters.push(current);
+            epoll.waiters.push(current_thread);
         }
     }
 
-    pub fn remove_epoll_waiter(&mut self, set: usize) {
-        let current = self.threads.current();
-        if let Some(set) = self.epoll_set(set) {
-            set.waiters.retain(|waiter| *waiter != current);
+    pub fn remove_epoll_waiter(&mut self, epoll_id: usize) {
+        let current_thread = self.threads.current();
+        if let Some(epoll) = self.epoll_set(epoll_id) {
+            epoll.waiters.retain(|waiter| *waiter != current_thread);
         }
     }
 
@@ -317,9 +317,9 @@ impl World {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return 0;
         };
-        let ready = match &file.kind {
-            FileKind::Event(0) => libc::EPOLLOUT,
-            FileKind::File { .. } | FileKind::Event(_) => libc::EPOLLIN | libc::EPOLLOUT,
+        let events = match &file.kind {
+            FileKind::EventFd(0) => libc::EPOLLOUT,
+            FileKind::File { .. } | FileKind::EventFd(_) => libc::EPOLLIN | libc::EPOLLOUT,
             FileKind::Epoll(_) => 0,
             FileKind::Listener(listener) => {
                 if listener.backlog.is_empty() {
@@ -332,13 +332,13 @@ impl World {
                 let peer = stream
                     .peer
                     .and_then(|peer| self.descriptors.files.get(&peer));
-                let peer_unread = match peer.map(|peer| &peer.kind) {
+                let peer_unread_bytes = match peer.map(|peer| &peer.kind) {
                     Some(FileKind::Stream(peer)) => peer.unread_bytes(),
                     _ => 0,
                 };
-                stream.readiness(peer_unread)
+                stream.readiness(peer_unread_bytes)
             }
         };
-        ready as u32
+        events as u32
     }
 }

@@ -9,7 +9,7 @@ use super::world::Machine;
 use std::collections::BTreeMap;
 
 /// Inode number of the root directory.
-pub const ROOT: u64 = 1;
+pub const ROOT_INODE: u64 = 1;
 /// Default disk capacity.
 pub const CAPACITY_BYTES: u64 = 8 << 30;
 
@@ -36,20 +36,20 @@ pub struct Inode {
     /// Hard link count.
     pub links: u64,
     /// World time of the last write.
-    pub modified: u64,
+    pub modified_at: u64,
     parent: u64,
     open_count: usize,
     locked_by: Option<usize>,
 }
 
-type Change = Vec<(String, Option<u64>)>;
+type DirectoryUndoRecord = Vec<(String, Option<u64>)>;
 
 #[derive(Default)]
 pub struct Directory {
     /// Maps entry names to inode numbers.
     pub entries: BTreeMap<String, u64>,
     /// Previous values of the entries, for each change since the last flush.
-    undo: Vec<Change>,
+    undo_records: Vec<DirectoryUndoRecord>,
 }
 
 /// The inodes and disk faults of all machines.
@@ -71,10 +71,10 @@ impl Default for Disks {
     fn default() -> Self {
         let mut disks = Self {
             inodes: BTreeMap::new(),
-            next_inode: ROOT,
+            next_inode: ROOT_INODE,
             faults: BTreeMap::new(),
         };
-        disks.create_inode(InodeKind::Directory(Directory::default()), ROOT);
+        disks.create_inode(InodeKind::Directory(Directory::default()), ROOT_INODE);
         disks
     }
 }
@@ -89,7 +89,7 @@ impl Disks {
             Inode {
                 kind,
                 links: 1,
-                modified: 0,
+                modified_at: 0,
                 parent,
                 open_count: 0,
                 locked_by: None,
@@ -134,7 +134,7 @@ impl Disks {
     /// Resolves `path` relative to a base directory.
     pub fn resolve<'a>(&mut self, base_dir: u64, path: &'a str) -> Result<Entry<'a>, i32> {
         let mut dir = if path.starts_with('/') {
-            ROOT
+            ROOT_INODE
         } else {
             base_dir
         };
@@ -142,7 +142,7 @@ impl Disks {
             .split('/')
             .filter(|name| !name.is_empty() && *name != ".")
             .peekable();
-        let mut last = Entry {
+        let mut last_entry = Entry {
             dir,
             name: "",
             inode: Some(dir),
@@ -152,14 +152,14 @@ impl Disks {
                 ".." => Some(self.get(dir)?.parent),
                 name => self.dir(dir)?.entries.get(name).copied(),
             };
-            last = Entry { dir, name, inode };
+            last_entry = Entry { dir, name, inode };
             match inode {
                 Some(inode) => dir = inode,
                 None if names.peek().is_some() => return Err(libc::ENOENT),
                 None => {}
             }
         }
-        Ok(last)
+        Ok(last_entry)
     }
 
     /// Atomically updates entries of one directory. `None` removes the entry.
@@ -167,13 +167,13 @@ impl Disks {
         let directory = self.dir(dir)?;
         let mut previous_entries = Vec::new();
         for (name, inode) in changes {
-            let old = match inode {
+            let old_inode = match inode {
                 Some(inode) => directory.entries.insert((*name).to_owned(), *inode),
                 None => directory.entries.remove(*name),
             };
-            previous_entries.push(((*name).to_owned(), old));
+            previous_entries.push(((*name).to_owned(), old_inode));
         }
-        directory.undo.push(previous_entries);
+        directory.undo_records.push(previous_entries);
         for (_, inode) in changes {
             if let Some(inode) = inode {
                 self.get(*inode)?.parent = dir;
@@ -185,8 +185,12 @@ impl Disks {
     /// Makes a directory's changes durable. Frees inodes that are unlinked and not open, since a
     /// power cut can no longer restore their names.
     pub fn flush_dir(&mut self, dir: u64) -> Result<(), i32> {
-        let undo = std::mem::take(&mut self.dir(dir)?.undo);
-        for inode in undo.into_iter().flatten().filter_map(|(_, inode)| inode) {
+        let undo_records = std::mem::take(&mut self.dir(dir)?.undo_records);
+        for inode in undo_records
+            .into_iter()
+            .flatten()
+            .filter_map(|(_, inode)| inode)
+        {
             self.free_if_unused(inode);
         }
         Ok(())
@@ -225,7 +229,7 @@ impl Disks {
             return -libc::EBADF;
         };
         match inode.locked_by {
-            Some(other) if other != file_id => -libc::EWOULDBLOCK,
+            Some(holder) if holder != file_id => -libc::EWOULDBLOCK,
             _ => {
                 inode.locked_by = acquire.then_some(file_id);
                 0
@@ -236,15 +240,20 @@ impl Disks {
     /// Simulates a power cut on the tree under `dir`: unflushed changes may be lost.
     pub fn power_cut(&mut self, dir: u64, random: &mut Random) {
         let Ok(directory) = self.dir(dir) else { return };
-        let surviving_changes = random.below(directory.undo.len() as u64 + 1) as usize;
+        let surviving_changes = random.below(directory.undo_records.len() as u64 + 1) as usize;
         let mut affected_inodes = Vec::new();
-        for change in directory.undo.drain(..).skip(surviving_changes).rev() {
-            for (child, old) in change.into_iter().rev() {
-                let new = match old {
-                    Some(old) => directory.entries.insert(child, old),
+        for change in directory
+            .undo_records
+            .drain(..)
+            .skip(surviving_changes)
+            .rev()
+        {
+            for (child, old_inode) in change.into_iter().rev() {
+                let new_inode = match old_inode {
+                    Some(old_inode) => directory.entries.insert(child, old_inode),
                     None => directory.entries.remove(&child),
                 };
-                affected_inodes.extend(old.into_iter().chain(new));
+                affected_inodes.extend(old_inode.into_iter().chain(new_inode));
             }
         }
         let children: Vec<u64> = directory.entries.values().copied().collect();
@@ -270,20 +279,28 @@ mod tests {
 
     #[test]
     fn flushed_names_survive_power_cut_and_rename_is_atomic() {
-        let mut seen = [false; 2];
+        let mut outcomes_seen = [false; 2];
         for seed in 0..32 {
             let mut disks = Disks::default();
-            let file = disks.create_inode(InodeKind::File(FileContent::default()), ROOT);
-            disks.update_entries(ROOT, &[("old", Some(file))]).unwrap();
-            disks.flush_dir(ROOT).unwrap();
+            let file = disks.create_inode(InodeKind::File(FileContent::default()), ROOT_INODE);
             disks
-                .update_entries(ROOT, &[("old", None), ("new", Some(file))])
+                .update_entries(ROOT_INODE, &[("old", Some(file))])
                 .unwrap();
-            disks.power_cut(ROOT, &mut Random::new(seed));
-            let names: Vec<_> = disks.dir(ROOT).unwrap().entries.keys().cloned().collect();
+            disks.flush_dir(ROOT_INODE).unwrap();
+            disks
+                .update_entries(ROOT_INODE, &[("old", None), ("new", Some(file))])
+                .unwrap();
+            disks.power_cut(ROOT_INODE, &mut Random::new(seed));
+            let names: Vec<_> = disks
+                .dir(ROOT_INODE)
+                .unwrap()
+                .entries
+                .keys()
+                .cloned()
+                .collect();
             assert_eq!(names.len(), 1);
-            seen[usize::from(names == ["new"])] = true;
+            outcomes_seen[usize::from(names == ["new"])] = true;
         }
-        assert_eq!(seen, [true, true]);
+        assert_eq!(outcomes_seen, [true, true]);
     }
 }

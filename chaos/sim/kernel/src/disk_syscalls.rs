@@ -2,15 +2,15 @@
 
 use super::content::FileContent;
 use super::descriptors::{FIRST_FD, FileKind};
-use super::disk::{self, CAPACITY_BYTES, ROOT};
+use super::disk::{self, CAPACITY_BYTES, ROOT_INODE};
 use super::gate::real_syscall;
-use super::syscalls::{SyscallResult, error, to_syscall_result};
+use super::syscalls::{SyscallResult, errno_result, to_syscall_result};
 use super::threads::pause;
 use super::user;
-use super::world::{World, with};
+use super::world::{World, borrow_world};
 
 /// Range of flush latencies.
-const FLUSH_NS: (u64, u64) = (80_000, 1_500_000);
+const FLUSH_LATENCY_NS: (u64, u64) = (80_000, 1_500_000);
 /// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
 
@@ -18,13 +18,13 @@ const NAME_BYTES_MAX: usize = 255;
 pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
     let [a, b, c, d, e, _] = arguments;
     let descriptor = a as i32;
-    let is_real = descriptor < FIRST_FD && descriptor > 2;
+    let is_real_fd = descriptor < FIRST_FD && descriptor > 2;
     let cwd = libc::AT_FDCWD;
     Some(match number {
         libc::SYS_open => open(cwd, a, b as i32),
         libc::SYS_openat => open(descriptor, b, c as i32),
         libc::SYS_ftruncate | libc::SYS_fstat | libc::SYS_fstatfs | libc::SYS_pwrite64
-            if is_real =>
+            if is_real_fd =>
         {
             real_syscall(number, arguments)
         }
@@ -72,10 +72,10 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
             Ok(0)
         }),
         libc::SYS_fallocate => with_inode(descriptor, |world, inode| {
-            let is_growing = world.disks.content(inode)?.bytes < (c + d) as u64;
+            let is_growing = world.disks.content(inode)?.len < (c + d) as u64;
             inject_fault(world, is_growing)?;
             let content = world.disks.content(inode)?;
-            if b as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.bytes < (c + d) as u64 {
+            if b as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.len < (c + d) as u64 {
                 content.resize((c + d) as u64);
             }
             Ok(0)
@@ -104,9 +104,9 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         libc::SYS_rename => rename((cwd, a), (cwd, b), 0),
         libc::SYS_renameat => rename((descriptor, b), (c as i32, d), 0),
         libc::SYS_renameat2 => rename((descriptor, b), (c as i32, d), e as u32),
-        libc::SYS_copy_file_range | libc::SYS_sendfile => error(libc::ENOSYS),
+        libc::SYS_copy_file_range | libc::SYS_sendfile => errno_result(libc::ENOSYS),
         libc::SYS_getcwd => {
-            user::put(a, *b"/\0");
+            user::write_value(a, *b"/\0");
             2
         }
         _ => return None,
@@ -124,17 +124,17 @@ fn inject_fault(world: &mut World, is_growing: bool) -> Result<(), i32> {
 /// Returns the inode that a descriptor refers to.
 fn inode_of(world: &mut World, fd: i32) -> Result<u64, i32> {
     if fd == libc::AT_FDCWD {
-        return Ok(ROOT);
+        return Ok(ROOT_INODE);
     }
     let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-    match world.descriptors.get(file_id).map(|file_id| &file_id.kind) {
+    match world.descriptors.get(file_id).map(|file| &file.kind) {
         Some(FileKind::File { inode, .. }) => Ok(*inode),
         _ => Err(libc::EINVAL),
     }
 }
 
 fn with_inode(fd: i32, work: impl FnOnce(&mut World, u64) -> Result<usize, i32>) -> SyscallResult {
-    to_syscall_result(with(|world| {
+    to_syscall_result(borrow_world(|world| {
         let inode = inode_of(world, fd)?;
         work(world, inode)
     }))
@@ -145,11 +145,11 @@ fn with_path(
     path: usize,
     work: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
-    to_syscall_result(with(|world| {
-        let dirfd = inode_of(world, dirfd)?;
+    to_syscall_result(borrow_world(|world| {
+        let base_dir = inode_of(world, dirfd)?;
         let inode = world
             .disks
-            .resolve(dirfd, user::c_str(path))?
+            .resolve(base_dir, user::c_str(path))?
             .inode
             .ok_or(libc::ENOENT)?;
         work(world, inode)
@@ -160,24 +160,22 @@ fn with_position(
     fd: i32,
     work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
-    to_syscall_result(with(|world| {
+    to_syscall_result(borrow_world(|world| {
         let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        let (inode, offset) = match world.descriptors.get(file_id).map(|file_id| &file_id.kind) {
+        let (inode, offset) = match world.descriptors.get(file_id).map(|file| &file.kind) {
             Some(FileKind::File {
                 inode,
                 is_appending: true,
                 ..
-            }) => (*inode, world.disks.content(*inode)?.bytes),
+            }) => (*inode, world.disks.content(*inode)?.len),
             Some(FileKind::File {
                 inode, position, ..
             }) => (*inode, *position),
             _ => return Err(libc::EINVAL),
         };
         let transferred = work(world, inode, offset)?;
-        if let Some(FileKind::File { position, .. }) = world
-            .descriptors
-            .get(file_id)
-            .map(|file_id| &mut file_id.kind)
+        if let Some(FileKind::File { position, .. }) =
+            world.descriptors.get(file_id).map(|file| &mut file.kind)
         {
             *position = offset + transferred as u64;
         }
@@ -186,9 +184,9 @@ fn with_position(
 }
 
 fn open(dirfd: i32, path: usize, flags: i32) -> SyscallResult {
-    to_syscall_result(with(|world| {
-        let dirfd = inode_of(world, dirfd)?;
-        let entry = world.disks.resolve(dirfd, user::c_str(path))?;
+    to_syscall_result(borrow_world(|world| {
+        let base_dir = inode_of(world, dirfd)?;
+        let entry = world.disks.resolve(base_dir, user::c_str(path))?;
         let has_flag = |flag: i32| flags & flag == flag;
         if has_flag(libc::O_TMPFILE) {
             return Err(libc::EOPNOTSUPP);
@@ -238,12 +236,12 @@ fn read(
     let content = world.disks.content(inode)?;
     let mut transferred = 0;
     for (address, length) in iovecs {
-        let read = content.read(
+        let bytes_read = content.read(
             offset + transferred as u64,
             user::bytes_mut(*address, *length),
         );
-        transferred += read;
-        if read < *length {
+        transferred += bytes_read;
+        if bytes_read < *length {
             break;
         }
     }
@@ -257,10 +255,10 @@ fn write(
     iovecs: &[(usize, usize)],
 ) -> Result<usize, i32> {
     let now = world.now;
-    let bytes: usize = iovecs.iter().map(|part| part.1).sum();
-    let is_growing = world.disks.content(inode)?.bytes < offset + bytes as u64;
+    let total_len: usize = iovecs.iter().map(|iovec| iovec.1).sum();
+    let is_growing = world.disks.content(inode)?.len < offset + total_len as u64;
     inject_fault(world, is_growing)?;
-    world.disks.get(inode)?.modified = now;
+    world.disks.get(inode)?.modified_at = now;
     let content = world.disks.content(inode)?;
     let mut transferred = 0;
     for (address, length) in iovecs {
@@ -271,18 +269,11 @@ fn write(
 }
 
 fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
-    to_syscall_result(with(|world| {
+    to_syscall_result(borrow_world(|world| {
         let inode = inode_of(world, fd)?;
-        let file_size = world
-            .disks
-            .content(inode)
-            .map_or(0, |content| content.bytes);
+        let file_size = world.disks.content(inode).map_or(0, |content| content.len);
         let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        match world
-            .descriptors
-            .get(file_id)
-            .map(|file_id| &mut file_id.kind)
-        {
+        match world.descriptors.get(file_id).map(|file| &mut file.kind) {
             Some(FileKind::File { position, .. }) => {
                 let base = match whence {
                     libc::SEEK_SET => 0,
@@ -300,83 +291,83 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
 
 /// Implements `fsync`: earlier writes are durable when it returns.
 fn flush(fd: i32) -> SyscallResult {
-    let started = with(|world| {
+    let inode_and_latency = borrow_world(|world| {
         let inode = inode_of(world, fd)?;
         inject_fault(world, false)?;
-        let is_needed = world
+        let is_dirty = world
             .disks
             .content(inode)
-            .map_or(true, FileContent::begin_flush);
+            .map_or(true, FileContent::start_flush);
         Ok((
             inode,
             world.random.between(
-                FLUSH_NS.0,
-                if is_needed {
-                    FLUSH_NS.1
+                FLUSH_LATENCY_NS.0,
+                if is_dirty {
+                    FLUSH_LATENCY_NS.1
                 } else {
-                    FLUSH_NS.0 * 2
+                    FLUSH_LATENCY_NS.0 * 2
                 },
             ),
         ))
     });
-    let (inode, duration) = match started {
-        Ok(started) => started,
-        Err(fd) => return error(fd),
+    let (inode, latency_ns) = match inode_and_latency {
+        Ok(values) => values,
+        Err(errno) => return errno_result(errno),
     };
-    pause(duration);
-    with(|world| match world.disks.content(inode) {
-        Ok(content) => content.end_flush(),
+    pause(latency_ns);
+    borrow_world(|world| match world.disks.content(inode) {
+        Ok(content) => content.finish_flush(),
         Err(_) => drop(world.disks.flush_dir(inode)),
     });
     0
 }
 
-fn lock(fd: i32, action: i32) -> SyscallResult {
-    with(
+fn lock(fd: i32, operation: i32) -> SyscallResult {
+    borrow_world(
         |world| match (inode_of(world, fd), world.descriptors.find(fd)) {
             (Ok(inode), Some(file_id)) => {
                 world
                     .disks
-                    .lock(inode, file_id, action & libc::LOCK_UN == 0)
+                    .lock(inode, file_id, operation & libc::LOCK_UN == 0)
                     as SyscallResult
             }
-            _ => error(libc::EBADF),
+            _ => errno_result(libc::EBADF),
         },
     )
 }
 
 /// Returns the inode's mode, size, link count and modification time.
 fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
-    let node = world.disks.get(inode)?;
-    Ok(match &node.kind {
+    let inode_info = world.disks.get(inode)?;
+    Ok(match &inode_info.kind {
         disk::InodeKind::File(content) => (
             libc::S_IFREG | 0o600,
-            content.bytes,
-            node.links,
-            node.modified,
+            content.len,
+            inode_info.links,
+            inode_info.modified_at,
         ),
-        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, node.modified),
+        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, inode_info.modified_at),
     })
 }
 
 fn stat(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, bytes, links, modified) = attributes(world, inode)?;
+    let (mode, size, links, modified_at) = attributes(world, inode)?;
     let mut buf: libc::stat = user::zeroed();
     (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, links);
-    (buf.st_size, buf.st_blksize, buf.st_blocks) = (bytes as i64, 4096, bytes.div_ceil(512) as i64);
-    buf.st_mtime = (modified / 1_000_000_000) as i64;
-    user::put(out_address, buf);
+    (buf.st_size, buf.st_blksize, buf.st_blocks) = (size as i64, 4096, size.div_ceil(512) as i64);
+    buf.st_mtime = (modified_at / 1_000_000_000) as i64;
+    user::write_value(out_address, buf);
     Ok(0)
 }
 
 fn statx(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, bytes, links, modified) = attributes(world, inode)?;
+    let (mode, size, links, modified_at) = attributes(world, inode)?;
     let mut buf: libc::statx = user::zeroed();
     (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
-    (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, links as u32, bytes);
-    (buf.stx_blksize, buf.stx_blocks) = (4096, bytes.div_ceil(512));
-    buf.stx_mtime.tv_sec = (modified / 1_000_000_000) as i64;
-    user::put(out_address, buf);
+    (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, links as u32, size);
+    (buf.stx_blksize, buf.stx_blocks) = (4096, size.div_ceil(512));
+    buf.stx_mtime.tv_sec = (modified_at / 1_000_000_000) as i64;
+    user::write_value(out_address, buf);
     Ok(0)
 }
 
@@ -384,21 +375,21 @@ fn statfs(world: &mut World, _: u64, out_address: usize) -> Result<usize, i32> {
     let mut buf: libc::statfs = user::zeroed();
     (buf.f_bsize, buf.f_frsize, buf.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
     let is_full = world.disks.faults.get(&world.machine()) == Some(&disk::DiskFault::Full);
-    let (blocks, free) = (
+    let (blocks, free_blocks) = (
         CAPACITY_BYTES / 4096,
         if is_full { 0 } else { CAPACITY_BYTES / 4096 },
     );
-    (buf.f_blocks, buf.f_bfree, buf.f_bavail) = (blocks, free, free);
-    user::put(out_address, buf);
+    (buf.f_blocks, buf.f_bfree, buf.f_bavail) = (blocks, free_blocks, free_blocks);
+    user::write_value(out_address, buf);
     Ok(0)
 }
 
 /// Implements `getdents64`: returns as many entries as fit in the buffer.
 fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
     const HEADER_BYTES: usize = 19;
-    to_syscall_result(with(|world| {
+    to_syscall_result(borrow_world(|world| {
         let inode = inode_of(world, fd)?;
-        let names: Vec<(String, u64)> = world
+        let dir_entries: Vec<(String, u64)> = world
             .disks
             .dir(inode)?
             .entries
@@ -406,32 +397,30 @@ fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
             .map(|(name, inode)| (name.clone(), *inode))
             .collect();
         let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        let Some(FileKind::File { position, .. }) = world
-            .descriptors
-            .get(file_id)
-            .map(|file_id| &mut file_id.kind)
+        let Some(FileKind::File { position, .. }) =
+            world.descriptors.get(file_id).map(|file| &mut file.kind)
         else {
             return Err(libc::ENOTDIR);
         };
-        let (mut filled, mut next) = (0, *position);
-        let mut entries = Vec::new();
-        for (name, inode) in names.iter().skip(next as usize) {
-            let bytes = (HEADER_BYTES + name.len() + 1).next_multiple_of(8);
-            if filled + bytes > capacity {
+        let (mut filled, mut next_index) = (0, *position);
+        let mut records = Vec::new();
+        for (name, inode) in dir_entries.iter().skip(next_index as usize) {
+            let record_len = (HEADER_BYTES + name.len() + 1).next_multiple_of(8);
+            if filled + record_len > capacity {
                 break;
             }
-            next += 1;
-            entries.push((filled, bytes, name, *inode, next));
-            filled += bytes;
+            next_index += 1;
+            records.push((filled, record_len, name, *inode, next_index));
+            filled += record_len;
         }
-        *position = next;
-        for (offset, bytes, name, inode, next) in entries {
+        *position = next_index;
+        for (offset, record_len, name, inode, next_index) in records {
             let is_dir = world.disks.dir(inode).is_ok();
-            let entry = user::bytes_mut(out_address + offset, bytes);
+            let entry = user::bytes_mut(out_address + offset, record_len);
             entry.fill(0);
             entry[..8].copy_from_slice(&inode.to_le_bytes());
-            entry[8..16].copy_from_slice(&next.to_le_bytes());
-            entry[16..18].copy_from_slice(&(bytes as u16).to_le_bytes());
+            entry[8..16].copy_from_slice(&next_index.to_le_bytes());
+            entry[16..18].copy_from_slice(&(record_len as u16).to_le_bytes());
             entry[18] = if is_dir { libc::DT_DIR } else { libc::DT_REG };
             entry[HEADER_BYTES..HEADER_BYTES + name.len()].copy_from_slice(name.as_bytes());
         }
@@ -440,9 +429,9 @@ fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
 }
 
 fn mkdir(dirfd: i32, path: usize) -> SyscallResult {
-    to_syscall_result(with(|world| {
-        let dirfd = inode_of(world, dirfd)?;
-        let entry = world.disks.resolve(dirfd, user::c_str(path))?;
+    to_syscall_result(borrow_world(|world| {
+        let base_dir = inode_of(world, dirfd)?;
+        let entry = world.disks.resolve(base_dir, user::c_str(path))?;
         if entry.inode.is_some() {
             return Err(libc::EEXIST);
         }
@@ -458,9 +447,9 @@ fn mkdir(dirfd: i32, path: usize) -> SyscallResult {
 }
 
 fn remove(dirfd: i32, path: usize, is_dir: bool) -> SyscallResult {
-    to_syscall_result(with(|world| {
-        let dirfd = inode_of(world, dirfd)?;
-        let entry = world.disks.resolve(dirfd, user::c_str(path))?;
+    to_syscall_result(borrow_world(|world| {
+        let base_dir = inode_of(world, dirfd)?;
+        let entry = world.disks.resolve(base_dir, user::c_str(path))?;
         let inode = entry.inode.ok_or(libc::ENOENT)?;
         match (world.disks.dir(inode), is_dir) {
             (Ok(dir), true) if !dir.entries.is_empty() => return Err(libc::ENOTEMPTY),
@@ -476,27 +465,33 @@ fn remove(dirfd: i32, path: usize, is_dir: bool) -> SyscallResult {
     }))
 }
 
-fn rename(from: (i32, usize), to: (i32, usize), flags: u32) -> SyscallResult {
-    to_syscall_result(with(|world| {
-        let (old, new) = (inode_of(world, from.0)?, inode_of(world, to.0)?);
-        let old = world.disks.resolve(old, user::c_str(from.1))?;
-        let new = world.disks.resolve(new, user::c_str(to.1))?;
-        let inode = old.inode.ok_or(libc::ENOENT)?;
-        if let Some(replaced) = new.inode.filter(|replaced| *replaced != inode) {
+fn rename(source: (i32, usize), destination: (i32, usize), flags: u32) -> SyscallResult {
+    to_syscall_result(borrow_world(|world| {
+        let (old_base_dir, new_base_dir) =
+            (inode_of(world, source.0)?, inode_of(world, destination.0)?);
+        let old_entry = world.disks.resolve(old_base_dir, user::c_str(source.1))?;
+        let new_entry = world
+            .disks
+            .resolve(new_base_dir, user::c_str(destination.1))?;
+        let inode = old_entry.inode.ok_or(libc::ENOENT)?;
+        if let Some(replaced_inode) = new_entry.inode.filter(|replaced| *replaced != inode) {
             if flags & libc::RENAME_NOREPLACE != 0 {
                 return Err(libc::EEXIST);
             }
-            world.disks.get(replaced)?.links -= 1;
+            world.disks.get(replaced_inode)?.links -= 1;
         }
-        if old.dir == new.dir {
-            world
-                .disks
-                .update_entries(old.dir, &[(old.name, None), (new.name, Some(inode))])?;
+        if old_entry.dir == new_entry.dir {
+            world.disks.update_entries(
+                old_entry.dir,
+                &[(old_entry.name, None), (new_entry.name, Some(inode))],
+            )?;
         } else {
             world
                 .disks
-                .update_entries(new.dir, &[(new.name, Some(inode))])?;
-            world.disks.update_entries(old.dir, &[(old.name, None)])?;
+                .update_entries(new_entry.dir, &[(new_entry.name, Some(inode))])?;
+            world
+                .disks
+                .update_entries(old_entry.dir, &[(old_entry.name, None)])?;
         }
         Ok(0)
     }))

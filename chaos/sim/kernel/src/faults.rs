@@ -19,7 +19,7 @@ pub fn cut_power(machine: Machine, dir: &str) {
         world.kill_processes(machine);
         let inode = world
             .disks
-            .resolve(super::disk::ROOT, dir)
+            .resolve(super::disk::ROOT_INODE, dir)
             .ok()
             .and_then(|entry| entry.inode);
         if let Some(dir) = inode {
@@ -44,8 +44,8 @@ pub fn slow_down(machine: Machine, latency_ns: u64) {
 }
 
 /// Limits each of a machine's links to `bytes_per_second`; 0 removes the limit.
-pub fn throttle(machine: Machine, rate: u64) {
-    with_world(|world| world.network.set_bandwidth_limit(machine, rate));
+pub fn throttle(machine: Machine, bytes_per_second: u64) {
+    with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
 
 /// While enabled, delays some segments to and from a machine by seconds, long enough that the
@@ -58,15 +58,15 @@ pub fn delay_segments(machine: Machine, is_delayed: bool) {
 /// executed while their responses are lost.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
-        for stream in world.descriptors.streams() {
-            let Some(socket) = world.descriptors.stream(stream) else {
+        for stream_id in world.descriptors.streams() {
+            let Some(socket) = world.descriptors.stream(stream_id) else {
                 continue;
             };
             let is_remote = socket.machine == machine && socket.peer_machine != machine;
             if let Some(peer) = socket.peer.filter(|_| is_remote)
                 && world.random.once_in(2)
             {
-                world.reset(stream, peer);
+                world.reset(stream_id, peer);
             }
         }
     });
@@ -92,15 +92,15 @@ pub fn set_clock(machine: Machine, wall_offset: i64, rate: u64) {
         let now = world.now;
         let clock = world.clocks.entry(machine).or_default();
         clock.last_rate_change = (now, clock.reading_at(now));
-        (clock.wall_offset, clock.rate) = (wall_offset, rate);
+        (clock.wall_offset_ns, clock.rate) = (wall_offset, rate);
     });
 }
 
 impl World {
     /// Drops a machine's connections without notifying the peers.
     fn drop_connections_silently(&mut self, machine: Machine) {
-        for stream in self.descriptors.streams() {
-            let Some(socket) = self.descriptors.stream(stream) else {
+        for stream_id in self.descriptors.streams() {
+            let Some(socket) = self.descriptors.stream(stream_id) else {
                 continue;
             };
             if socket.machine == machine {

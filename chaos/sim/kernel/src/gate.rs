@@ -50,11 +50,11 @@ unsafe extern "C" {
 
 /// The dispatch selector, which the kernel reads before each system call: 0 allows the call, 1
 /// raises `SIGSYS`.
-static CLOSED: AtomicU8 = AtomicU8::new(0);
+static INTERCEPTING: AtomicU8 = AtomicU8::new(0);
 
-const SET_DISPATCH: i32 = 59;
-const DISPATCH_ON: usize = 1;
-const RESTORER: u64 = 0x0400_0000;
+const PR_SET_SYSCALL_USER_DISPATCH: i32 = 59;
+const PR_SYS_DISPATCH_ON: usize = 1;
+const SA_RESTORER: u64 = 0x0400_0000;
 
 #[repr(C)]
 struct KernelSigaction {
@@ -76,15 +76,15 @@ pub type Handler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_
 
 /// Installs the `SIGSYS` handler. Afterwards, system calls of threads that called
 /// [`register_thread`] are simulated while interception is on.
-pub fn enable() -> bool {
-    install(libc::SIGSYS, on_sigsys)
+pub fn install_sigsys_handler() -> bool {
+    install_signal_handler(libc::SIGSYS, on_sigsys)
 }
 
 /// Installs `handler` for `signal`. Returns true on success.
-pub fn install(signal: i32, handler: Handler) -> bool {
+pub fn install_signal_handler(signal: i32, handler: Handler) -> bool {
     let action = KernelSigaction {
         handler: handler as *const () as usize,
-        flags: libc::SA_SIGINFO as u64 | RESTORER,
+        flags: libc::SA_SIGINFO as u64 | SA_RESTORER,
         restorer: tenfour_sim_gate_return as *const () as usize,
         mask: 0,
     };
@@ -97,37 +97,37 @@ pub fn register_thread() -> bool {
     let start = tenfour_sim_gate_begin as *const () as usize;
     let length = tenfour_sim_gate_end as *const () as usize - start;
     let arguments = [
-        SET_DISPATCH as usize,
-        DISPATCH_ON,
+        PR_SET_SYSCALL_USER_DISPATCH as usize,
+        PR_SYS_DISPATCH_ON,
         start,
         length,
-        CLOSED.as_ptr().addr(),
+        INTERCEPTING.as_ptr().addr(),
         0,
     ];
     real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
 /// Lets system calls reach the real kernel, while the simulator's own code runs.
-pub fn open() {
-    CLOSED.store(0, Ordering::Relaxed);
+pub fn stop_intercepting() {
+    INTERCEPTING.store(0, Ordering::Relaxed);
 }
 
 /// Resumes intercepting system calls.
-pub fn close() {
-    CLOSED.store(1, Ordering::Relaxed);
+pub fn start_intercepting() {
+    INTERCEPTING.store(1, Ordering::Relaxed);
 }
 
 /// Returns whether system calls are being intercepted, which means that simulated code is running.
-pub fn is_closed() -> bool {
-    CLOSED.load(Ordering::Relaxed) == 1
+pub fn is_intercepting() -> bool {
+    INTERCEPTING.load(Ordering::Relaxed) == 1
 }
 
 /// Makes a system call with libc's convention: on failure, sets `errno` and returns -1.
 fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
-    let result = if is_closed() {
-        open();
+    let result = if is_intercepting() {
+        stop_intercepting();
         let result = super::syscalls::handle(number as usize, arguments);
-        close();
+        start_intercepting();
         result
     } else {
         real_syscall(number, arguments)
@@ -156,14 +156,14 @@ extern "C" fn syscall(
 
 /// Overrides glibc's `epoll_wait`.
 #[unsafe(no_mangle)]
-extern "C" fn epoll_wait(epoll_fd: i32, buffer: usize, max_events: i32, milliseconds: i32) -> i32 {
+extern "C" fn epoll_wait(epoll_fd: i32, buffer: usize, max_events: i32, timeout_ms: i32) -> i32 {
     libc_syscall(
         libc::SYS_epoll_wait,
         [
             epoll_fd as usize,
             buffer,
             max_events as usize,
-            milliseconds as usize,
+            timeout_ms as usize,
             0,
             0,
         ],
@@ -172,30 +172,30 @@ extern "C" fn epoll_wait(epoll_fd: i32, buffer: usize, max_events: i32, millisec
 
 /// Overrides glibc's `recv`.
 #[unsafe(no_mangle)]
-extern "C" fn recv(fd: i32, buffer: usize, bytes: usize, flags: i32) -> isize {
+extern "C" fn recv(fd: i32, buffer: usize, len: usize, flags: i32) -> isize {
     libc_syscall(
         libc::SYS_recvfrom,
-        [fd as usize, buffer, bytes, flags as usize, 0, 0],
+        [fd as usize, buffer, len, flags as usize, 0, 0],
     )
 }
 
 /// Overrides glibc's `send`.
 #[unsafe(no_mangle)]
-extern "C" fn send(fd: i32, buffer: usize, bytes: usize, flags: i32) -> isize {
+extern "C" fn send(fd: i32, buffer: usize, len: usize, flags: i32) -> isize {
     libc_syscall(
         libc::SYS_sendto,
-        [fd as usize, buffer, bytes, flags as usize, 0, 0],
+        [fd as usize, buffer, len, flags as usize, 0, 0],
     )
 }
 
 /// Overrides glibc's `write`.
 #[unsafe(no_mangle)]
-extern "C" fn write(fd: i32, buffer: usize, bytes: usize) -> isize {
-    libc_syscall(libc::SYS_write, [fd as usize, buffer, bytes, 0, 0, 0])
+extern "C" fn write(fd: i32, buffer: usize, len: usize) -> isize {
+    libc_syscall(libc::SYS_write, [fd as usize, buffer, len, 0, 0, 0])
 }
 
 extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
-    open();
+    stop_intercepting();
     // SAFETY: the kernel passes the interrupted context, which is ours to change until we return.
     let registers = unsafe { &mut (*context).uc_mcontext.gregs };
     let read_register = |register: i32| registers[register as usize] as usize;
@@ -209,5 +209,5 @@ extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut
     ];
     let result = super::syscalls::handle(read_register(libc::REG_RAX), arguments);
     registers[libc::REG_RAX as usize] = result as i64;
-    close();
+    start_intercepting();
 }

@@ -40,8 +40,8 @@ impl CpuList {
 
     /// Pins the calling thread, and any threads or processes that it spawns afterwards, to one CPU.
     /// Simulated threads run one at a time, and waking a thread on another CPU is slower.
-    pub fn pin(&self, slot: usize) {
-        let Some(cpu) = self.0.get(slot % self.count()) else {
+    pub fn pin(&self, cpu_index: usize) {
+        let Some(cpu) = self.0.get(cpu_index % self.count()) else {
             return;
         };
         // SAFETY: `cpu_set_t` is plain data, and the size passed is its size. A failure only makes

@@ -12,19 +12,19 @@ const TIMEOUT_NS: u64 = 10_000_000_000;
 
 impl World {
     /// Starts probing the stream's silent peer, unless probing is already under way.
-    pub(super) fn start_probing(&mut self, stream: usize) {
+    pub(super) fn start_probing(&mut self, stream_id: usize) {
         let now = self.now;
-        if let Some(socket) = self.descriptors.stream(stream)
+        if let Some(socket) = self.descriptors.stream(stream_id)
             && socket.silent_since.is_none()
         {
             socket.silent_since = Some(now);
-            self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream });
+            self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream: stream_id });
         }
     }
 
-    pub(super) fn probe(&mut self, stream: usize) {
+    pub(super) fn probe(&mut self, stream_id: usize) {
         let now = self.now;
-        let Some(socket) = self.descriptors.stream(stream) else {
+        let Some(socket) = self.descriptors.stream(stream_id) else {
             return;
         };
         let (Some(silent_since), Some(peer)) = (socket.silent_since, socket.peer) else {
@@ -35,16 +35,16 @@ impl World {
             || self.network.is_cut(peer_machine, local_machine)
         {
             if now - silent_since < TIMEOUT_NS {
-                self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream });
+                self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream: stream_id });
             } else {
-                self.fail_stream(stream, libc::ETIMEDOUT);
+                self.fail_stream(stream_id, libc::ETIMEDOUT);
             }
             return;
         }
         // The peer's machine is reachable, but may have lost this connection.
         if self.descriptors.stream(peer).is_none() {
-            self.fail_stream(stream, libc::ECONNRESET);
-        } else if let Some(socket) = self.descriptors.stream(stream) {
+            self.fail_stream(stream_id, libc::ECONNRESET);
+        } else if let Some(socket) = self.descriptors.stream(stream_id) {
             socket.silent_since = None;
         }
     }
@@ -52,14 +52,14 @@ impl World {
     /// Starts probing on those connections between the two machines that have keep-alive enabled or
     /// data in flight, so that they eventually time out.
     pub fn probe_cut_streams(&mut self, from: Machine, to: Machine) {
-        for stream in self.descriptors.streams() {
-            let Some(socket) = self.descriptors.stream(stream) else {
+        for stream_id in self.descriptors.streams() {
+            let Some(socket) = self.descriptors.stream(stream_id) else {
                 continue;
             };
-            let ends = (socket.machine, socket.peer_machine);
+            let machines = (socket.machine, socket.peer_machine);
             let Some(peer) = socket
                 .peer
-                .filter(|_| ends == (from, to) || ends == (to, from))
+                .filter(|_| machines == (from, to) || machines == (to, from))
             else {
                 continue;
             };
@@ -69,17 +69,17 @@ impl World {
                     .stream(peer)
                     .is_some_and(|peer| peer.in_flight_bytes > 0);
             if should_probe {
-                self.start_probing(stream);
+                self.start_probing(stream_id);
             }
         }
     }
 
-    pub(super) fn fail_stream(&mut self, stream: usize, error: i32) {
-        if let Some(socket) = self.descriptors.stream(stream) {
-            socket.error = Some(error);
+    pub(super) fn fail_stream(&mut self, stream_id: usize, errno: i32) {
+        if let Some(socket) = self.descriptors.stream(stream_id) {
+            socket.error = Some(errno);
             socket.is_broken = true;
             socket.is_connecting = false;
-            self.notify_watchers(stream);
+            self.notify_watchers(stream_id);
         }
     }
 }

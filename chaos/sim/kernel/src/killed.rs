@@ -6,14 +6,14 @@
 //! that sled does not make. They cannot affect the simulated world.
 
 use super::threads;
-use super::world::{Machine, with};
+use super::world::{Machine, borrow_world};
 
 /// The pseudo-machine to which killed threads are moved.
 pub const DEAD_MACHINE: Machine = Machine::MAX;
 
 /// Returns whether the current thread belongs to a killed machine.
 pub fn is_killed() -> bool {
-    with(|world| world.machine() == DEAD_MACHINE)
+    borrow_world(|world| world.machine() == DEAD_MACHINE)
 }
 
 /// Stops the current thread for good if its machine was killed and this system call shows that it

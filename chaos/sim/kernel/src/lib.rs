@@ -41,10 +41,10 @@ pub use world::Machine;
 use gate::real_syscall;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use world::{World, with};
+use world::{World, borrow_world};
 
 /// Machine and exit status of each process that exited on its own.
-static EXITED: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
+static EXITED_PROCESSES: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
 
 /// Starts the simulation in this process with the given seed. The calling thread becomes the first
 /// thread, on machine 0.
@@ -54,38 +54,38 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
         random: Random::new(seed),
         threads: threads::Threads::new(),
         events: BTreeMap::new(),
-        sequence: 0,
+        last_sequence: 0,
         descriptors: descriptors::Descriptors::default(),
         disks: disk::Disks::default(),
         network: network::Network::default(),
         clocks: BTreeMap::new(),
         trace: trace::Trace::new(host::is_traced()),
     });
-    if !gate::enable() || !gate::register_thread() || !spin::start_sampling() {
+    if !gate::install_sigsys_handler() || !gate::register_thread() || !spin::start_sampling() {
         return Err(
             "this kernel does not support syscall user dispatch: Linux 5.11 or later on x86-64 is \
              required",
         );
     }
     threads::activate();
-    gate::close();
+    gate::start_intercepting();
     Ok(())
 }
 
 /// Gives a simulated thread access to the world, with system call interception suspended.
 fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
-    gate::open();
-    let result = with(work);
-    gate::close();
+    gate::stop_intercepting();
+    let result = borrow_world(work);
+    gate::start_intercepting();
     result
 }
 
 /// Starts a process on a machine.
-pub fn start(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
+pub fn start_process(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
     with_world(|world| world.threads.move_to(machine));
     let body = move || {
         let status = std::panic::catch_unwind(std::panic::AssertUnwindSafe(main)).unwrap_or(101);
-        gate::open();
+        gate::stop_intercepting();
         exit_process(status);
     };
     let spawn_result = std::thread::Builder::new()
@@ -97,26 +97,26 @@ pub fn start(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
 
 /// Exits the current simulated process. On machine 0, exits the real process.
 fn exit_process(status: i32) -> ! {
-    let machine = with(|world| world.machine());
+    let machine = borrow_world(|world| world.machine());
     if machine == killed::DEAD_MACHINE {
         threads::park_forever();
     }
     if machine == 0 {
-        with(|world| world.trace.flush());
+        borrow_world(|world| world.trace.flush());
         real_syscall(libc::SYS_exit_group, [status as usize, 0, 0, 0, 0, 0]);
     }
-    EXITED
+    EXITED_PROCESSES
         .lock()
         .unwrap_or_else(std::sync::PoisonError::into_inner)
         .push((machine, status));
-    with(|world| world.kill_processes(machine));
+    borrow_world(|world| world.kill_processes(machine));
     threads::park_forever();
 }
 
 /// Returns the machine and exit status of each process that exited on its own since the last call.
 pub fn take_exited() -> Vec<(Machine, i32)> {
     std::mem::take(
-        &mut *EXITED
+        &mut *EXITED_PROCESSES
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner),
     )
@@ -125,10 +125,10 @@ pub fn take_exited() -> Vec<(Machine, i32)> {
 /// Ends the simulation: the calling thread's system calls are real again, and no other thread runs.
 /// Returns the simulated duration, the number of steps and their digest.
 pub fn finish() -> (Duration, u64, u64) {
-    gate::open();
+    gate::stop_intercepting();
     spin::stop_sampling();
     threads::deactivate();
-    with(|world| {
+    borrow_world(|world| {
         world.trace.flush();
         let (steps, digest) = world.trace.digest();
         (Duration::from_nanos(world.now), steps, digest)
@@ -136,7 +136,7 @@ pub fn finish() -> (Duration, u64, u64) {
 }
 
 /// Adds a line to the trace.
-pub fn trace_note(text: &str) {
+pub fn trace_message(text: &str) {
     with_world(|world| {
         world
             .trace
@@ -146,7 +146,7 @@ pub fn trace_note(text: &str) {
 
 /// Prints `reason` and exits. Used for operations that the simulation does not support.
 fn abort(reason: &str) -> ! {
-    gate::open();
+    gate::stop_intercepting();
     let text = format!("tenfour-sim: {reason}\n");
     real_syscall(
         libc::SYS_write,

@@ -10,12 +10,12 @@ const LOCAL_LATENCY_NS: (u64, u64) = (3_000, 15_000);
 /// Range of latencies between two machines.
 const REMOTE_LATENCY_NS: (u64, u64) = (30_000, 200_000);
 /// One segment in this many has a much higher latency.
-const LATE_ONCE_IN: u64 = 200;
-const LATE_NS: (u64, u64) = (1_000_000, 20_000_000);
+const LATENCY_SPIKE_ONE_IN: u64 = 200;
+const LATENCY_SPIKE_NS: (u64, u64) = (1_000_000, 20_000_000);
 /// On a machine with delayed segments, one segment in this many arrives so late that its sender may
 /// have timed out and retried.
-const DELAYED_ONCE_IN: u64 = 30;
-const DELAYED_NS: (u64, u64) = (200_000_000, 8_000_000_000);
+const DELAYED_ONE_IN: u64 = 30;
+const DELAYED_LATENCY_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
 #[derive(Default)]
 pub struct Network {
@@ -41,14 +41,14 @@ pub fn address_of(machine: Machine) -> u32 {
 
 impl Network {
     /// Picks a random latency for one segment, in nanoseconds.
-    pub fn delay(&self, random: &mut Random, (from, to): (Machine, Machine)) -> u64 {
+    pub fn sample_latency(&self, random: &mut Random, (from, to): (Machine, Machine)) -> u64 {
         if from == to {
             return random.between(LOCAL_LATENCY_NS.0, LOCAL_LATENCY_NS.1);
         }
         if (self.delayed_machines.contains(&from) || self.delayed_machines.contains(&to))
-            && random.once_in(DELAYED_ONCE_IN)
+            && random.once_in(DELAYED_ONE_IN)
         {
-            return random.between(DELAYED_NS.0, DELAYED_NS.1);
+            return random.between(DELAYED_LATENCY_NS.0, DELAYED_LATENCY_NS.1);
         }
         let extra_latency = self
             .extra_latency
@@ -56,8 +56,8 @@ impl Network {
             .max(self.extra_latency.get(&to))
             .copied()
             .unwrap_or(0);
-        let (min_ns, max_ns) = if random.once_in(LATE_ONCE_IN) {
-            LATE_NS
+        let (min_ns, max_ns) = if random.once_in(LATENCY_SPIKE_ONE_IN) {
+            LATENCY_SPIKE_NS
         } else {
             REMOTE_LATENCY_NS
         };
@@ -66,7 +66,12 @@ impl Network {
 
     /// Returns a segment's queueing and transmission time on a throttled link, in nanoseconds. All
     /// connections between two machines share one queue.
-    pub fn transmit(&mut self, now: u64, (from, to): (Machine, Machine), bytes: usize) -> u64 {
+    pub fn reserve_transmission_time(
+        &mut self,
+        now: u64,
+        (from, to): (Machine, Machine),
+        bytes: usize,
+    ) -> u64 {
         let rate = self
             .bandwidth_limits
             .get(&from)

@@ -26,13 +26,13 @@ impl Random {
     }
 
     /// Returns a number in `start..end`, or `start` if that range is empty.
-    pub fn between(&mut self, first: u64, end: u64) -> u64 {
-        first + self.below(end.saturating_sub(first).max(1))
+    pub fn between(&mut self, start: u64, end: u64) -> u64 {
+        start + self.below(end.saturating_sub(start).max(1))
     }
 
     /// Returns true with probability `1 / n`.
-    pub fn once_in(&mut self, times: u64) -> bool {
-        self.below(times) == 0
+    pub fn once_in(&mut self, n: u64) -> bool {
+        self.below(n) == 0
     }
 
     /// Fills the buffer with random bytes.

@@ -2,9 +2,9 @@
 
 use super::descriptors::FileKind;
 use super::sockets::{Address, Stream};
-use super::syscalls::{SyscallResult, error, install_descriptor, retry_blocking};
+use super::syscalls::{SyscallResult, errno_result, install_descriptor, retry_blocking};
 use super::user;
-use super::world::{World, with};
+use super::world::{World, borrow_world};
 
 /// Handles a socket system call. Returns `None` for any other call.
 pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
@@ -13,9 +13,9 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
     Some(match number {
         libc::SYS_socket => {
             if a as i32 != libc::AF_INET || b as i32 & 0xf != libc::SOCK_STREAM {
-                return Some(error(libc::EAFNOSUPPORT));
+                return Some(errno_result(libc::EAFNOSUPPORT));
             }
-            let stream = Stream::new(with(|world| world.machine()));
+            let stream = Stream::new(borrow_world(|world| world.machine()));
             install_descriptor(
                 FileKind::Stream(stream),
                 b as i32 & libc::SOCK_NONBLOCK == 0,
@@ -23,20 +23,20 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         }
         libc::SYS_socketpair => {
             let is_blocking = b as i32 & libc::SOCK_NONBLOCK == 0;
-            let fds = with(|world| {
+            let fds = borrow_world(|world| {
                 let (machine, (first, second)) = (world.machine(), world.socket_pair());
                 [first, second]
                     .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
-            user::put(d, fds);
+            user::write_value(d, fds);
             0
         }
-        libc::SYS_bind => with_stream(descriptor, |stream| stream.local = address(b)),
+        libc::SYS_bind => with_stream(descriptor, |stream| stream.local_address = read_sockaddr(b)),
         libc::SYS_listen => with_open_file(descriptor, |world, file_id| {
             world.listen(file_id) as SyscallResult
         }),
         libc::SYS_connect => with_open_file(descriptor, |world, file_id| {
-            world.connect(file_id, address(b)) as SyscallResult
+            world.connect(file_id, read_sockaddr(b)) as SyscallResult
         }),
         libc::SYS_accept4 => accept(descriptor, b, c, d as i32),
         libc::SYS_getsockname => with_open_file(descriptor, |world, file_id| {
@@ -47,7 +47,7 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         }),
         libc::SYS_setsockopt if (b as i32, c as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) => {
             with_stream(descriptor, |stream| {
-                stream.keepalive_enabled = user::get::<i32>(d) == Some(1);
+                stream.keepalive_enabled = user::read_value::<i32>(d) == Some(1);
             })
         }
         libc::SYS_setsockopt => 0,
@@ -61,7 +61,7 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         libc::SYS_recvfrom => receive(descriptor, &[(b, c)], d as i32),
         libc::SYS_sendto => send(descriptor, &[(b, c)]),
         libc::SYS_recvmsg | libc::SYS_sendmsg => {
-            let message: libc::msghdr = user::get(b)?;
+            let message: libc::msghdr = user::read_value(b)?;
             let iovecs: Vec<_> = user::iovecs(message.msg_iov.addr(), message.msg_iovlen).collect();
             match number {
                 libc::SYS_sendmsg => send(descriptor, &iovecs),
@@ -81,19 +81,19 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
 }
 
 fn is_file(fd: i32) -> bool {
-    with(|world| {
-        let open = world.descriptors.find(fd);
-        let kind = open
-            .and_then(|open| world.descriptors.get(open))
-            .map(|open| &open.kind);
+    borrow_world(|world| {
+        let file_id = world.descriptors.find(fd);
+        let kind = file_id
+            .and_then(|file_id| world.descriptors.get(file_id))
+            .map(|file| &file.kind);
         matches!(kind, Some(FileKind::File { .. }))
     })
 }
 
 fn with_open_file(fd: i32, work: impl FnOnce(&mut World, usize) -> SyscallResult) -> SyscallResult {
-    with(|world| match world.descriptors.find(fd) {
+    borrow_world(|world| match world.descriptors.find(fd) {
         Some(file_id) => work(world, file_id),
-        None => error(libc::EBADF),
+        None => errno_result(libc::EBADF),
     })
 }
 
@@ -104,7 +104,7 @@ fn with_stream(fd: i32, work: impl FnOnce(&mut Stream)) -> SyscallResult {
                 work(stream);
                 0
             }
-            None => error(libc::ENOTSOCK),
+            None => errno_result(libc::ENOTSOCK),
         }
     })
 }
@@ -119,18 +119,16 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
-            if let Some(FileKind::Event(count)) = world
-                .descriptors
-                .get(file_id)
-                .map(|file_id| &mut file_id.kind)
+            if let Some(FileKind::EventFd(count)) =
+                world.descriptors.get(file_id).map(|file| &mut file.kind)
             {
                 let Some((address, _)) = iovecs.first() else {
-                    return error(libc::EINVAL);
+                    return errno_result(libc::EINVAL);
                 };
                 return match std::mem::take(count) {
-                    0 => error(libc::EAGAIN),
+                    0 => errno_result(libc::EAGAIN),
                     count => {
-                        user::put(*address, count);
+                        user::write_value(*address, count);
                         8
                     }
                 };
@@ -142,7 +140,7 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
                     result if total == 0 => return result,
                     _ => break,
                 }
-                if total < iovecs.iter().map(|part| part.1 as SyscallResult).sum()
+                if total < iovecs.iter().map(|iovec| iovec.1 as SyscallResult).sum()
                     && world.is_drained(file_id)
                 {
                     break;
@@ -159,14 +157,12 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
-            if let Some(FileKind::Event(count)) = world
-                .descriptors
-                .get(file_id)
-                .map(|file_id| &mut file_id.kind)
+            if let Some(FileKind::EventFd(count)) =
+                world.descriptors.get(file_id).map(|file| &mut file.kind)
             {
                 *count += iovecs
                     .first()
-                    .and_then(|part| user::get::<u64>(part.0))
+                    .and_then(|iovec| user::read_value::<u64>(iovec.0))
                     .unwrap_or(0);
                 world.notify_watchers(file_id);
                 return 8;
@@ -183,7 +179,7 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
 
 /// Adds a simulated process's stdout or stderr output to the trace.
 fn trace_output(iovecs: &[(usize, usize)]) -> SyscallResult {
-    with(|world| {
+    borrow_world(|world| {
         let (now, machine) = (world.now, world.machine());
         for (address, length) in iovecs {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
@@ -194,17 +190,17 @@ fn trace_output(iovecs: &[(usize, usize)]) -> SyscallResult {
             }
         }
     });
-    iovecs.iter().map(|part| part.1 as SyscallResult).sum()
+    iovecs.iter().map(|iovec| iovec.1 as SyscallResult).sum()
 }
 
-fn accept(fd: i32, out_address: usize, length: usize, flags: i32) -> SyscallResult {
+fn accept(fd: i32, out_address: usize, length_address: usize, flags: i32) -> SyscallResult {
     retry_blocking(fd, || {
         with_open_file(fd, |world, listener| {
             let file_id = match world.accept(listener) {
                 Ok(file_id) => file_id,
-                Err(fd) => return error(fd),
+                Err(errno) => return errno_result(errno),
             };
-            socket_name(world, file_id, true, out_address, length);
+            socket_name(world, file_id, true, out_address, length_address);
             let machine = world.machine();
             let fd =
                 world
@@ -217,8 +213,8 @@ fn accept(fd: i32, out_address: usize, length: usize, flags: i32) -> SyscallResu
     })
 }
 
-fn address(pointer: usize) -> Address {
-    let sockaddr: Option<libc::sockaddr_in> = user::get(pointer);
+fn read_sockaddr(pointer: usize) -> Address {
+    let sockaddr: Option<libc::sockaddr_in> = user::read_value(pointer);
     sockaddr.map_or((0, 0), |sockaddr| {
         (
             u32::from_be(sockaddr.sin_addr.s_addr),
@@ -232,35 +228,35 @@ fn socket_name(
     file_id: usize,
     is_peer: bool,
     out_address: usize,
-    length: usize,
+    length_address: usize,
 ) -> SyscallResult {
-    let (ip, port) = match world.descriptors.get(file_id).map(|file_id| &file_id.kind) {
+    let (ip, port) = match world.descriptors.get(file_id).map(|file| &file.kind) {
         Some(FileKind::Listener(listener)) => listener.address,
         Some(FileKind::Stream(stream)) if is_peer && stream.peer.is_none() => {
-            return error(libc::ENOTCONN);
+            return errno_result(libc::ENOTCONN);
         }
         Some(FileKind::Stream(stream)) => {
             if is_peer {
-                stream.remote
+                stream.remote_address
             } else {
-                stream.local
+                stream.local_address
             }
         }
-        _ => return error(libc::ENOTSOCK),
+        _ => return errno_result(libc::ENOTSOCK),
     };
     let mut sockaddr: libc::sockaddr_in = user::zeroed();
     sockaddr.sin_family = libc::AF_INET as u16;
     sockaddr.sin_port = port.to_be();
     sockaddr.sin_addr.s_addr = ip.to_be();
-    user::put(out_address, sockaddr);
-    user::put(length, size_of::<libc::sockaddr_in>() as u32);
+    user::write_value(out_address, sockaddr);
+    user::write_value(length_address, size_of::<libc::sockaddr_in>() as u32);
     0
 }
 
 fn getsockopt(
     world: &mut World,
     file_id: usize,
-    [_, level, option, out_address, length, _]: [usize; 6],
+    [_, level, option, out_address, length_address, _]: [usize; 6],
 ) -> SyscallResult {
     let value = match (level as i32, option as i32) {
         (libc::SOL_SOCKET, libc::SO_ERROR) => world
@@ -272,7 +268,7 @@ fn getsockopt(
         (libc::SOL_SOCKET, libc::SO_DOMAIN) => libc::AF_INET,
         _ => 0,
     };
-    user::put(out_address, value);
-    user::put(length, 4u32);
+    user::write_value(out_address, value);
+    user::write_value(length_address, 4u32);
     0
 }

@@ -38,8 +38,8 @@ enum Segment {
 /// One end of a connection, or a socket that is not connected yet.
 pub struct Stream {
     pub machine: Machine,
-    pub local: Address,
-    pub remote: Address,
+    pub local_address: Address,
+    pub remote_address: Address,
     /// Id of the peer's stream, once connected.
     pub peer: Option<usize>,
     /// Pending errno, returned by the next call.
@@ -51,7 +51,7 @@ pub struct Stream {
     receive_queue_bytes: usize,
     in_flight: VecDeque<Segment>,
     pub(super) in_flight_bytes: usize,
-    last_arrival: u64,
+    last_arrival_time: u64,
     pub(super) is_connecting: bool,
     pub(super) is_broken: bool,
     received_fin: bool,
@@ -66,8 +66,8 @@ impl Stream {
     pub fn new(machine: Machine) -> Self {
         Self {
             machine,
-            local: (0, 0),
-            remote: (0, 0),
+            local_address: (0, 0),
+            remote_address: (0, 0),
             peer: None,
             error: None,
             keepalive_enabled: false,
@@ -76,7 +76,7 @@ impl Stream {
             receive_queue_bytes: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            last_arrival: 0,
+            last_arrival_time: 0,
             is_connecting: false,
             is_broken: false,
             received_fin: false,
@@ -102,28 +102,28 @@ impl Stream {
         if self.is_connecting {
             return 0;
         }
-        let mut ready = 0;
+        let mut events = 0;
         if self.is_broken || self.error.is_some() {
-            ready |=
+            events |=
                 libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
         }
         if self.receive_queue_bytes > 0 || self.received_fin {
-            ready |= libc::EPOLLIN;
+            events |= libc::EPOLLIN;
         }
         if self.received_fin {
-            ready |= libc::EPOLLRDHUP;
-            ready |= if self.is_write_shutdown {
+            events |= libc::EPOLLRDHUP;
+            events |= if self.is_write_shutdown {
                 libc::EPOLLHUP
             } else {
                 0
             };
         }
         if self.peer.is_none() && !self.received_fin {
-            ready |= libc::EPOLLOUT | libc::EPOLLHUP;
+            events |= libc::EPOLLOUT | libc::EPOLLHUP;
         } else if unread_by_peer < WINDOW_BYTES {
-            ready |= libc::EPOLLOUT;
+            events |= libc::EPOLLOUT;
         }
-        ready
+        events
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> usize {
@@ -132,10 +132,10 @@ impl Stream {
             let Some((bytes, offset)) = self.receive_queue.front_mut() else {
                 break;
             };
-            let chunk = (bytes.len() - *offset).min(buffer.len() - count);
-            buffer[count..count + chunk].copy_from_slice(&bytes[*offset..*offset + chunk]);
-            count += chunk;
-            *offset += chunk;
+            let chunk_len = (bytes.len() - *offset).min(buffer.len() - count);
+            buffer[count..count + chunk_len].copy_from_slice(&bytes[*offset..*offset + chunk_len]);
+            count += chunk_len;
+            *offset += chunk_len;
             if *offset == bytes.len() {
                 self.receive_queue.pop_front();
             }
@@ -145,13 +145,13 @@ impl Stream {
     }
 
     fn peek(&self, buffer: &mut [u8]) -> usize {
-        let arrived = self
+        let queued_bytes = self
             .receive_queue
             .iter()
             .flat_map(|(bytes, offset)| &bytes[*offset..]);
         buffer
             .iter_mut()
-            .zip(arrived)
+            .zip(queued_bytes)
             .map(|(slot, byte)| *slot = *byte)
             .count()
     }
@@ -176,8 +176,8 @@ impl World {
     }
 
     /// Sends as much as fits in the window. Returns the byte count or `-errno`.
-    pub fn send(&mut self, stream: usize, bytes: &mut dyn Iterator<Item = &[u8]>) -> isize {
-        let unread = self.unread_by_peer(stream);
+    pub fn send(&mut self, stream: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
+        let unread_bytes = self.unread_by_peer(stream);
         let Some(sender) = self.descriptors.stream(stream) else {
             return -libc::ENOTSOCK as isize;
         };
@@ -193,20 +193,20 @@ impl World {
         let Some(peer) = sender.peer else {
             return -libc::ENOTCONN as isize;
         };
-        let space = WINDOW_BYTES.saturating_sub(unread);
-        if space == 0 {
+        let free_window_bytes = WINDOW_BYTES.saturating_sub(unread_bytes);
+        if free_window_bytes == 0 {
             sender.is_waiting_for_window = true;
             return -libc::EAGAIN as isize;
         }
         let mut data = Vec::new();
-        for part in bytes {
-            let count = part.len().min(space - data.len());
-            data.extend_from_slice(&part[..count]);
+        for buffer in buffers {
+            let count = buffer.len().min(free_window_bytes - data.len());
+            data.extend_from_slice(&buffer[..count]);
         }
-        sender.is_waiting_for_window = data.len() == space;
-        let sent = data.len();
+        sender.is_waiting_for_window = data.len() == free_window_bytes;
+        let sent_bytes = data.len();
         self.send_segment(stream, peer, Segment::Data(data));
-        sent as isize
+        sent_bytes as isize
     }
 
     fn unread_by_peer(&mut self, stream: usize) -> usize {
@@ -248,8 +248,8 @@ impl World {
                 } as isize
             };
         }
-        let (unread, peer) = (receiver.unread_bytes(), receiver.peer);
-        if unread < WINDOW_BYTES / 3 * 2
+        let (unread_bytes, peer) = (receiver.unread_bytes(), receiver.peer);
+        if unread_bytes < WINDOW_BYTES / 3 * 2
             && let Some(peer) = peer
             && let Some(sender) = self.descriptors.stream(peer)
             && std::mem::take(&mut sender.is_waiting_for_window)
@@ -280,37 +280,44 @@ impl World {
         0
     }
 
-    fn send_segment(&mut self, from: usize, to: usize, segment: Segment) {
+    fn send_segment(&mut self, sender_id: usize, receiver_id: usize, segment: Segment) {
         let Some(machines) = self
             .descriptors
-            .stream(from)
-            .map(|from| (from.machine, from.peer_machine))
+            .stream(sender_id)
+            .map(|sender| (sender.machine, sender.peer_machine))
         else {
             return;
         };
-        let mut delay = self.network.delay(&mut self.random, machines);
+        let mut delay = self.network.sample_latency(&mut self.random, machines);
         if let Segment::Data(data) = &segment {
-            delay += self.network.transmit(self.now, machines, data.len());
+            delay += self
+                .network
+                .reserve_transmission_time(self.now, machines, data.len());
         }
-        self.enqueue(to, segment, delay);
+        self.enqueue(receiver_id, segment, delay);
         // The peer socket is closed, so the sender receives a reset.
-        if self.descriptors.stream(to).is_none() {
-            self.enqueue(from, Segment::Reset, delay * 2);
+        if self.descriptors.stream(receiver_id).is_none() {
+            self.enqueue(sender_id, Segment::Reset, delay * 2);
         }
     }
 
-    fn enqueue(&mut self, to: usize, segment: Segment, delay: u64) {
+    fn enqueue(&mut self, receiver_id: usize, segment: Segment, delay: u64) {
         let now = self.now;
-        let Some(receiver) = self.descriptors.stream(to) else {
+        let Some(receiver) = self.descriptors.stream(receiver_id) else {
             return;
         };
-        let arrival_time = (now + delay).max(receiver.last_arrival);
-        receiver.last_arrival = arrival_time;
+        let arrival_time = (now + delay).max(receiver.last_arrival_time);
+        receiver.last_arrival_time = arrival_time;
         if let Segment::Data(data) = &segment {
             receiver.in_flight_bytes += data.len();
         }
         receiver.in_flight.push_back(segment);
-        self.schedule(arrival_time, Event::Arrive { stream: to });
+        self.schedule(
+            arrival_time,
+            Event::SegmentArrival {
+                stream: receiver_id,
+            },
+        );
     }
 
     pub(super) fn deliver(&mut self, stream: usize) {
@@ -321,7 +328,7 @@ impl World {
         let (machine, peer_machine, peer) =
             (receiver.machine, receiver.peer_machine, receiver.peer);
         if self.network.is_cut(peer_machine, machine) {
-            self.schedule(now + RETRANSMIT_NS, Event::Arrive { stream });
+            self.schedule(now + RETRANSMIT_NS, Event::SegmentArrival { stream });
             // The sender gets no acknowledgement, and eventually times out.
             if let Some(peer) = peer {
                 self.start_probing(peer);
@@ -373,7 +380,7 @@ impl World {
         }
         let delay = self
             .network
-            .delay(&mut self.random, (stream.machine, stream.peer_machine));
+            .sample_latency(&mut self.random, (stream.machine, stream.peer_machine));
         self.enqueue(
             peer,
             if has_unread_data {
@@ -389,7 +396,7 @@ impl World {
         let Some(stream) = self.descriptors.stream(file_id) else {
             return -libc::EINVAL;
         };
-        let address = stream.local;
+        let address = stream.local_address;
         if self.network.listeners.contains_key(&address) {
             return -libc::EADDRINUSE;
         }
@@ -414,12 +421,12 @@ impl World {
     pub fn connect(&mut self, file_id: usize, remote: Address) -> i32 {
         let machine = self.machine();
         let port = self.network.next_port();
-        let to = self.network.machine_of(remote, machine);
+        let peer_machine = self.network.machine_of(remote, machine);
         let Some(stream) = self.descriptors.stream(file_id) else {
             return -libc::EINVAL;
         };
-        stream.remote = remote;
-        stream.local = (
+        stream.remote_address = remote;
+        stream.local_address = (
             if remote.0 >> 24 == 127 {
                 remote.0
             } else {
@@ -427,21 +434,23 @@ impl World {
             },
             port,
         );
-        stream.peer_machine = to;
+        stream.peer_machine = peer_machine;
         stream.is_connecting = true;
-        let delay = self.network.delay(&mut self.random, (machine, to));
+        let delay = self
+            .network
+            .sample_latency(&mut self.random, (machine, peer_machine));
         let now = self.now;
         self.schedule(
             now + delay,
             Event::Connect {
                 stream: file_id,
-                tries: 0,
+                retries: 0,
             },
         );
         -libc::EINPROGRESS
     }
 
-    pub(super) fn on_connect(&mut self, file_id: usize, tries: u32) {
+    pub(super) fn on_connect(&mut self, file_id: usize, retries: u32) {
         let now = self.now;
         let Some(client) = self
             .descriptors
@@ -450,15 +459,17 @@ impl World {
         else {
             return;
         };
-        let (from, to) = (client.machine, client.peer_machine);
-        let (local, remote) = (client.local, client.remote);
-        if self.network.is_cut(from, to) || self.network.is_cut(to, from) {
-            if tries < CONNECT_RETRIES_MAX {
+        let (client_machine, server_machine) = (client.machine, client.peer_machine);
+        let (local, remote) = (client.local_address, client.remote_address);
+        if self.network.is_cut(client_machine, server_machine)
+            || self.network.is_cut(server_machine, client_machine)
+        {
+            if retries < CONNECT_RETRIES_MAX {
                 self.schedule(
                     now + 1_000_000_000,
                     Event::Connect {
                         stream: file_id,
-                        tries: tries + 1,
+                        retries: retries + 1,
                     },
                 );
             } else {
@@ -466,39 +477,35 @@ impl World {
             }
             return;
         }
-        let delay = self.network.delay(&mut self.random, (to, from));
+        let delay = self
+            .network
+            .sample_latency(&mut self.random, (server_machine, client_machine));
         let Some(listener) = self.network.listeners.get(&remote).copied() else {
             self.enqueue(file_id, Segment::Reset, delay);
             return;
         };
-        let mut accepted = Stream::new(to);
-        (accepted.local, accepted.remote) = (remote, local);
-        (accepted.peer, accepted.peer_machine) = (Some(file_id), from);
-        let accepted = self.descriptors.create(FileKind::Stream(accepted));
-        if let Some(file) = self.descriptors.get(accepted) {
+        let mut server_stream = Stream::new(server_machine);
+        (server_stream.local_address, server_stream.remote_address) = (remote, local);
+        (server_stream.peer, server_stream.peer_machine) = (Some(file_id), client_machine);
+        let server_stream_id = self.descriptors.create(FileKind::Stream(server_stream));
+        if let Some(file) = self.descriptors.get(server_stream_id) {
             file.ref_count = 1;
         }
-        if let Some(FileKind::Listener(listener)) = self
-            .descriptors
-            .get(listener)
-            .map(|file_id| &mut file_id.kind)
+        if let Some(FileKind::Listener(listener)) =
+            self.descriptors.get(listener).map(|file| &mut file.kind)
         {
-            listener.backlog.push_back(accepted);
+            listener.backlog.push_back(server_stream_id);
         }
         self.notify_watchers(listener);
         if let Some(client) = self.descriptors.stream(file_id) {
-            client.peer = Some(accepted);
+            client.peer = Some(server_stream_id);
         }
         self.enqueue(file_id, Segment::Connected, delay);
     }
 
     /// Takes the next connection from a listener's backlog.
     pub fn accept(&mut self, file_id: usize) -> Result<usize, i32> {
-        match self
-            .descriptors
-            .get(file_id)
-            .map(|file_id| &mut file_id.kind)
-        {
+        match self.descriptors.get(file_id).map(|file| &mut file.kind) {
             Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),
             _ => Err(libc::EINVAL),
         }

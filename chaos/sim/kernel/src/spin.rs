@@ -7,7 +7,7 @@
 
 use super::gate::{self, real_syscall};
 use super::threads;
-use super::world::try_with;
+use super::world::try_borrow_world;
 
 /// Sampling interval, in CPU time.
 const SAMPLE_INTERVAL_US: i64 = 1_000;
@@ -21,16 +21,16 @@ const STACK_BYTES: usize = 1024;
 const REPEATS_MIN: u32 = 3;
 /// Initial suspension of a spinning thread, in world time. Doubles with each suspension, because
 /// every sample costs real time.
-const SUSPEND_NS: u64 = 400_000;
-const DOUBLINGS_MAX: u32 = 3;
+const INITIAL_SUSPEND_NS: u64 = 400_000;
+const SUSPEND_DOUBLINGS_MAX: u32 = 3;
 /// Spin loops of up to this many instructions are always detected.
-const SAMPLES_KEPT: usize = 12;
+const SAMPLE_HISTORY_LEN: usize = 12;
 
 /// The most recent samples of one thread.
 #[derive(Default)]
 pub struct SpinDetector {
-    samples: [[i64; SAMPLE_WORDS]; SAMPLES_KEPT],
-    count: usize,
+    samples: [[i64; SAMPLE_WORDS]; SAMPLE_HISTORY_LEN],
+    sample_count: usize,
     repeats: u32,
     suspensions: u32,
 }
@@ -39,21 +39,21 @@ impl SpinDetector {
     /// Discards the samples. Called when the thread makes a simulated call, which shows that it is
     /// not spinning.
     pub fn reset(&mut self) {
-        (self.count, self.repeats, self.suspensions) = (0, 0, 0);
+        (self.sample_count, self.repeats, self.suspensions) = (0, 0, 0);
     }
 
     /// Records a sample. If the thread is spinning, returns how long to suspend it, in nanoseconds.
     fn observe(&mut self, registers: [i64; SAMPLE_WORDS]) -> Option<u64> {
-        if self.samples[..self.count.min(SAMPLES_KEPT)].contains(&registers) {
+        if self.samples[..self.sample_count.min(SAMPLE_HISTORY_LEN)].contains(&registers) {
             self.repeats += 1;
             if self.repeats < REPEATS_MIN {
                 return None;
             }
             self.suspensions += 1;
-            return Some(SUSPEND_NS << (self.suspensions - 1).min(DOUBLINGS_MAX));
+            return Some(INITIAL_SUSPEND_NS << (self.suspensions - 1).min(SUSPEND_DOUBLINGS_MAX));
         }
-        self.samples[self.count % SAMPLES_KEPT] = registers;
-        self.count += 1;
+        self.samples[self.sample_count % SAMPLE_HISTORY_LEN] = registers;
+        self.sample_count += 1;
         None
     }
 }
@@ -76,7 +76,8 @@ pub fn start_sampling() -> bool {
         0,
         0,
     ];
-    gate::install(libc::SIGVTALRM, on_sample) && real_syscall(libc::SYS_setitimer, arguments) == 0
+    gate::install_signal_handler(libc::SIGVTALRM, on_sample)
+        && real_syscall(libc::SYS_setitimer, arguments) == 0
 }
 
 pub fn stop_sampling() {
@@ -96,17 +97,17 @@ pub fn stop_sampling() {
 
 extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
     // The simulator's own code is running, or a thread is starting or exiting.
-    if !gate::is_closed() {
+    if !gate::is_intercepting() {
         return;
     }
     // The signal is sent to the process, so a parked thread may receive it. Forward it to the
     // running thread.
-    let running_thread = threads::running_thread_id();
-    if running_thread != threads::thread_id() {
-        let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
+    let running_thread = threads::running_host_tid();
+    if running_thread != threads::host_thread_id() {
+        let pid = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
         real_syscall(
             libc::SYS_tgkill,
-            [process, running_thread as usize, signal as usize, 0, 0, 0],
+            [pid, running_thread as usize, signal as usize, 0, 0, 0],
         );
         return;
     }
@@ -114,8 +115,8 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     // SAFETY: the kernel passes the interrupted context.
     registers[..SAMPLE_WORDS - 1]
         .copy_from_slice(unsafe { &(&(*context).uc_mcontext.gregs)[..SAMPLE_WORDS - 1] });
-    let stack = registers[libc::REG_RSP as usize] as usize - RED_ZONE_BYTES;
-    let words = super::user::bytes(stack, STACK_BYTES).chunks_exact(8);
+    let stack_start = registers[libc::REG_RSP as usize] as usize - RED_ZONE_BYTES;
+    let words = super::user::bytes(stack_start, STACK_BYTES).chunks_exact(8);
     registers[SAMPLE_WORDS - 1] = words.fold(0, |digest, word| {
         let word = i64::from_le_bytes(word.try_into().unwrap_or_default());
         (digest ^ word)
@@ -124,11 +125,11 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     });
     // The interrupted thread may be inside the allocator, so do not allocate until it is known to
     // be spinning.
-    let suspension = try_with(|world| world.threads.spin_detector().observe(registers));
+    let suspension = try_borrow_world(|world| world.threads.spin_detector().observe(registers));
     if let Some(suspend_ns) = suspension.flatten() {
-        gate::open();
+        gate::stop_intercepting();
         threads::pause(suspend_ns);
-        gate::close();
+        gate::start_intercepting();
     }
 }
 
@@ -139,22 +140,28 @@ mod tests {
     #[test]
     fn only_repeating_state_counts_as_spinning() {
         let mut detector = SpinDetector::default();
-        let registers = |counter| {
+        let registers_with = |counter| {
             let mut registers = [7; SAMPLE_WORDS];
             registers[3] = counter;
             registers
         };
-        assert!((0..100).all(|counter| detector.observe(registers(counter)).is_none()));
+        assert!((0..100).all(|counter| detector.observe(registers_with(counter)).is_none()));
         assert_eq!(
             [
-                detector.observe(registers(95)),
-                detector.observe(registers(95))
+                detector.observe(registers_with(95)),
+                detector.observe(registers_with(95))
             ],
             [None, None]
         );
-        assert_eq!(detector.observe(registers(95)), Some(SUSPEND_NS));
-        assert_eq!(detector.observe(registers(96)), Some(2 * SUSPEND_NS));
+        assert_eq!(
+            detector.observe(registers_with(95)),
+            Some(INITIAL_SUSPEND_NS)
+        );
+        assert_eq!(
+            detector.observe(registers_with(96)),
+            Some(2 * INITIAL_SUSPEND_NS)
+        );
         detector.reset();
-        assert_eq!(detector.observe(registers(95)), None);
+        assert_eq!(detector.observe(registers_with(95)), None);
     }
 }

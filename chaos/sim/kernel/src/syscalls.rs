@@ -7,7 +7,7 @@
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
 use super::threads::{self, pause, wait};
-use super::world::with;
+use super::world::borrow_world;
 use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
@@ -24,7 +24,9 @@ pub type SyscallResult = isize;
 pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     let number = number as libc::c_long;
     match number {
-        libc::SYS_mmap if arguments[4] as i32 >= FIRST_SIMULATED_FD => return error(libc::ENODEV),
+        libc::SYS_mmap if arguments[4] as i32 >= FIRST_SIMULATED_FD => {
+            return errno_result(libc::ENODEV);
+        }
         libc::SYS_mmap
         | libc::SYS_munmap
         | libc::SYS_mremap
@@ -43,7 +45,7 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
         // not be preempted or killed.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
             return if killed::is_killed() {
-                error(libc::EBADF)
+                errno_result(libc::EBADF)
             } else {
                 dispatch(number, arguments)
             };
@@ -55,7 +57,7 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     let result = dispatch(number, arguments);
     // The machine may have been killed while the call was blocked.
     killed::park_if_safe(number, arguments);
-    with(|world| {
+    borrow_world(|world| {
         let (thread, now) = (world.threads.current() as u64, world.now);
         world
             .trace
@@ -73,12 +75,12 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
 }
 
 /// Encodes an errno as a system call result.
-pub fn error(errno: i32) -> SyscallResult {
+pub fn errno_result(errno: i32) -> SyscallResult {
     -(errno as SyscallResult)
 }
 
 pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
-    result.map_or_else(error, |count| count as SyscallResult)
+    result.map_or_else(errno_result, |count| count as SyscallResult)
 }
 
 fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
@@ -96,65 +98,71 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
             b as i32 & libc::TIMER_ABSTIME != 0,
         ),
         libc::SYS_getrandom => {
-            with(|world| world.random.fill(user::bytes_mut(a, b)));
+            borrow_world(|world| world.random.fill(user::bytes_mut(a, b)));
             b as SyscallResult
         }
         libc::SYS_epoll_create1 => install_descriptor(
             FileKind::Epoll(super::descriptors::EpollSet::default()),
             true,
         ),
-        libc::SYS_epoll_ctl => with(|world| match world.descriptors.find(descriptor) {
-            Some(set) => world.epoll_ctl(set, b as i32, c as i32, user::get(d)) as SyscallResult,
-            None => error(libc::EBADF),
+        libc::SYS_epoll_ctl => borrow_world(|world| match world.descriptors.find(descriptor) {
+            Some(epoll_id) => {
+                world.epoll_ctl(epoll_id, b as i32, c as i32, user::read_value(d)) as SyscallResult
+            }
+            None => errno_result(libc::EBADF),
         }),
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(descriptor, b, c, d as i32),
         libc::SYS_eventfd2 => install_descriptor(
-            FileKind::Event(a as u64),
+            FileKind::EventFd(a as u64),
             b as i32 & libc::EFD_NONBLOCK == 0,
         ),
         libc::SYS_close if descriptor < FIRST_SIMULATED_FD => real_syscall(number, arguments),
-        libc::SYS_close => with(|world| world.close(descriptor).map_or(error(libc::EBADF), |()| 0)),
+        libc::SYS_close => borrow_world(|world| {
+            world
+                .close(descriptor)
+                .map_or(errno_result(libc::EBADF), |()| 0)
+        }),
         libc::SYS_fcntl => fcntl(arguments),
         libc::SYS_ioctl if b as u64 == libc::FIONBIO => {
-            let is_blocking = user::get::<i32>(c) == Some(0);
-            with(|world| {
+            let is_blocking = user::read_value::<i32>(c) == Some(0);
+            borrow_world(|world| {
                 match world
                     .descriptors
                     .find(descriptor)
-                    .and_then(|open| world.descriptors.get(open))
+                    .and_then(|file_id| world.descriptors.get(file_id))
                 {
-                    Some(open) => {
-                        open.is_blocking = is_blocking;
+                    Some(file) => {
+                        file.is_blocking = is_blocking;
                         0
                     }
-                    None => error(libc::EBADF),
+                    None => errno_result(libc::EBADF),
                 }
             })
         }
-        libc::SYS_ioctl => error(libc::ENOTTY),
+        libc::SYS_ioctl => errno_result(libc::ENOTTY),
         libc::SYS_prctl => {
             if a as i32 == libc::PR_SET_NAME && user::c_str(b).starts_with(SHARED_POOL_PREFIX) {
-                with(|world| world.threads.move_to(0));
+                borrow_world(|world| world.threads.move_to(0));
             }
             0
         }
         libc::SYS_rt_sigprocmask => {
-            user::put(c, 0u64);
+            user::write_value(c, 0u64);
             0
         }
         libc::SYS_exit_group => exit_process(a as i32),
         libc::SYS_tgkill | libc::SYS_tkill | libc::SYS_kill => exit_process(128 + libc::SIGABRT),
-        libc::SYS_getpid => 1000 + with(|world| world.machine()) as SyscallResult,
-        libc::SYS_gettid => 10_000 + with(|world| world.threads.current()) as SyscallResult,
+        libc::SYS_getpid => 1000 + borrow_world(|world| world.machine()) as SyscallResult,
+        libc::SYS_gettid => 10_000 + borrow_world(|world| world.threads.current()) as SyscallResult,
         libc::SYS_getuid
         | libc::SYS_geteuid
         | libc::SYS_getgid
         | libc::SYS_getegid
         | libc::SYS_rt_sigaction => 0,
-        libc::SYS_io_uring_setup => error(libc::ENOSYS),
+        libc::SYS_io_uring_setup => errno_result(libc::ENOSYS),
         libc::SYS_sched_getaffinity => {
             user::bytes_mut(c, b.min(8)).fill(0);
-            user::put(c, 1u8);
+            user::write_value(c, 1u8);
             8
         }
         libc::SYS_prlimit64 => {
@@ -162,22 +170,22 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
                 rlim_cur: libc::RLIM_INFINITY,
                 rlim_max: libc::RLIM_INFINITY,
             };
-            user::put(d, unlimited);
+            user::write_value(d, unlimited);
             0
         }
         libc::SYS_sysinfo => {
-            let mut system: libc::sysinfo = user::zeroed();
-            (system.totalram, system.freeram, system.mem_unit) = (4 << 30, 3 << 30, 1);
-            user::put(a, system);
+            let mut info: libc::sysinfo = user::zeroed();
+            (info.totalram, info.freeram, info.mem_unit) = (4 << 30, 3 << 30, 1);
+            user::write_value(a, info);
             0
         }
         libc::SYS_uname => {
-            let mut system: libc::utsname = user::zeroed();
-            let name = format!("machine-{}", with(|world| world.machine()));
-            for (slot, byte) in system.nodename.iter_mut().zip(name.bytes()) {
+            let mut uts_name: libc::utsname = user::zeroed();
+            let name = format!("machine-{}", borrow_world(|world| world.machine()));
+            for (slot, byte) in uts_name.nodename.iter_mut().zip(name.bytes()) {
                 *slot = byte as i8;
             }
-            user::put(a, system);
+            user::write_value(a, uts_name);
             0
         }
         _ => socket_syscalls::handle(number, arguments)
@@ -192,25 +200,25 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
 
 /// Creates an open file of the given kind, and returns a new descriptor for it.
 pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
-    with(|world| {
+    borrow_world(|world| {
         let (machine, file_id) = (world.machine(), world.descriptors.create(kind));
         world.descriptors.assign_fd(file_id, machine, is_blocking) as SyscallResult
     })
 }
 
-fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
+fn futex([address, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
     let op = op as i32;
     let is_shared = op & libc::FUTEX_PRIVATE_FLAG == 0;
     match op & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => {
-            with(|world| world.threads.wake_sleepers(word, value) as SyscallResult)
+            borrow_world(|world| world.threads.wake_futex_waiters(address, value) as SyscallResult)
         }
         command @ (libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET) => {
-            if user::get::<u32>(word) != Some(value as u32) {
-                return error(libc::EAGAIN);
+            if user::read_value::<u32>(address) != Some(value as u32) {
+                return errno_result(libc::EAGAIN);
             }
             let deadline = user::read_timespec_ns(timeout).map(|timeout| {
-                with(|world| {
+                borrow_world(|world| {
                     let clock = world.clock();
                     match command {
                         libc::FUTEX_WAIT => {
@@ -223,64 +231,59 @@ fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
                     }
                 })
             });
-            with(|world| world.threads.sleep_on(word, is_shared));
+            borrow_world(|world| world.threads.add_futex_waiter(address, is_shared));
             if wait(deadline) {
                 return 0;
             }
-            with(|world| world.threads.stop_sleeping_on(word));
-            error(libc::ETIMEDOUT)
+            borrow_world(|world| world.threads.remove_futex_waiter(address));
+            errno_result(libc::ETIMEDOUT)
         }
         _ => abort(&format!("futex action {op} is not simulated")),
     }
 }
 
-fn sleep(time: Option<u64>, is_absolute: bool) -> SyscallResult {
-    let Some(time) = time else {
-        return error(libc::EFAULT);
+fn sleep(time_ns: Option<u64>, is_absolute: bool) -> SyscallResult {
+    let Some(time_ns) = time_ns else {
+        return errno_result(libc::EFAULT);
     };
-    let deadline = with(|world| {
+    let deadline = borrow_world(|world| {
         let clock = world.clock();
         clock.world_time_at(if is_absolute {
-            time
+            time_ns
         } else {
-            clock.reading_at(world.now) + time
+            clock.reading_at(world.now) + time_ns
         })
     });
     wait(Some(deadline));
     0
 }
 
-fn epoll_wait(
-    fd: i32,
-    events_address: usize,
-    max_events: usize,
-    milliseconds: i32,
-) -> SyscallResult {
-    let Some(set) = with(|world| world.descriptors.find(fd)) else {
-        return error(libc::EBADF);
+fn epoll_wait(fd: i32, events_address: usize, max_events: usize, timeout_ms: i32) -> SyscallResult {
+    let Some(epoll_id) = borrow_world(|world| world.descriptors.find(fd)) else {
+        return errno_result(libc::EBADF);
     };
-    let deadline = (milliseconds >= 0).then(|| {
-        with(|world| {
+    let deadline = (timeout_ms >= 0).then(|| {
+        borrow_world(|world| {
             let clock = world.clock();
-            clock.world_time_at(clock.reading_at(world.now) + milliseconds as u64 * 1_000_000)
+            clock.world_time_at(clock.reading_at(world.now) + timeout_ms as u64 * 1_000_000)
         })
     });
     loop {
-        let Some(events) = with(|world| world.collect_events(set, max_events)) else {
-            return error(libc::EINVAL);
+        let Some(events) = borrow_world(|world| world.collect_events(epoll_id, max_events)) else {
+            return errno_result(libc::EINVAL);
         };
-        if !events.is_empty() || milliseconds == 0 {
+        if !events.is_empty() || timeout_ms == 0 {
             for (index, event) in events.iter().enumerate() {
-                user::put(
+                user::write_value(
                     events_address + index * size_of::<libc::epoll_event>(),
                     *event,
                 );
             }
             return events.len() as SyscallResult;
         }
-        with(|world| world.add_epoll_waiter(set));
+        borrow_world(|world| world.add_epoll_waiter(epoll_id));
         if !wait(deadline) {
-            with(|world| world.remove_epoll_waiter(set));
+            borrow_world(|world| world.remove_epoll_waiter(epoll_id));
             return 0;
         }
     }
@@ -294,13 +297,13 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
             [fd as usize, command, value as usize, 0, 0, 0],
         );
     }
-    with(|world| {
+    borrow_world(|world| {
         let Some(file_id) = world.descriptors.find(fd) else {
-            return error(libc::EBADF);
+            return errno_result(libc::EBADF);
         };
         let machine = world.machine();
         let Some(file) = world.descriptors.get(file_id) else {
-            return error(libc::EBADF);
+            return errno_result(libc::EBADF);
         };
         match command as i32 {
             libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
@@ -320,7 +323,7 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
                 0
             }
             libc::F_GETFD | libc::F_SETFD => 0,
-            _ => error(libc::EINVAL),
+            _ => errno_result(libc::EINVAL),
         }
     })
 }
@@ -329,17 +332,18 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
 /// `EAGAIN`.
 pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
     /// Retry interval of a blocked call.
-    const POLL_NS: u64 = 100_000;
-    let is_blocking = with(|world| {
-        let open = world.descriptors.find(fd);
-        open.and_then(|open| world.descriptors.get(open))
-            .is_some_and(|open| open.is_blocking)
+    const POLL_INTERVAL_NS: u64 = 100_000;
+    let is_blocking = borrow_world(|world| {
+        let file_id = world.descriptors.find(fd);
+        file_id
+            .and_then(|file_id| world.descriptors.get(file_id))
+            .is_some_and(|file| file.is_blocking)
     });
     loop {
         let result = work();
-        if result != error(libc::EAGAIN) || !is_blocking {
+        if result != errno_result(libc::EAGAIN) || !is_blocking {
             return result;
         }
-        pause(POLL_NS);
+        pause(POLL_INTERVAL_NS);
     }
 }

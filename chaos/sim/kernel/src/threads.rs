@@ -8,17 +8,17 @@
 use super::gate::{self, real_syscall};
 use super::killed::DEAD_MACHINE;
 use super::spin::SpinDetector;
-use super::world::{Event, Machine, World, with};
+use super::world::{Event, Machine, World, borrow_world};
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
 
 /// Simulated time consumed by a system call.
-const CALL_NS: u64 = 200;
+const SYSCALL_COST_NS: u64 = 200;
 /// Simulated time consumed by a yield, so that time advances while a thread spins.
-const YIELD_NS: u64 = 1_000;
+const YIELD_COST_NS: u64 = 1_000;
 /// A thread is preempted at one system call in this many.
-const PREEMPT_ONCE_IN: u64 = 24;
+const PREEMPT_ONE_IN: u64 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
@@ -37,31 +37,31 @@ struct Thread {
     wait_id: u64,
     is_woken: bool,
     /// Futex word, set to 1 to give this thread the turn.
-    turn: &'static AtomicU32,
+    turn_futex: &'static AtomicU32,
     /// Id of the real thread. Set when it first runs.
-    id: i32,
+    host_tid: i32,
     spin_detector: SpinDetector,
 }
 
 /// The scheduler's state.
 pub struct Threads {
     table: Vec<Thread>,
-    ready: Vec<usize>,
+    run_queue: Vec<usize>,
     current: usize,
     /// A real thread that is exiting. The next thread waits until it is gone, so that its memory is
     /// reused deterministically.
-    exiting: Option<i32>,
+    exiting_tid: Option<i32>,
     /// Futex wait queues, by address.
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
     /// Futex words on which `pthread_join` waits. The real kernel clears them when a thread exits.
     join_futexes: Vec<usize>,
     /// Frozen machines, each with its runnable threads that are being held back.
-    frozen: BTreeMap<Machine, Vec<usize>>,
+    frozen_machines: BTreeMap<Machine, Vec<usize>>,
 }
 
 /// Id of the real thread that has the turn, for code that must not access the world. 0 while a
 /// thread is starting.
-static RUNNING: AtomicI32 = AtomicI32::new(0);
+static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
@@ -71,29 +71,29 @@ impl Threads {
     pub fn new() -> Self {
         let mut threads = Self {
             table: Vec::with_capacity(4096),
-            ready: Vec::with_capacity(4096),
+            run_queue: Vec::with_capacity(4096),
             current: 0,
-            exiting: None,
+            exiting_tid: None,
             futex_waiters: BTreeMap::new(),
             join_futexes: Vec::new(),
-            frozen: BTreeMap::new(),
+            frozen_machines: BTreeMap::new(),
         };
-        threads.add(0, thread_id());
+        threads.add(0, host_thread_id());
         threads.set_current(0);
-        threads.ready.clear();
+        threads.run_queue.clear();
         threads
     }
 
-    fn add(&mut self, machine: Machine, id: i32) -> &'static AtomicU32 {
+    fn add(&mut self, machine: Machine, host_tid: i32) -> &'static AtomicU32 {
         let turn: &'static AtomicU32 = Box::leak(Box::default());
-        self.ready.push(self.table.len());
+        self.run_queue.push(self.table.len());
         self.table.push(Thread {
             machine,
             state: State::Ready,
             wait_id: 0,
             is_woken: false,
-            turn,
-            id,
+            turn_futex: turn,
+            host_tid,
             spin_detector: SpinDetector::default(),
         });
         turn
@@ -109,10 +109,10 @@ impl Threads {
         &mut self.table[self.current].spin_detector
     }
 
-    fn set_current(&mut self, next: usize) -> &'static AtomicU32 {
-        self.current = next;
-        RUNNING.store(self.table[next].id, Ordering::Relaxed);
-        self.table[next].turn
+    fn set_current(&mut self, thread: usize) -> &'static AtomicU32 {
+        self.current = thread;
+        RUNNING_TID.store(self.table[thread].host_tid, Ordering::Relaxed);
+        self.table[thread].turn_futex
     }
 
     pub fn current(&self) -> usize {
@@ -129,64 +129,64 @@ impl Threads {
         if self.table[thread].state == State::Waiting {
             self.table[thread].state = State::Ready;
             self.table[thread].is_woken = true;
-            self.ready.push(thread);
+            self.run_queue.push(thread);
         }
     }
 
     /// Wakes up to `limit` threads waiting on a futex word, and returns how many it woke.
-    pub fn wake_sleepers(&mut self, word: usize, limit: usize) -> usize {
-        let mut woken = 0;
-        while woken < limit {
+    pub fn wake_futex_waiters(&mut self, address: usize, limit: usize) -> usize {
+        let mut woken_count = 0;
+        while woken_count < limit {
             let Some(thread) = self
                 .futex_waiters
-                .get_mut(&word)
+                .get_mut(&address)
                 .and_then(VecDeque::pop_front)
             else {
                 break;
             };
             self.wake(thread);
-            woken += 1;
+            woken_count += 1;
         }
         if self
             .futex_waiters
-            .get(&word)
+            .get(&address)
             .is_some_and(VecDeque::is_empty)
         {
-            self.futex_waiters.remove(&word);
+            self.futex_waiters.remove(&address);
         }
-        woken
+        woken_count
     }
 
     /// Queues the current thread on the futex word at `address`. `is_join` means that the real
     /// kernel changes the word, rather than another thread.
-    pub fn sleep_on(&mut self, word: usize, is_join: bool) {
+    pub fn add_futex_waiter(&mut self, address: usize, is_join: bool) {
         self.futex_waiters
-            .entry(word)
+            .entry(address)
             .or_default()
             .push_back(self.current);
         if is_join {
-            self.join_futexes.push(word);
+            self.join_futexes.push(address);
         }
     }
 
     /// Removes the current thread from a futex word's queue.
-    pub fn stop_sleeping_on(&mut self, word: usize) {
-        let current = self.current;
-        if let Some(sleepers) = self.futex_waiters.get_mut(&word) {
-            sleepers.retain(|sleeper| *sleeper != current);
+    pub fn remove_futex_waiter(&mut self, address: usize) {
+        let current_thread = self.current;
+        if let Some(waiters) = self.futex_waiters.get_mut(&address) {
+            waiters.retain(|waiter| *waiter != current_thread);
         }
     }
 
     /// Wakes the threads that wait in `pthread_join` for an exited thread.
     fn wake_joiners(&mut self) {
-        for word in std::mem::take(&mut self.join_futexes) {
-            if !self.futex_waiters.contains_key(&word) {
+        for address in std::mem::take(&mut self.join_futexes) {
+            if !self.futex_waiters.contains_key(&address) {
                 continue;
             }
-            if super::user::get::<u32>(word) == Some(0) {
-                self.wake_sleepers(word, usize::MAX);
+            if super::user::read_value::<u32>(address) == Some(0) {
+                self.wake_futex_waiters(address, usize::MAX);
             } else {
-                self.join_futexes.push(word);
+                self.join_futexes.push(address);
             }
         }
     }
@@ -207,10 +207,10 @@ impl Threads {
     /// Freezes or resumes a machine.
     pub fn freeze(&mut self, machine: Machine, is_frozen: bool) {
         if is_frozen {
-            self.frozen.entry(machine).or_default();
+            self.frozen_machines.entry(machine).or_default();
         } else {
-            let suspended_threads = self.frozen.remove(&machine).unwrap_or_default();
-            self.ready.extend(
+            let suspended_threads = self.frozen_machines.remove(&machine).unwrap_or_default();
+            self.run_queue.extend(
                 suspended_threads
                     .into_iter()
                     .filter(|thread| self.table[*thread].state == State::Ready),
@@ -220,11 +220,11 @@ impl Threads {
 }
 
 impl World {
-    pub(super) fn time_out(&mut self, thread: usize, wait: u64) {
+    pub(super) fn time_out(&mut self, thread: usize, wait_id: u64) {
         let waiter = &mut self.threads.table[thread];
-        if waiter.state == State::Waiting && waiter.wait_id == wait {
+        if waiter.state == State::Waiting && waiter.wait_id == wait_id {
             waiter.state = State::Ready;
-            self.threads.ready.push(thread);
+            self.threads.run_queue.push(thread);
         }
     }
 
@@ -232,16 +232,16 @@ impl World {
     fn pick_next(&mut self) -> usize {
         loop {
             self.run_due_events();
-            if !self.threads.ready.is_empty() {
-                let chosen = self.random.below(self.threads.ready.len() as u64) as usize;
-                let chosen = self.threads.ready.swap_remove(chosen);
+            if !self.threads.run_queue.is_empty() {
+                let index = self.random.below(self.threads.run_queue.len() as u64) as usize;
+                let thread = self.threads.run_queue.swap_remove(index);
                 match self
                     .threads
-                    .frozen
-                    .get_mut(&self.threads.table[chosen].machine)
+                    .frozen_machines
+                    .get_mut(&self.threads.table[thread].machine)
                 {
-                    Some(suspended_threads) => suspended_threads.push(chosen),
-                    None => return chosen,
+                    Some(suspended_threads) => suspended_threads.push(thread),
+                    None => return thread,
                 }
                 continue;
             }
@@ -255,85 +255,85 @@ impl World {
 
 /// Passes the turn to the next thread. The current thread must already be in the ready list, or be
 /// waiting.
-fn switch() {
-    let (own_turn, next) = with(|world| {
+fn switch_thread() {
+    let (own_turn, next_turn) = borrow_world(|world| {
         let current = world.threads.current;
-        let next = world.pick_next();
+        let next_thread = world.pick_next();
         (
-            world.threads.table[current].turn,
-            (next != current).then(|| world.threads.set_current(next)),
+            world.threads.table[current].turn_futex,
+            (next_thread != current).then(|| world.threads.set_current(next_thread)),
         )
     });
-    if let Some(next) = next {
-        hand_over(next);
+    if let Some(next_turn) = next_turn {
+        give_turn(next_turn);
         await_turn(own_turn);
     }
 }
 
-fn hand_over(turn: &AtomicU32) {
+fn give_turn(turn: &AtomicU32) {
     turn.store(1, Ordering::Release);
-    let wake = (libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG) as usize;
-    real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wake, 1, 0, 0, 0]);
+    let wake_op = (libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG) as usize;
+    real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wake_op, 1, 0, 0, 0]);
 }
 
 /// Blocks the real thread until it has the turn. The world must not be accessed before then.
 fn await_turn(turn: &AtomicU32) {
     while turn.swap(0, Ordering::Acquire) == 0 {
-        let wait = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG) as usize;
-        real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wait, 0, 0, 0, 0]);
+        let wait_op = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG) as usize;
+        real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wait_op, 0, 0, 0, 0]);
     }
-    reap();
+    reap_exiting_thread();
 }
 
 /// Waits until the exiting real thread is gone, and wakes its joiners.
-fn reap() {
-    let Some(id) = with(|world| world.threads.exiting.take()) else {
+fn reap_exiting_thread() {
+    let Some(host_tid) = borrow_world(|world| world.threads.exiting_tid.take()) else {
         return;
     };
-    let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
-    while real_syscall(libc::SYS_tgkill, [process, id as usize, 0, 0, 0, 0]) == 0 {
+    let pid = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
+    while real_syscall(libc::SYS_tgkill, [pid, host_tid as usize, 0, 0, 0, 0]) == 0 {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
     // The real kernel has cleared the futex word on which `pthread_join` waits.
-    with(|world| world.threads.wake_joiners());
+    borrow_world(|world| world.threads.wake_joiners());
 }
 
 /// Blocks the current thread until it is woken, or until the given world time. Returns whether it
 /// was woken.
 pub fn wait(deadline: Option<u64>) -> bool {
-    with(|world| {
+    borrow_world(|world| {
         let current = world.threads.current;
         let thread = &mut world.threads.table[current];
         thread.state = State::Waiting;
         thread.is_woken = false;
         thread.wait_id += 1;
-        let wait = thread.wait_id;
+        let wait_id = thread.wait_id;
         if let Some(deadline) = deadline {
             world.schedule(
                 deadline,
                 Event::Timeout {
                     thread: current,
-                    wait,
+                    wait_id,
                 },
             );
         }
     });
-    switch();
-    with(|world| world.threads.table[world.threads.current].is_woken)
+    switch_thread();
+    borrow_world(|world| world.threads.table[world.threads.current].is_woken)
 }
 
 /// Blocks the current thread for the given simulated time.
 pub fn pause(nanoseconds: u64) {
-    let deadline = with(|world| world.now + nanoseconds);
+    let deadline = borrow_world(|world| world.now + nanoseconds);
     wait(Some(deadline));
 }
 
 /// Advances time by the cost of a system call, and may preempt the current thread.
 pub fn tick() {
-    let is_preempted = with(|world| {
+    let is_preempted = borrow_world(|world| {
         world.threads.spin_detector().reset();
-        world.now += CALL_NS;
-        world.random.once_in(PREEMPT_ONCE_IN)
+        world.now += SYSCALL_COST_NS;
+        world.random.once_in(PREEMPT_ONE_IN)
     });
     if is_preempted {
         reschedule();
@@ -342,9 +342,9 @@ pub fn tick() {
 
 /// Implements `sched_yield`. If no other thread is runnable, advances time to the next event.
 pub fn yield_now() {
-    with(|world| {
-        world.now += YIELD_NS;
-        if world.threads.ready.is_empty()
+    borrow_world(|world| {
+        world.now += YIELD_COST_NS;
+        if world.threads.run_queue.is_empty()
             && let Some(((time, _), _)) = world.events.first_key_value()
         {
             world.now = world.now.max(*time);
@@ -354,34 +354,34 @@ pub fn yield_now() {
 }
 
 fn reschedule() {
-    with(|world| {
+    borrow_world(|world| {
         let current = world.threads.current;
-        world.threads.ready.push(current);
+        world.threads.run_queue.push(current);
     });
-    switch();
+    switch_thread();
 }
 
 /// Stops the current thread for good, without freeing its stack or anything that it holds.
 pub fn park_forever() -> ! {
-    with(|world| {
+    borrow_world(|world| {
         let current = world.threads.current;
         world.threads.table[current].state = State::Dead;
     });
     loop {
-        switch();
+        switch_thread();
     }
 }
 
 /// Passes the turn on, and exits the real thread.
 pub fn exit() -> ! {
-    let next = with(|world| {
+    let next_turn = borrow_world(|world| {
         let threads = &mut world.threads;
         threads.table[threads.current].state = State::Dead;
-        threads.exiting = Some(threads.table[threads.current].id);
-        let next = world.pick_next();
-        world.threads.set_current(next)
+        threads.exiting_tid = Some(threads.table[threads.current].host_tid);
+        let next_thread = world.pick_next();
+        world.threads.set_current(next_thread)
     });
-    hand_over(next);
+    give_turn(next_turn);
     loop {
         real_syscall(libc::SYS_exit, [0; 6]);
     }
@@ -403,12 +403,12 @@ pub fn is_active() -> bool {
 }
 
 /// Returns the id of the real thread that has the turn.
-pub fn running_thread_id() -> i32 {
-    RUNNING.load(Ordering::Relaxed)
+pub fn running_host_tid() -> i32 {
+    RUNNING_TID.load(Ordering::Relaxed)
 }
 
 /// Returns the id of the calling real thread.
-pub fn thread_id() -> i32 {
+pub fn host_thread_id() -> i32 {
     real_syscall(libc::SYS_gettid, [0; 6]) as i32
 }
 
@@ -435,9 +435,9 @@ unsafe extern "C" fn pthread_create(
     body: ThreadStartFn,
     argument: *mut c_void,
 ) -> i32 {
-    gate::open();
+    gate::stop_intercepting();
     // SAFETY: the next definition of this symbol is glibc's, which has this type.
-    let create = unsafe {
+    let real_pthread_create = unsafe {
         std::mem::transmute::<*mut c_void, PthreadCreateFn>(libc::dlsym(
             libc::RTLD_NEXT,
             c"pthread_create".as_ptr(),
@@ -445,10 +445,10 @@ unsafe extern "C" fn pthread_create(
     };
     if !is_active() {
         // SAFETY: the caller's arguments, unchanged.
-        return unsafe { create(thread, attributes, body, argument) };
+        return unsafe { real_pthread_create(thread, attributes, body, argument) };
     }
-    let turn = with(|world| world.threads.add(world.machine(), 0));
-    let spawn: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
+    let turn = borrow_world(|world| world.threads.add(world.machine(), 0));
+    let spawn_info: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
         body,
         argument,
         turn,
@@ -456,37 +456,37 @@ unsafe extern "C" fn pthread_create(
     }));
     // SAFETY: as above, and `thread_main` expects a `SpawnInfo`.
     let code = unsafe {
-        create(
+        real_pthread_create(
             thread,
             attributes,
             thread_main,
-            (&raw const *spawn).cast_mut().cast(),
+            (&raw const *spawn_info).cast_mut().cast(),
         )
     };
     if code != 0 {
         super::abort("failed to create a thread on the host");
     }
     // Until the new thread blocks, it runs concurrently with the spawning thread, inside glibc.
-    while !spawn.has_started.load(Ordering::Acquire) {
+    while !spawn_info.has_started.load(Ordering::Acquire) {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
-    gate::close();
+    gate::start_intercepting();
     0
 }
 
-extern "C" fn thread_main(spawn: *mut c_void) -> *mut c_void {
+extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` above passes a leaked `SpawnInfo`.
-    let spawn = unsafe { &*spawn.cast::<SpawnInfo>() };
+    let spawn_info = unsafe { &*spawn_info.cast::<SpawnInfo>() };
     if !gate::register_thread() {
         super::abort("failed to enable syscall dispatch for a thread");
     }
-    spawn.has_started.store(true, Ordering::Release);
-    await_turn(spawn.turn);
-    with(|world| {
-        let (current, id) = (world.threads.current, thread_id());
-        world.threads.table[current].id = id;
-        RUNNING.store(id, Ordering::Relaxed);
+    spawn_info.has_started.store(true, Ordering::Release);
+    await_turn(spawn_info.turn);
+    borrow_world(|world| {
+        let (current, host_tid) = (world.threads.current, host_thread_id());
+        world.threads.table[current].host_tid = host_tid;
+        RUNNING_TID.store(host_tid, Ordering::Relaxed);
     });
-    gate::close();
-    (spawn.body)(spawn.argument)
+    gate::start_intercepting();
+    (spawn_info.body)(spawn_info.argument)
 }

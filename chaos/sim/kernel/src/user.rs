@@ -34,14 +34,14 @@ pub fn c_str(address: usize) -> &'static str {
 }
 
 /// Reads a value passed by pointer. Returns `None` for a null pointer.
-pub fn get<T: Copy>(address: usize) -> Option<T> {
+pub fn read_value<T: Copy>(address: usize) -> Option<T> {
     // SAFETY: see the module documentation.
     (address != 0)
         .then(|| unsafe { std::ptr::with_exposed_provenance::<T>(address).read_unaligned() })
 }
 
 /// Writes `value` through a pointer, unless the pointer is null.
-pub fn put<T>(address: usize, value: T) {
+pub fn write_value<T>(address: usize, value: T) {
     if address != 0 {
         // SAFETY: see the module documentation.
         unsafe { std::ptr::with_exposed_provenance_mut::<T>(address).write_unaligned(value) }
@@ -51,14 +51,14 @@ pub fn put<T>(address: usize, value: T) {
 /// Returns the address and length of each buffer of a vectored call.
 pub fn iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
     (0..count).filter_map(move |index| {
-        let iovec: libc::iovec = get(address + index * size_of::<libc::iovec>())?;
+        let iovec: libc::iovec = read_value(address + index * size_of::<libc::iovec>())?;
         Some((iovec.iov_base.addr(), iovec.iov_len))
     })
 }
 
 /// Reads a `timespec` as nanoseconds.
 pub fn read_timespec_ns(address: usize) -> Option<u64> {
-    get::<libc::timespec>(address)
+    read_value::<libc::timespec>(address)
         .map(|time| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 

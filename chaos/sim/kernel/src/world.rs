@@ -26,7 +26,7 @@ pub struct World {
     /// Pending events, keyed by time and sequence number.
     pub events: BTreeMap<(u64, u64), Event>,
     /// Sequence number of the most recently scheduled event.
-    pub sequence: u64,
+    pub last_sequence: u64,
     pub descriptors: Descriptors,
     pub disks: Disks,
     pub network: Network,
@@ -38,11 +38,11 @@ pub struct World {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A thread's wait times out, unless that wait has already ended.
-    Timeout { thread: usize, wait: u64 },
+    Timeout { thread: usize, wait_id: u64 },
     /// The next segment of a stream arrives.
-    Arrive { stream: usize },
+    SegmentArrival { stream: usize },
     /// A connection request arrives.
-    Connect { stream: usize, tries: u32 },
+    Connect { stream: usize, retries: u32 },
     /// A stream sends a keep-alive probe to its peer.
     Probe { stream: usize },
 }
@@ -51,7 +51,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Wall-clock skew in nanoseconds; positive means ahead.
-    pub wall_offset: i64,
+    pub wall_offset_ns: i64,
     /// Clock speed in 1024ths of world time; 1024 means no drift.
     pub rate: u64,
     /// World time and clock reading at the last change of rate.
@@ -61,7 +61,7 @@ pub struct Clock {
 impl Default for Clock {
     fn default() -> Self {
         Self {
-            wall_offset: 0,
+            wall_offset_ns: 0,
             rate: 1024,
             last_rate_change: (0, 0),
         }
@@ -101,7 +101,7 @@ pub fn init(world: World) {
 
 /// Runs `work` with exclusive access to the world. `work` must not block or call `borrow_world`
 /// again.
-pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
+pub fn borrow_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
     assert!(
         !BORROWED.swap(true, Ordering::Relaxed),
         "the world is already borrowed"
@@ -114,16 +114,16 @@ pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
 }
 
 /// Like [`borrow_world`], but returns `None` if the world is already borrowed. For signal handlers.
-pub fn try_with<T>(work: impl FnOnce(&mut World) -> T) -> Option<T> {
-    (!BORROWED.load(Ordering::Relaxed)).then(|| with(work))
+pub fn try_borrow_world<T>(work: impl FnOnce(&mut World) -> T) -> Option<T> {
+    (!BORROWED.load(Ordering::Relaxed)).then(|| borrow_world(work))
 }
 
 impl World {
     /// Schedules `event` at world time `time`, or now if that has passed.
     pub fn schedule(&mut self, time: u64, event: Event) {
-        self.sequence += 1;
+        self.last_sequence += 1;
         self.events
-            .insert((time.max(self.now), self.sequence), event);
+            .insert((time.max(self.now), self.last_sequence), event);
     }
 
     /// Returns the current thread's machine.
@@ -151,9 +151,15 @@ impl World {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Timeout { thread, wait } => self.time_out(thread, wait),
-            Event::Arrive { stream } => self.deliver(stream),
-            Event::Connect { stream, tries } => self.on_connect(stream, tries),
+            Event::Timeout {
+                thread,
+                wait_id: wait,
+            } => self.time_out(thread, wait),
+            Event::SegmentArrival { stream } => self.deliver(stream),
+            Event::Connect {
+                stream,
+                retries: tries,
+            } => self.on_connect(stream, tries),
             Event::Probe { stream } => self.probe(stream),
         }
     }

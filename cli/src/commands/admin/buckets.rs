@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::requester::{Requester, directory, root};
+use tenfour_ops::requester::{Requester, directory, root_user};
 use tenfour_ops::{acls, buckets, now_ms};
 use tenfour_rdma::Fabric;
 use tenfour_types::{BucketName, Versioning};
@@ -63,7 +63,7 @@ pub(super) async fn run(command: BucketCommand) -> Result<()> {
 }
 
 async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArguments) -> Result<()> {
-    let section = cluster.section()?;
+    let section = cluster.load_cluster_section()?;
     let create_future = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         let metadata = gateway.metadata();
         let config = metadata.refresh_config().await?;
@@ -84,7 +84,7 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
             &mut settings,
         )
         .await
-        .map_err(to_error)?;
+        .map_err(rejection_to_error)?;
         let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
         // Prefer `CreateBucket`, which every cluster feature level supports.
         let command = match settings == BucketSettings::default() {
@@ -108,18 +108,18 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
 }
 
 async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
-    let section = cluster.section()?;
+    let section = cluster.load_cluster_section()?;
     let removal = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         let config = gateway.metadata().refresh_config().await?;
         let User {
             access_key,
             secret_key,
             ..
-        } = root(&config).context("the cluster has no root user")?;
+        } = root_user(&config).context("the cluster has no root user")?;
         let access = Requester::new(access_key, secret_key).access_request(name.clone(), None);
         let removal =
             buckets::remove(gateway, &access.for_actions(&["s3:DeleteBucket"], None)).await;
-        removal.map_err(|error| to_error(error.into()))
+        removal.map_err(|error| rejection_to_error(error.into()))
     });
     removal
         .await
@@ -127,11 +127,14 @@ async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
 }
 
 async fn list(cluster: &ClusterArguments) -> Result<()> {
-    let config = connect(&cluster.section()?).await?.refresh_config().await?;
+    let config = connect(&cluster.load_cluster_section()?)
+        .await?
+        .refresh_config()
+        .await?;
     let mut buckets: Vec<&Bucket> = config.buckets.values().collect();
     buckets.sort_by(|a, b| a.name.as_str().cmp(b.name.as_str()));
-    let row = |bucket: &Bucket| {
-        let versions = match config.settings_of(bucket.id).versioning {
+    let format_row = |bucket: &Bucket| {
+        let versioning = match config.bucket_settings(bucket.id).versioning {
             _ if bucket.state == BucketState::Closing => "being removed",
             Versioning::Off => "-",
             Versioning::Enabled => "kept",
@@ -142,10 +145,10 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
             name,
             display_name(&config, &bucket.owner),
             created,
-            versions.to_owned(),
+            versioning.to_owned(),
         ]
     };
-    let rows: Vec<_> = buckets.into_iter().map(row).collect();
+    let rows: Vec<_> = buckets.into_iter().map(format_row).collect();
     table::print(&["bucket", "owner", "created", "versions"], &rows);
     Ok(())
 }
@@ -163,16 +166,16 @@ fn display_name(config: &Config, access_key: &str) -> String {
 /// default.
 fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
-        let root = root(config).context("the cluster has no root user")?;
+        let root = root_user(config).context("the cluster has no root user")?;
         return Ok((root, root.access_key.clone()));
     };
-    let by_name = || {
+    let find_by_name = || {
         config
             .users
             .values()
             .find(|user| user.display_name == name_or_key)
     };
-    let user = config.users.get(name_or_key).or_else(by_name);
+    let user = config.users.get(name_or_key).or_else(find_by_name);
     let user = user.with_context(|| {
         format!("no user has the name or access key {name_or_key}: see `tenfour admin user list`")
     })?;
@@ -183,16 +186,16 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
              root and grant access with a policy"
         );
     };
-    let keys = directory
+    let access_keys = directory
         .user_for_key(id)
         .into_iter()
-        .flat_map(|holder| holder.keys.keys());
-    let enabled = keys
+        .flat_map(|owner| owner.keys.keys());
+    let enabled_credentials = access_keys
         .filter_map(|key| config.users.get(key))
-        .find(|key| key.enabled);
-    Ok((enabled.unwrap_or(user), id.to_owned()))
+        .find(|credentials| credentials.enabled);
+    Ok((enabled_credentials.unwrap_or(user), id.to_owned()))
 }
 
-fn to_error(error: Rejection) -> anyhow::Error {
+fn rejection_to_error(error: Rejection) -> anyhow::Error {
     anyhow!("{}: {}", error.code(), error.message())
 }

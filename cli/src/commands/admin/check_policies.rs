@@ -19,7 +19,7 @@ pub struct CheckPoliciesArguments {
 
 /// Prints the findings, and fails if there are any.
 pub async fn run(arguments: CheckPoliciesArguments) -> Result<()> {
-    let config = connect(&arguments.which.section()?)
+    let config = connect(&arguments.which.load_cluster_section()?)
         .await?
         .refresh_config()
         .await?;

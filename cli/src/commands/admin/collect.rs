@@ -3,7 +3,7 @@
 
 use anyhow::{Result, bail};
 use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_metadata_client::api::cluster::{ClusterDone, StateMark};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, StateMark};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 
 /// Subcommands of `tenfour admin collect`.
@@ -20,7 +20,7 @@ pub enum CollectCommand {
 
 pub async fn run(command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume { which: cluster } = command;
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     let ClusterResponse::StateMark(previous) =
         metadata.cluster_query(ClusterQuery::StateMark).await?
     else {
@@ -30,12 +30,12 @@ pub async fn run(command: CollectCommand) -> Result<()> {
         mark: rand::random(),
         adopts_all: true,
     };
-    let set_mark = ClusterCommand::SetStateMark {
-        replaces: previous.map(|previous| previous.mark),
+    let set_mark_command = ClusterCommand::SetStateMark {
+        expected_mark: previous.map(|previous| previous.mark),
         state_mark,
     };
-    match metadata.cluster(set_mark).await? {
-        Ok(ClusterDone::StateMark(current)) if current == state_mark => {
+    match metadata.cluster_command(set_mark_command).await? {
+        Ok(ClusterSuccess::StateMark(current)) if current == state_mark => {
             println!(
                 "the nodes now accept the current metadata as authoritative, and resume garbage \
                  collection"

@@ -36,27 +36,27 @@ pub struct DefaultsArguments {
 }
 
 fn parse_ownership(name: &str) -> Result<Ownership> {
-    let text = "must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
-    Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(text))
+    let message = "must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
+    Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(message))
 }
 
 /// Applies the given options, and prints all defaults.
 pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.section()?).await?;
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let current = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
-        let block = arguments
+        let block_public_access = arguments
             .public_access_block
             .map(|switch| switch == Switch::On);
-        let requested = BucketDefaults {
+        let new_defaults = BucketDefaults {
             object_ownership: arguments
                 .object_ownership
                 .unwrap_or(current.object_ownership),
-            public_access_block: block.unwrap_or(current.public_access_block),
+            public_access_block: block_public_access.unwrap_or(current.public_access_block),
         };
-        if requested != current {
-            let documents = vec![(DOCUMENT_NAME.to_owned(), Some(requested.to_text()))];
+        if new_defaults != current {
+            let documents = vec![(DOCUMENT_NAME.to_owned(), Some(new_defaults.to_text()))];
             let revision = config.identities.revision;
             let change = IdentityChange {
                 revision,
@@ -64,7 +64,7 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
                 ..IdentityChange::default()
             };
             match metadata
-                .cluster(ClusterCommand::ChangeIdentities { change })
+                .cluster_command(ClusterCommand::ChangeIdentities { change })
                 .await?
             {
                 Ok(_) => {}
@@ -72,24 +72,24 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
                 Err(error) => bail!("rejected: {error}"),
             }
         }
-        show(requested);
+        print_defaults(new_defaults);
         return Ok(());
     }
     bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
-fn show(defaults: BucketDefaults) {
-    let block = if defaults.public_access_block {
+fn print_defaults(defaults: BucketDefaults) {
+    let block_state = if defaults.public_access_block {
         "on"
     } else {
         "off"
     };
-    let row = |name: &str, value: &str| vec![name.to_owned(), value.to_owned()];
+    let make_row = |name: &str, value: &str| vec![name.to_owned(), value.to_owned()];
     table::print(
         &["new buckets", ""],
         &[
-            row("object ownership", defaults.object_ownership.name()),
-            row("public access block", block),
+            make_row("object ownership", defaults.object_ownership.name()),
+            make_row("public access block", block_state),
         ],
     );
 }

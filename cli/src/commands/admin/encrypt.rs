@@ -5,11 +5,11 @@ use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;
 use tenfour_daemon::internal_gateway::with_gateway;
-use tenfour_gateway::jobs::encrypt::{Progress, Scope};
+use tenfour_gateway::jobs::encrypt::{EncryptionProgress, EncryptionScope};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::index::VersionEntry;
 use tenfour_ops::OpError;
-use tenfour_ops::requester::{Requester, root};
+use tenfour_ops::requester::{Requester, root_user};
 use tenfour_rdma::Fabric;
 use tenfour_report::units::ByteSize;
 use tenfour_types::BucketName;
@@ -56,7 +56,7 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
     let bar =
         ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
     bar.enable_steady_tick(Duration::from_millis(200));
-    let mut last_progress = Progress::default();
+    let mut last_progress = EncryptionProgress::default();
     let result = with_gateway(config, async |gateway| {
         encrypt_objects(gateway, &arguments, &bar, &mut last_progress).await
     })
@@ -68,13 +68,13 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
                 "encryption is incomplete (run the command again, or resume with --after {key:?})"
             )
         }
-        None if last_progress.encrypted > 0 => {
+        None if last_progress.encrypted_versions > 0 => {
             "encryption is incomplete (run the command again)".to_owned()
         }
         None => "nothing was encrypted".to_owned(),
     })?;
-    println!("{}", summary(&progress));
-    match progress.failed {
+    println!("{}", format_summary(&progress));
+    match progress.failed_versions {
         0 => Ok(()),
         failed => bail!("{failed} objects could not be encrypted"),
     }
@@ -84,37 +84,38 @@ async fn encrypt_objects(
     gateway: &Gateway,
     arguments: &EncryptArguments,
     bar: &ProgressBar,
-    last_progress: &mut Progress,
-) -> Result<Progress> {
+    last_progress: &mut EncryptionProgress,
+) -> Result<EncryptionProgress> {
     let config = gateway.metadata().refresh_config().await?;
-    let root = root(&config).context("the cluster has no root user")?;
+    let root = root_user(&config).context("the cluster has no root user")?;
     let bucket = BucketName::new(&arguments.bucket)?;
     let access = Requester::new(&root.access_key, &root.secret_key).access_request(bucket, None);
-    let scope = Scope {
+    let scope = EncryptionScope {
         prefix: arguments.prefix.clone(),
-        after: arguments.after.clone(),
-        bandwidth: arguments.bandwidth.map(|size| size.0),
+        start_after: arguments.after.clone(),
+        rate_limit: arguments.bandwidth.map(|size| size.0),
     };
-    let report = |progress: &Progress, version: &VersionEntry, failure: Option<OpError>| {
-        if let Some(failure) = failure {
-            bar.suspend(|| {
-                eprintln!(
-                    "{} (version {}): {failure}",
-                    version.key, version.attributes.id
-                );
-            });
-        }
-        bar.set_message(summary(progress));
-        last_progress.clone_from(progress);
-    };
-    Ok(gateway.encrypt_bucket(&access, &scope, report).await?)
+    let on_progress =
+        |progress: &EncryptionProgress, version: &VersionEntry, failure: Option<OpError>| {
+            if let Some(failure) = failure {
+                bar.suspend(|| {
+                    eprintln!(
+                        "{} (version {}): {failure}",
+                        version.key, version.attributes.id
+                    );
+                });
+            }
+            bar.set_message(format_summary(progress));
+            last_progress.clone_from(progress);
+        };
+    Ok(gateway.encrypt_bucket(&access, &scope, on_progress).await?)
 }
 
-fn summary(progress: &Progress) -> String {
-    let Progress {
-        encrypted,
-        bytes,
-        skipped,
+fn format_summary(progress: &EncryptionProgress) -> String {
+    let EncryptionProgress {
+        encrypted_versions: encrypted,
+        encrypted_bytes: bytes,
+        skipped_versions: skipped,
         ..
     } = progress;
     format!(

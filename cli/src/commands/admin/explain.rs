@@ -41,7 +41,7 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
 
 /// Prints the decision, and fails if access is denied.
 pub async fn run(arguments: ExplainArguments) -> Result<()> {
-    let config = connect(&arguments.which.section()?)
+    let config = connect(&arguments.which.load_cluster_section()?)
         .await?
         .refresh_config()
         .await?;

@@ -40,10 +40,10 @@ pub enum GatewayCommand {
 pub(super) async fn run(command: GatewayCommand) -> Result<()> {
     let (GatewayCommand::List { which: cluster } | GatewayCommand::Forget { which: cluster, .. }) =
         &command;
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     let status = cluster_status(&metadata).await?;
     let GatewayCommand::Forget { name, force, .. } = command else {
-        let row = |lease: GatewayLease<'_>| {
+        let format_row = |lease: GatewayLease<'_>| {
             let last_heard =
                 lease
                     .since_last_heartbeat
@@ -54,19 +54,19 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
         };
         table::print(
             &["gateway", "last heard"],
-            &leases(&status).map(row).collect::<Vec<_>>(),
+            &leases(&status).map(format_row).collect::<Vec<_>>(),
         );
         return Ok(());
     };
-    let matching: Vec<GatewayLease<'_>> =
+    let matching_leases: Vec<GatewayLease<'_>> =
         leases(&status).filter(|lease| lease.name == name).collect();
-    if matching.is_empty() {
+    if matching_leases.is_empty() {
         bail!("no gateway named {name:?} holds a lease; see `tenfour admin gateway list`");
     }
-    if !force && !matching.iter().all(GatewayLease::is_silent) {
+    if !force && !matching_leases.iter().all(GatewayLease::is_silent) {
         bail!("{name:?} was heard from recently; stop it first, or use --force");
     }
-    for lease in matching {
+    for lease in matching_leases {
         commit_cluster_command(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
     println!(

@@ -13,7 +13,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionsRequest};
 use tenfour_report::units::ByteSize;
-use tenfour_types::level::VERSIONS;
+use tenfour_types::level::OBJECT_VERSIONING;
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketName, EncryptionKind, VersionRef};
 
@@ -50,8 +50,8 @@ struct Usage {
 type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 
 pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.section()?).await?;
-    if metadata.refresh_level().await?.level < VERSIONS {
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+    if metadata.refresh_level().await?.level < OBJECT_VERSIONING {
         bail!(
             "nothing is encrypted: the cluster has not finished its upgrade (see `tenfour admin \
              level`)"
@@ -60,8 +60,8 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<&Bucket> = match &arguments.bucket {
         Some(name) => {
-            let results = config.buckets.get(&BucketName::new(name)?);
-            vec![results.with_context(|| format!("no such bucket: {name}"))?]
+            let bucket = config.buckets.get(&BucketName::new(name)?);
+            vec![bucket.with_context(|| format!("no such bucket: {name}"))?]
         }
         None => config.buckets.values().collect(),
     };
@@ -69,11 +69,11 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
         ProgressStyle::with_template("{spinner} {human_pos} versions counted, now in {msg}")?;
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.enable_steady_tick(Duration::from_millis(200));
-    let mut results = Vec::new();
+    let mut usages = Vec::new();
     for bucket in buckets {
         bar.set_message(bucket.name.to_string());
         let usage_by_key = count_bucket_usage(&metadata, bucket, &bar).await;
-        results.extend(
+        usages.extend(
             usage_by_key
                 .with_context(|| format!("bucket {}", bucket.name))?
                 .into_values(),
@@ -81,14 +81,14 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     }
     bar.finish_and_clear();
     if let Some(id) = &arguments.id {
-        results.retain(|usage| {
+        usages.retain(|usage| {
             usage.key.as_deref().map(key_id_from_name) == Some(key_id_from_name(id))
         });
     }
     if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&results)?);
+        println!("{}", serde_json::to_string_pretty(&usages)?);
     } else {
-        print_usage(&results, arguments.id.as_deref());
+        print_usage(&usages, arguments.id.as_deref());
     }
     Ok(())
 }
@@ -98,13 +98,13 @@ async fn count_bucket_usage(
     bucket: &Bucket,
     bar: &ProgressBar,
 ) -> Result<UsageByKey> {
-    let (mut usage_by_key, mut after) = (UsageByKey::new(), None);
+    let (mut usage_by_key, mut marker) = (UsageByKey::new(), None);
     loop {
         let request = VersionsRequest {
             bucket: bucket.id,
             prefix: String::new(),
             delimiter: None,
-            after: after.take(),
+            after: marker.take(),
             limit: LIST_KEYS_MAX as u32,
             with_tags: false,
         };
@@ -115,9 +115,9 @@ async fn count_bucket_usage(
                 continue;
             };
             add_version(&mut usage_by_key, &bucket.name, &entry);
-            after = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
+            marker = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
-        if !page.is_truncated || after.is_none() {
+        if !page.is_truncated || marker.is_none() {
             return Ok(usage_by_key);
         }
     }
@@ -127,7 +127,7 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
     if entry.attributes.is_marker {
         return;
     }
-    let (encryption, key) = match entry.attributes.encryption.as_deref() {
+    let (encryption, key_id) = match entry.attributes.encryption.as_deref() {
         None => ("none", None),
         Some(params) => match params.kind {
             EncryptionKind::S3 => ("SSE-S3", Some(params.key_id.clone())),
@@ -138,19 +138,19 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
     let new_usage = || Usage {
         bucket: bucket.to_string(),
         encryption,
-        key: key.clone(),
+        key: key_id.clone(),
         ..Usage::default()
     };
     let usage = usage_by_key
-        .entry((encryption, key.clone()))
+        .entry((encryption, key_id.clone()))
         .or_insert_with(new_usage);
     usage.objects += u64::from(entry.is_latest);
     usage.noncurrent_versions += u64::from(!entry.is_latest);
     usage.bytes += entry.size;
 }
 
-fn print_usage(usages: &[Usage], id: Option<&str>) {
-    let row = |usage: &Usage| {
+fn print_usage(usages: &[Usage], key_id: Option<&str>) {
+    let format_row = |usage: &Usage| {
         vec![
             usage.bucket.clone(),
             usage.encryption.to_owned(),
@@ -160,7 +160,7 @@ fn print_usage(usages: &[Usage], id: Option<&str>) {
             ByteSize(usage.bytes).to_string(),
         ]
     };
-    match id {
+    match key_id {
         Some(id) if usages.is_empty() => println!("no object is encrypted with the key {id}"),
         None if usages.is_empty() => println!("there are no objects"),
         _ => {
@@ -172,7 +172,7 @@ fn print_usage(usages: &[Usage], id: Option<&str>) {
                 "noncurrent versions",
                 "size",
             ];
-            table::print(&header, &usages.iter().map(row).collect::<Vec<_>>());
+            table::print(&header, &usages.iter().map(format_row).collect::<Vec<_>>());
         }
     }
 }

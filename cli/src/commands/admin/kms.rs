@@ -5,23 +5,23 @@ use anyhow::{Context, Result, bail};
 use std::io::{Write, stdin, stdout};
 use std::path::PathBuf;
 use std::time::Duration;
-use tenfour_daemon::config::{ClusterSection, GatewayKeys, gateway_keys, services};
+use tenfour_daemon::config::{ClusterSection, GatewayKeys, read_gateway_keys, service_configs};
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::report::keys::buckets_using_key;
 use tenfour_daemon::table;
 use tenfour_kms::deletion::delete_after;
 use tenfour_kms::keyring::{
-    DEFAULT_KEY, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, RingKey,
+    DEFAULT_KEY_ID, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, KeyringKey,
 };
 use tenfour_kms::master::MasterKey;
 use tenfour_kms::service::Services;
-use tenfour_kms::store::{KeyringStore as _, change};
+use tenfour_kms::store::{KeyringStore as _, update_keyring};
 use tenfour_kms::{KeyError, KeysConfig, now_s};
 use tenfour_metadata_client::Metadata;
-use tenfour_report::units::{Period, age};
+use tenfour_report::units::{Period, format_age_since};
 
 /// Default waiting period before a key is deleted, the same as in AWS KMS.
-const WAIT_DEFAULT: Period = Period(Duration::from_hours(30 * 24));
+const DEFAULT_DELETION_DELAY: Period = Period(Duration::from_hours(30 * 24));
 
 /// Cluster and master key options.
 #[derive(clap::Args, Clone, Debug)]
@@ -106,7 +106,7 @@ pub enum KmsCommand {
         id: String,
         /// Waiting period, measured in cluster time. During it the key cannot be used, and
         /// `cancel-deletion` can still cancel the deletion.
-        #[arg(long, value_name = "TIME", default_value_t = WAIT_DEFAULT)]
+        #[arg(long, value_name = "TIME", default_value_t = DEFAULT_DELETION_DELAY)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.
         #[arg(long, value_name = "ID")]
@@ -129,36 +129,39 @@ pub enum KmsCommand {
 }
 
 impl KmsArguments {
-    fn keys(&self) -> Result<GatewayKeys> {
-        let file = match &self.which.config {
+    fn load_gateway_keys(&self) -> Result<GatewayKeys> {
+        let config_path = match &self.which.config {
             Some(file) => file.clone(),
             None => self.which.data.join("gateway-1").join("config.toml"),
         };
-        let configured = gateway_keys(&file)?;
+        let configured_keys = read_gateway_keys(&config_path)?;
         Ok(GatewayKeys {
-            master_key_file: self.master_key_file.clone().or(configured.master_key_file),
-            ..configured
+            master_key_file: self
+                .master_key_file
+                .clone()
+                .or(configured_keys.master_key_file),
+            ..configured_keys
         })
     }
 
     pub(super) fn section(&self) -> Result<ClusterSection> {
-        self.which.section()
+        self.which.load_cluster_section()
     }
 
     /// Returns the key configuration that an in-process gateway needs to encrypt objects.
     pub(super) fn keys_config(&self) -> Result<KeysConfig> {
-        self.keys()?.config()
+        self.load_gateway_keys()?.config()
     }
 
     async fn connect_metadata(&self) -> Result<Metadata> {
-        connect(&self.which.section()?).await
+        connect(&self.which.load_cluster_section()?).await
     }
 
     async fn update_keyring(
         &self,
-        decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
+        compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
     ) -> Result<()> {
-        change(&self.connect_metadata().await?, decide)
+        update_keyring(&self.connect_metadata().await?, compute_changes)
             .await
             .context("nothing was changed")
             .map(drop)
@@ -167,10 +170,12 @@ impl KmsArguments {
     async fn update_key(
         &self,
         id: &str,
-        update: impl Fn(&RingKey) -> Result<RingKey, KeyError> + Send + Sync,
+        update: impl Fn(&KeyringKey) -> Result<KeyringKey, KeyError> + Send + Sync,
     ) -> Result<()> {
-        self.update_keyring(|keyring| update(keyring.find(id)?).map(|key| keyring.put(&key)))
-            .await
+        self.update_keyring(|keyring| {
+            update(keyring.find(id)?).map(|key| keyring.put_changes(&key))
+        })
+        .await
     }
 }
 
@@ -178,31 +183,33 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
     match command {
         KmsCommand::List(kms) => list(&kms).await,
         KmsCommand::Usage(arguments) => key_usage::run(arguments).await,
-        KmsCommand::Status(kms) => status(&kms).await,
+        KmsCommand::Status(kms) => check_keys(&kms).await,
         KmsCommand::Create {
             id,
             description,
             of: kms,
         } => {
-            let master_keys = kms.keys()?.master_keys()?;
+            let master_keys = kms.load_gateway_keys()?.load_master_keys()?;
             kms.update_keyring(|keyring| keyring.create(&master_keys, &id, &description, now_s()))
                 .await
         }
         KmsCommand::Rotate { id, of: kms } => {
-            let master_keys = kms.keys()?.master_keys()?;
+            let master_keys = kms.load_gateway_keys()?.load_master_keys()?;
             kms.update_keyring(|keyring| keyring.rotate(&master_keys, &id, now_s()))
                 .await
         }
-        KmsCommand::Disable { id, of: kms } => kms.update_key(&id, RingKey::disabled).await,
-        KmsCommand::Enable { id, of: kms } => kms.update_key(&id, RingKey::enabled).await,
+        KmsCommand::Disable { id, of: kms } => kms.update_key(&id, KeyringKey::disabled).await,
+        KmsCommand::Enable { id, of: kms } => kms.update_key(&id, KeyringKey::enabled).await,
         KmsCommand::Restrict { id, of: kms } => {
-            kms.update_key(&id, |key| Ok(key.restricted(true))).await
+            kms.update_key(&id, |key| Ok(key.with_restricted(true)))
+                .await
         }
         KmsCommand::Unrestrict { id, of: kms } => {
-            kms.update_key(&id, |key| Ok(key.restricted(false))).await
+            kms.update_key(&id, |key| Ok(key.with_restricted(false)))
+                .await
         }
         KmsCommand::CancelDeletion { id, of: kms } => {
-            kms.update_key(&id, RingKey::deletion_cancelled).await?;
+            kms.update_key(&id, KeyringKey::deletion_cancelled).await?;
             println!(
                 "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour \
                  admin kms enable {id}` to use it again"
@@ -223,8 +230,8 @@ async fn list(kms: &KmsArguments) -> Result<()> {
     let metadata = kms.connect_metadata().await?;
     let config = metadata.refresh_config().await?;
     let keyring = Keyring::from_config(&config);
-    let time_s = metadata.time_s().await?.unwrap_or_default();
-    let row = |key: &RingKey| {
+    let cluster_time_s = metadata.cluster_time_s().await?.unwrap_or_default();
+    let format_row = |key: &KeyringKey| {
         let state = match (key.state, key.delete_at_s) {
             (KeyState::Enabled, _) if key.restricted => "enabled, restricted".to_owned(),
             (KeyState::Enabled, _) => "enabled".to_owned(),
@@ -233,7 +240,9 @@ async fn list(kms: &KmsArguments) -> Result<()> {
                 "deletion incomplete: run delete again".to_owned()
             }
             (KeyState::PendingDeletion, delete_at_s) => {
-                let remaining_s = delete_at_s.unwrap_or_default().saturating_sub(time_s);
+                let remaining_s = delete_at_s
+                    .unwrap_or_default()
+                    .saturating_sub(cluster_time_s);
                 format!(
                     "deleted in {}",
                     tenfour_report::units::format_elapsed(remaining_s)
@@ -244,8 +253,8 @@ async fn list(kms: &KmsArguments) -> Result<()> {
         let cells = [
             &key.id,
             &state,
-            &format!("{} ago", age(key.created_s * 1000)),
-            &format!("{} ago", age(rotated_at_s * 1000)),
+            &format!("{} ago", format_age_since(key.created_s * 1000)),
+            &format!("{} ago", format_age_since(rotated_at_s * 1000)),
             &key.versions.len().to_string(),
             &buckets_using_key(&config, &key.id).join(" "),
             &key.description,
@@ -269,34 +278,34 @@ async fn list(kms: &KmsArguments) -> Result<()> {
         "default for buckets",
         "description",
     ];
-    table::print(&header, &keyring.keys().map(row).collect::<Vec<_>>());
+    table::print(&header, &keyring.keys().map(format_row).collect::<Vec<_>>());
     for id in keyring.unreadable_ids() {
         println!("  {id}: its document was written by a newer version of tenfour, or is damaged");
     }
     if keyring.keys().next().is_none() {
         println!(
-            "no keys yet: {DEFAULT_KEY:?} is created when the first object is encrypted with SSE-S3"
+            "no keys yet: {DEFAULT_KEY_ID:?} is created when the first object is encrypted with SSE-S3"
         );
     }
     Ok(())
 }
 
-async fn status(kms: &KmsArguments) -> Result<()> {
-    let keys = kms.keys()?;
-    let master_keys = keys.master_keys()?;
+async fn check_keys(kms: &KmsArguments) -> Result<()> {
+    let keys = kms.load_gateway_keys()?;
+    let master_keys = keys.load_master_keys()?;
     let keyring = Keyring::from_config(&*kms.connect_metadata().await?.refresh_config().await?);
     let mut is_healthy = true;
-    let names: Vec<_> = master_keys.iter().map(MasterKey::name).collect();
+    let master_key_names: Vec<_> = master_keys.iter().map(MasterKey::name).collect();
     println!(
         "available master keys: {}",
-        if names.is_empty() {
+        if master_key_names.is_empty() {
             "none".to_owned()
         } else {
-            names.join(", ")
+            master_key_names.join(", ")
         }
     );
     for key in keyring.keys() {
-        match key.check(&master_keys) {
+        match key.check_unsealable(&master_keys) {
             Ok(()) => println!("key {}: can be unsealed", key.id),
             Err(error) => {
                 is_healthy = false;
@@ -304,7 +313,10 @@ async fn status(kms: &KmsArguments) -> Result<()> {
             }
         }
     }
-    for (service, response) in Services::new(&services(&keys.kms)?)?.check().await {
+    for (service, response) in Services::new(&service_configs(&keys.kms)?)?
+        .self_test()
+        .await
+    {
         match response {
             Ok(elapsed) => println!("{service}: responded in {} ms", elapsed.as_millis()),
             Err(error) => {
@@ -320,17 +332,22 @@ async fn status(kms: &KmsArguments) -> Result<()> {
     }
 }
 
-async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArguments) -> Result<()> {
+async fn delete(
+    id: &str,
+    waiting_period: Period,
+    confirm: Option<String>,
+    kms: &KmsArguments,
+) -> Result<()> {
     let config = kms.connect_metadata().await?.refresh_config().await?;
     let keyring = Keyring::from_config(&config);
     let key = keyring.find(id)?;
     let buckets = buckets_using_key(&config, id);
     eprintln!(
         "All versions of every object encrypted with the key {id} will become permanently \
-         unreadable in {wait}. After that, this cannot be undone. `tenfour admin kms usage {id}` \
+         unreadable in {waiting_period}. After that, this cannot be undone. `tenfour admin kms usage {id}` \
          counts these objects."
     );
-    if id == DEFAULT_KEY {
+    if id == DEFAULT_KEY_ID {
         eprintln!(
             "This is the SSE-S3 key: it protects all encrypted objects that did not specify a key."
         );
@@ -357,11 +374,11 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
     if confirmation != id {
         bail!("{confirmation:?} does not match {id:?}; nothing was changed");
     }
-    delete_after(&kms.connect_metadata().await?, id, wait.0)
+    delete_after(&kms.connect_metadata().await?, id, waiting_period.0)
         .await
         .context("failed to schedule the deletion of the key")?;
     println!(
-        "the key {id} is now unusable, and will be deleted in {wait}; until then, `tenfour admin \
+        "the key {id} is now unusable, and will be deleted in {waiting_period}; until then, `tenfour admin \
          kms cancel-deletion {id}` cancels the deletion"
     );
     Ok(())
@@ -370,7 +387,7 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
 /// Reseals all keys with the newest master key. A gateway without that master key can no longer use
 /// any key, and this command cannot verify that every gateway has it.
 async fn reseal(kms: &KmsArguments) -> Result<()> {
-    let master_keys = kms.keys()?.master_keys()?;
+    let master_keys = kms.load_gateway_keys()?.load_master_keys()?;
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)
     };

@@ -25,70 +25,76 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Creates `count` placement groups, or the recommended number for the registered disks. With a
 /// shared configuration file (one for all hosts), existing groups are not an error.
 pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
-    let expected = cluster
+    let configured_nodes = cluster
         .config
         .as_deref()
         .map(expected_nodes)
         .transpose()?
         .unwrap_or_default();
     let (section, deadline) = (
-        cluster.section()?,
+        cluster.load_cluster_section()?,
         Instant::now() + REGISTRATION_TIMEOUT.scaled(),
     );
-    let metadata = match expected.is_empty() {
+    let metadata = match configured_nodes.is_empty() {
         true => connect(&section).await?,
         false => connect_within(&section, REGISTRATION_TIMEOUT.scaled()).await?,
     };
-    let mut last_reported = Vec::new();
+    let mut last_reported_hosts = Vec::new();
     loop {
         let map = metadata.refresh_map().await?;
-        let missing = missing_hosts(&expected, &map);
-        if !map.groups.is_empty() || missing.is_empty() {
+        let unregistered_hosts = missing_hosts(&configured_nodes, &map);
+        if !map.groups.is_empty() || unregistered_hosts.is_empty() {
             break;
         }
         if Instant::now() > deadline {
             bail!(
                 "these nodes have not registered: {}; start them or remove them from the \
                  configuration file, and run this again",
-                missing.join(", ")
+                unregistered_hosts.join(", ")
             );
         }
-        if missing != last_reported {
+        if unregistered_hosts != last_reported_hosts {
             eprintln!(
                 "waiting for {} of {} nodes: {}",
-                missing.len(),
-                expected.len(),
-                missing.join(", ")
+                unregistered_hosts.len(),
+                configured_nodes.len(),
+                unregistered_hosts.join(", ")
             );
-            last_reported = missing;
+            last_reported_hosts = unregistered_hosts;
         }
         sleep(POLL_INTERVAL.scaled()).await;
     }
     let count = match count {
-        Some(count) => count,
+        Some(group_count) => group_count,
         None => {
-            let level = metadata.refresh_level().await?.level;
-            recommended_group_count(metadata.map().targets.len(), level) as u32
+            let feature_level = metadata.refresh_level().await?.level;
+            recommended_group_count(metadata.map().disks.len(), feature_level) as u32
         }
     };
     let result = metadata
-        .cluster(ClusterCommand::BuildGroups { count: Some(count) })
+        .cluster_command(ClusterCommand::BuildGroups { count: Some(count) })
         .await?;
     let map = metadata.refresh_map().await?;
-    let (groups, targets, nodes) = (map.groups.len(), map.targets.len(), map.nodes.len());
+    let (group_count, disk_count, node_count) =
+        (map.groups.len(), map.disks.len(), map.nodes.len());
     match result {
-        Ok(_) => println!("{groups} placement groups over {targets} disks on {nodes} nodes"),
+        Ok(_) => {
+            println!(
+                "{group_count} placement groups over {disk_count} disks on {node_count} nodes"
+            );
+        }
         // With a shared configuration file, deployment jobs may rerun this command. Otherwise,
         // scripts rely on the error.
-        Err(ClusterRejection::GroupsExist) if !expected.is_empty() => {
-            println!("placement groups already exist: {groups}");
+        Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
+            println!("placement groups already exist: {group_count}");
         }
         Err(error) => bail!("rejected: {error}"),
     }
     // The groups exist by now, so a failed status query must not fail the command.
     let status = metadata.status().await.ok();
-    let replicas = status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
-    sizing::warnings(map.planned_tolerance().unwrap_or_default(), replicas)
+    let min_voters =
+        status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
+    sizing::warnings(map.planned_tolerance().unwrap_or_default(), min_voters)
         .iter()
         .for_each(|warning| notice(warning));
     Ok(())
@@ -101,7 +107,7 @@ fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     if !SharedConfig::is_shared(&table) {
         return Ok(BTreeMap::new());
     }
-    Ok(SharedConfig::read(table)?
+    Ok(SharedConfig::from_table(table)?
         .nodes()
         .map(|(id, host)| (NodeId(id), host.to_owned()))
         .collect())
@@ -109,10 +115,10 @@ fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
 
 /// Returns the hosts whose nodes have not registered.
 fn missing_hosts(expected_nodes: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
-    let missing = expected_nodes
+    let missing_nodes = expected_nodes
         .iter()
         .filter(|(id, _)| !map.nodes.contains_key(id));
-    missing.map(|(_, host)| host.clone()).collect()
+    missing_nodes.map(|(_, host)| host.clone()).collect()
 }
 
 #[cfg(test)]

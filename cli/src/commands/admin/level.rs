@@ -17,22 +17,23 @@ pub struct LevelArguments {
 }
 
 pub async fn run(arguments: LevelArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.section()?).await?;
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
     if arguments.raise {
         println!("the cluster is at level {}", metadata.raise_level().await?);
         return Ok(());
     }
-    let status = metadata.refresh_level().await?;
-    println!("the cluster is at {}", to_text(&status));
-    if status.level < status.newest && status.behind.is_empty() {
+    let level_status = metadata.refresh_level().await?;
+    println!("the cluster is at {}", to_text(&level_status));
+    if level_status.level < level_status.max_supported && level_status.lagging_processes.is_empty()
+    {
         println!(
             "all processes support level {}; the level will be raised within a minute, or \
              immediately with --raise",
-            status.newest
+            level_status.max_supported
         );
     }
-    status
-        .behind
+    level_status
+        .lagging_processes
         .iter()
         .for_each(|process| println!("  waiting for: {process}"));
     Ok(())

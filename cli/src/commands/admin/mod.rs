@@ -186,7 +186,7 @@ pub async fn run(command: AdminCommand) -> Result<()> {
             resume,
             which: cluster,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             let slots = if pause { Some(0) } else { slots };
             rebalance::set_rate(&metadata, slots, bandwidth.map(|size| size.0), resume).await
         }
@@ -202,21 +202,21 @@ pub async fn run(command: AdminCommand) -> Result<()> {
         AdminCommand::BackupMetadata {
             which: cluster,
             fabric,
-        } => back_up_metadata(&cluster.section()?, fabric).await,
+        } => back_up_metadata(&cluster.load_cluster_section()?, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(arguments).await,
         AdminCommand::Scrub {
             which: cluster,
             no_wait,
-        } => scrub::run(&cluster.section()?, !no_wait).await,
+        } => scrub::run(&cluster.load_cluster_section()?, !no_wait).await,
         AdminCommand::Verify {
             which: cluster,
             fabric,
-        } => verify::run(&cluster.section()?, fabric).await,
+        } => verify::run(&cluster.load_cluster_section()?, fabric).await,
     }
 }
 
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
-    match metadata.cluster(command).await? {
+    match metadata.cluster_command(command).await? {
         Ok(_) => Ok(()),
         Err(error) => bail!("rejected: {error}"),
     }

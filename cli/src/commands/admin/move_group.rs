@@ -43,7 +43,7 @@ pub struct MoveGroupArguments {
 }
 
 pub(super) async fn run(arguments: MoveGroupArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.section()?).await?;
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
     if arguments.cancel {
         commit_cluster_command(&metadata, ClusterCommand::CancelMove).await?;
         println!("the move is cancelled, unless the new replica is already a voter");
@@ -79,7 +79,12 @@ pub(super) async fn run(arguments: MoveGroupArguments) -> Result<()> {
 }
 
 /// Rejects a move that could never finish.
-fn check_move(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Result<()> {
+fn check_move(
+    status: &MetadataStatus,
+    group: MetaGroupId,
+    source_replica: u64,
+    destination_replica: u64,
+) -> Result<()> {
     if group.0 == 0 {
         bail!("group 0 runs on every replica and cannot be moved");
     }
@@ -90,31 +95,36 @@ fn check_move(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -
             group.0
         )
     })?;
-    if !group_status.voters.contains(&from) {
+    if !group_status.voters.contains(&source_replica) {
         bail!(
-            "replica {from} does not host metadata group {}; its replicas are {}",
+            "replica {source_replica} does not host metadata group {}; its replicas are {}",
             group.0,
             format_ids(&group_status.voters)
         );
     }
-    if group_status.voters.contains(&to) {
-        bail!("replica {to} already hosts metadata group {}", group.0);
+    if group_status.voters.contains(&destination_replica) {
+        bail!(
+            "replica {destination_replica} already hosts metadata group {}",
+            group.0
+        );
     }
     let group_zero = status
         .group(MetaGroupId(0))
         .context("no metadata replica reported the membership of group 0")?;
-    if !group_zero.voters.contains(&to) && !group_zero.learners.contains(&to) {
+    if !group_zero.voters.contains(&destination_replica)
+        && !group_zero.learners.contains(&destination_replica)
+    {
         bail!(
-            "there is no replica {to}; `tenfour admin replica add --learner` adds one that hosts \
+            "there is no replica {destination_replica}; `tenfour admin replica add --learner` adds one that hosts \
              only the groups moved to it"
         );
     }
     if !status
         .replicas
         .iter()
-        .any(|(_, replica)| replica.replica == to)
+        .any(|(_, replica)| replica.replica == destination_replica)
     {
-        bail!("replica {to} is not responding; start it first");
+        bail!("replica {destination_replica} is not responding; start it first");
     }
     Ok(())
 }
@@ -129,7 +139,7 @@ fn format_ids(replicas: &[u64]) -> String {
 }
 
 fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
-    let row = |group_status: &tenfour_metadata_client::GroupStatus| {
+    let format_row = |group_status: &tenfour_metadata_client::GroupStatus| {
         let leader = status
             .leader(group_status.group)
             .map_or("NONE".to_owned(), |leader| leader.to_string());
@@ -140,9 +150,9 @@ fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
             format_ids(&group_status.learners),
         ]
     };
-    let rows: Vec<_> = status.groups().map(row).collect();
+    let rows: Vec<_> = status.groups().map(format_row).collect();
     table::print(&["group", "leader", "replicas", "learning"], &rows);
-    match locations.is_some_and(|locations| locations.is_spread) {
+    match locations.is_some_and(|locations| locations.is_auto_spread_enabled) {
         true => {
             println!(
                 "groups move automatically to replicas that host fewer groups; disable this with \
@@ -157,26 +167,33 @@ fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
 }
 
 /// Waits until the group has moved.
-async fn wait_for_move(metadata: &Metadata, group: MetaGroupId, to: u64) -> Result<()> {
+async fn wait_for_move(
+    metadata: &Metadata,
+    group: MetaGroupId,
+    destination_replica: u64,
+) -> Result<()> {
     loop {
         let locations = locations::fetch(metadata).await?.unwrap_or_default();
-        if locations.current.is_none() {
-            return report_move(&locations, group, to);
+        if locations.current_move.is_none() {
+            return report_move(&locations, group, destination_replica);
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
 /// Reports the outcome of a finished move, and fails if the group did not move.
-fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
-    if !locations.may_host(group, to) {
+fn report_move(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
+    if !locations.may_host(group, destination_replica) {
         bail!(
-            "metadata group {} was not moved to replica {to}: the move was cancelled, or kept \
+            "metadata group {} was not moved to replica {destination_replica}: the move was cancelled, or kept \
              being rejected for ten minutes; see the log of group 0's leader for the reason",
             group.0
         );
     }
-    println!("metadata group {} has moved to replica {to}", group.0);
+    println!(
+        "metadata group {} has moved to replica {destination_replica}",
+        group.0
+    );
     Ok(())
 }
 
@@ -185,7 +202,7 @@ fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()>
 pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;
-        let Some((group, to)) = next_move(&status, replica) else {
+        let Some((group, destination_replica)) = next_move(&status, replica) else {
             return Ok(());
         };
         commit_cluster_command(
@@ -193,15 +210,15 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
             ClusterCommand::MoveGroup {
                 group,
                 from: replica,
-                to,
+                to: destination_replica,
             },
         )
         .await?;
         println!(
-            "moving metadata group {} from replica {replica} to replica {to}",
+            "moving metadata group {} from replica {replica} to replica {destination_replica}",
             group.0
         );
-        wait_for_move(metadata, group, to).await?;
+        wait_for_move(metadata, group, destination_replica).await?;
     }
 }
 
@@ -211,10 +228,10 @@ fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)
         .groups()
         .filter(|group_status| group_status.group.0 > 0)
         .collect();
-    let hosted_count = |host: u64| {
+    let hosted_count = |replica_id: u64| {
         groups
             .iter()
-            .filter(|group_status| group_status.voters.contains(&host))
+            .filter(|group_status| group_status.voters.contains(&replica_id))
             .count()
     };
     let mut candidates: Vec<u64> = status
@@ -243,7 +260,7 @@ mod tests {
     use tenfour_metadata_client::api::cluster::Location;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn status(groups: &[&[u64]]) -> MetadataStatus {
+    fn status_with_voters(voters_by_group: &[&[u64]]) -> MetadataStatus {
         let group_status = |(group, voters): (u16, &&[u64])| GroupStatus {
             group: MetaGroupId(group),
             leader: Some(1),
@@ -258,8 +275,8 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let groups: Vec<_> = (0..).zip(groups).map(group_status).collect();
-        let replica = |replica| {
+        let groups: Vec<_> = (0..).zip(voters_by_group).map(group_status).collect();
+        let replica_status = |replica| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
@@ -269,7 +286,7 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: (1..=5).map(replica).collect(),
+            replicas: (1..=5).map(replica_status).collect(),
             unreachable: Vec::new(),
         }
     }
@@ -277,16 +294,19 @@ mod tests {
     #[test]
     fn groups_move_to_least_loaded_replicas() {
         assert_eq!(
-            next_move(&status(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]), 1),
+            next_move(
+                &status_with_voters(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]),
+                1
+            ),
             Some((MetaGroupId(1), 5))
         );
         assert_eq!(
-            next_move(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1),
+            next_move(&status_with_voters(&[&[1, 2, 3], &[2, 3, 4]]), 1),
             None,
             "the replica hosts no group"
         );
         assert_eq!(
-            next_move(&status(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1),
+            next_move(&status_with_voters(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1),
             None,
             "all other replicas already host the group"
         );
@@ -296,7 +316,7 @@ mod tests {
     fn cancelled_move_is_an_error() {
         let location = Location {
             replicas: [1, 2, 3].into(),
-            since: 7,
+            membership_index: 7,
         };
         let groups = [(MetaGroupId(1), location)].into();
         let locations = Locations {
@@ -315,7 +335,7 @@ mod tests {
 
     #[test]
     fn impossible_moves_are_rejected() {
-        let status = status(&[&[1, 2, 3], &[1, 2, 3]]);
+        let status = status_with_voters(&[&[1, 2, 3], &[1, 2, 3]]);
         let error_for = |group, from, to| {
             check_move(&status, MetaGroupId(group), from, to)
                 .unwrap_err()

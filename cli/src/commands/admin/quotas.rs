@@ -117,24 +117,24 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
                 bytes.is_some() || objects.is_some() || buckets.is_some(),
                 "specify a limit: --bytes, --objects, or --buckets for a user"
             );
-            let metadata = connect(&cluster.section()?).await?;
-            let change = |current: Quota| Quota {
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
+            let update = |current: Quota| Quota {
                 bytes: bytes.map_or(current.bytes, |limit| limit.0.map(|size| size.0)),
                 objects: objects.map_or(current.objects, |limit| limit.0),
                 buckets: buckets.map_or(current.buckets, |limit| limit.0),
             };
-            change_quota(&metadata, &subject, change).await?;
+            change_quota(&metadata, &subject, update).await?;
             print_quotas(&metadata, Some(&subject)).await
         }
         QuotaCommand::Remove {
             whose: subject,
             which: cluster,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             change_quota(&metadata, &subject, |_| Quota::default()).await
         }
         QuotaCommand::Show { which: cluster } => {
-            print_quotas(&connect(&cluster.section()?).await?, None).await
+            print_quotas(&connect(&cluster.load_cluster_section()?).await?, None).await
         }
     }
 }
@@ -142,11 +142,11 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
 async fn change_quota(
     metadata: &Metadata,
     subject: &QuotaSubject,
-    change: impl Fn(Quota) -> Quota,
+    update: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     match (&subject.bucket, &subject.user) {
-        (Some(bucket), _) => change_bucket_quota(metadata, bucket, change).await,
-        (None, Some(user)) => change_user_quota(metadata, user, change).await,
+        (Some(bucket), _) => change_bucket_quota(metadata, bucket, update).await,
+        (None, Some(user)) => change_user_quota(metadata, user, update).await,
         (None, None) => bail!("specify --bucket or --user"),
     }
 }
@@ -155,25 +155,28 @@ async fn change_quota(
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
-    change: impl Fn(Quota) -> Quota,
+    update: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let id = find_bucket(&config, name)?.id;
-    let quota = change(Quota::from_settings(&config.settings_of(id)));
+    let bucket_id = find_bucket(&config, name)?.id;
+    let quota = update(Quota::from_settings(&config.bucket_settings(bucket_id)));
     if !quota.is_unlimited() {
         fetch_usage(metadata, &config, Some(name)).await?;
     }
-    let text = (!quota.is_unlimited()).then(|| quota.to_string());
+    let quota_document = (!quota.is_unlimited()).then(|| quota.to_string());
     let change = BucketChange::Document {
         name: Quota::BUCKET_DOCUMENT.to_owned(),
-        text,
+        text: quota_document,
     };
     super::commit_cluster_command(
         metadata,
-        ClusterCommand::ChangeBucket { bucket: id, change },
+        ClusterCommand::ChangeBucket {
+            bucket: bucket_id,
+            change,
+        },
     )
     .await?;
-    let allocation = metadata.allocate_quota(id, quota, None).await;
+    let allocation = metadata.allocate_quota(bucket_id, quota, None).await;
     match allocation
         .context("the quota is set, but not yet enforced everywhere; run the command again")?
     {
@@ -186,22 +189,22 @@ async fn change_bucket_quota(
 async fn change_user_quota(
     metadata: &Metadata,
     access_key: &str,
-    change: impl Fn(Quota) -> Quota,
+    update: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let document_name = Quota::user_document(&owner_id(&config, access_key)?);
-        let current = config
+        let current_quota = config
             .identities
             .documents
             .get(&document_name)
             .map(|text| Quota::parse(text))
             .unwrap_or_default();
-        let quota = change(current);
+        let quota = update(current_quota);
         if quota.bytes.is_some() || quota.objects.is_some() {
             fetch_usage(metadata, &config, None).await?;
         }
-        if quota == current {
+        if quota == current_quota {
             return Ok(());
         }
         let documents = vec![(
@@ -215,7 +218,7 @@ async fn change_user_quota(
             ..IdentityChange::default()
         };
         match metadata
-            .cluster(ClusterCommand::ChangeIdentities { change })
+            .cluster_command(ClusterCommand::ChangeIdentities { change })
             .await?
         {
             Ok(_) => return Ok(()),
@@ -266,17 +269,17 @@ async fn fetch_usage(
     }
 }
 
-fn format_usage(used: String, limit: Option<String>) -> String {
-    format!("{used} of {}", limit.unwrap_or_else(|| "any".to_owned()))
+fn format_usage(usage: String, limit: Option<String>) -> String {
+    format!("{usage} of {}", limit.unwrap_or_else(|| "any".to_owned()))
 }
 
-fn row(name: String, used: Usage, quota: Quota) -> Vec<String> {
-    let size = |bytes| ByteSize(bytes).to_string();
-    let number = |number: u64| number.to_string();
+fn quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
+    let format_size = |bytes| ByteSize(bytes).to_string();
+    let format_count = |number: u64| number.to_string();
     vec![
         name,
-        format_usage(size(used.bytes), quota.bytes.map(size)),
-        format_usage(number(used.objects), quota.objects.map(number)),
+        format_usage(format_size(usage.bytes), quota.bytes.map(format_size)),
+        format_usage(format_count(usage.objects), quota.objects.map(format_count)),
     ]
 }
 
@@ -293,39 +296,45 @@ async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Re
     let mut rows = Vec::new();
     for BucketUsageReport {
         bucket,
-        used,
+        usage: used,
         quota,
     } in reports.iter().filter(|report| !report.quota.is_unlimited())
     {
         if is_selected(Some(&bucket.name), None) {
             rows.push(
                 [
-                    row(format!("bucket {}", bucket.name), *used, *quota),
+                    quota_row(format!("bucket {}", bucket.name), *used, *quota),
                     vec!["-".to_owned()],
                 ]
                 .concat(),
             );
         }
     }
-    let mut by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
+    let mut reports_by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
     reports.iter().for_each(|report| {
-        by_owner
+        reports_by_owner
             .entry(&report.bucket.owner)
             .or_default()
             .push(report);
     });
-    for (key, quota) in
+    for (quota_owner, quota) in
         Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
     {
-        let owned_buckets = by_owner.remove(key).unwrap_or_default();
-        let used = owned_buckets
-            .iter()
-            .fold(Usage::default(), |sum, report| sum.plus(report.used));
-        let buckets = format_usage(
+        let owned_buckets = reports_by_owner.remove(quota_owner).unwrap_or_default();
+        let owner_usage = owned_buckets.iter().fold(Usage::default(), |sum, report| {
+            sum.saturating_add(report.usage)
+        });
+        let bucket_usage = format_usage(
             owned_buckets.len().to_string(),
             quota.buckets.map(|limit| limit.to_string()),
         );
-        rows.push([row(format!("user {key}"), used, quota), vec![buckets]].concat());
+        rows.push(
+            [
+                quota_row(format!("user {quota_owner}"), owner_usage, quota),
+                vec![bucket_usage],
+            ]
+            .concat(),
+        );
     }
     if rows.is_empty() {
         println!("no quotas are set");
@@ -336,37 +345,37 @@ async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Re
 }
 
 pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.section()?).await?;
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
     let config = metadata.refresh_config().await?;
     if let Some(name) = &arguments.bucket {
         find_bucket(&config, name)?;
     }
-    let size = |bytes: u64| {
+    let format_size = |bytes: u64| {
         if arguments.exact {
             bytes.to_string()
         } else {
             ByteSize(bytes).to_string()
         }
     };
-    let limit = |limit: Option<String>| limit.unwrap_or_else(|| "-".to_owned());
-    let row = |BucketUsageReport {
-                   bucket,
-                   used,
-                   quota,
-               }: BucketUsageReport| {
+    let format_limit = |limit: Option<String>| limit.unwrap_or_else(|| "-".to_owned());
+    let format_row = |BucketUsageReport {
+                          bucket,
+                          usage: used,
+                          quota,
+                      }: BucketUsageReport| {
         vec![
             bucket.name.to_string(),
             used.objects.to_string(),
-            size(used.bytes),
-            limit(quota.objects.map(|objects| objects.to_string())),
-            limit(quota.bytes.map(size)),
+            format_size(used.bytes),
+            format_limit(quota.objects.map(|objects| objects.to_string())),
+            format_limit(quota.bytes.map(format_size)),
             bucket.owner,
         ]
     };
     let rows: Vec<_> = fetch_usage(&metadata, &config, arguments.bucket.as_ref())
         .await?
         .into_iter()
-        .map(row)
+        .map(format_row)
         .collect();
     table::print(
         &[

@@ -11,11 +11,11 @@ use tenfour_report::units::ByteSize;
 /// Applies the given rate limits, if any, and prints the limits now in effect.
 pub(super) async fn set_rate(
     metadata: &Metadata,
-    slots: Option<u32>,
+    max_slots: Option<u32>,
     bytes_per_second: Option<u64>,
     resume: bool,
 ) -> Result<()> {
-    let ClusterResponse::Rebalancing(current) =
+    let ClusterResponse::Rebalancing(rebalancing) =
         metadata.cluster_query(ClusterQuery::Rebalancing).await?
     else {
         bail!("unexpected response type from the metadata service");
@@ -23,17 +23,17 @@ pub(super) async fn set_rate(
     let base_rate = if resume {
         RebalanceRate::default()
     } else {
-        current.pace
+        rebalancing.limits
     };
     let rate = RebalanceRate {
-        slots: slots.or(base_rate.slots),
+        slots: max_slots.or(base_rate.slots),
         bytes_per_second: bytes_per_second.or(base_rate.bytes_per_second),
     };
-    if rate != current.pace {
+    if rate != rebalancing.limits {
         commit_cluster_command(metadata, ClusterCommand::SetRebalanceRate { rate }).await?;
     }
     let map = metadata.refresh_map().await?;
-    let slots = match rate.slots {
+    let slots_text = match rate.slots {
         Some(0) => "PAUSED: no new slot moves are started".to_owned(),
         slots => {
             format!(
@@ -42,13 +42,13 @@ pub(super) async fn set_rate(
             )
         }
     };
-    let bandwidth = match rate.bytes_per_second {
+    let bandwidth_text = match rate.bytes_per_second {
         None => "each node is limited by its `rebalance_bandwidth`".to_owned(),
         Some(0) => "no bandwidth limit".to_owned(),
         Some(bytes) => format!("each node reads {}/s", ByteSize(bytes)),
     };
     println!(
-        "{slots}; {bandwidth}\n{}",
+        "{slots_text}; {bandwidth_text}\n{}",
         RemainingMoves::fetch(metadata, &map).await?.to_text()
     );
     Ok(())

@@ -53,7 +53,7 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
     let (ReplicaCommand::Add { which: cluster, .. }
     | ReplicaCommand::Replace { which: cluster, .. }
     | ReplicaCommand::Remove { which: cluster, .. }) = &command;
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     let status = metadata.status().await?;
     let voters = voters(&status)?;
     match command {
@@ -62,59 +62,65 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
             learner: true,
             ..
         } => {
-            let new = metadata
-                .replica_at(address.clone())
+            let new_replica = metadata
+                .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            if voters.contains(&new) {
-                bail!("replica {new} at {address} is already a voter");
+            if voters.contains(&new_replica) {
+                bail!("replica {new_replica} at {address} is already a voter");
             }
             metadata
-                .add_host(new, address)
+                .add_host(new_replica, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} was added, and can host groups moved to it: see `tenfour admin \
+                "replica {new_replica} was added, and can host groups moved to it: see `tenfour admin \
                  move-group`\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Add { address, .. } => {
-            let new = metadata
-                .replica_at(address.clone())
+            let new_replica = metadata
+                .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            add_learner(&metadata, &status, new, address).await?;
-            change_voters(&metadata, Some(new), None).await?;
-            println!("replica {new} is now a voter\n{CONFIGURATION_NOTE}");
+            add_learner(&metadata, &status, new_replica, address).await?;
+            change_voters(&metadata, Some(new_replica), None).await?;
+            println!("replica {new_replica} is now a voter\n{CONFIGURATION_NOTE}");
         }
-        ReplicaCommand::Replace { old, address, .. } => {
-            let new = metadata
-                .replica_at(address.clone())
+        ReplicaCommand::Replace {
+            old: old_replica,
+            address,
+            ..
+        } => {
+            let new_replica = metadata
+                .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
             // A replica that has not rejoined since a restore is only a learner, so check all
             // members. If `new_replica` already votes, this may be a rerun after an interruption.
-            if !is_member(&status, old) && !voters.contains(&new) {
-                bail!("{}", unknown_replica_message(old, &voters));
+            if !is_member(&status, old_replica) && !voters.contains(&new_replica) {
+                bail!("{}", unknown_replica_message(old_replica, &voters));
             }
-            let remaining_voters = voters.iter().copied().filter(|voter| *voter != old);
-            let new_voters: BTreeSet<u64> = remaining_voters.chain([new]).collect();
+            let remaining_voters = voters.iter().copied().filter(|voter| *voter != old_replica);
+            let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica]).collect();
             // Compare fault tolerance rather than voter counts: an interrupted change leaves both
             // replicas voting, so there is one extra voter.
-            if new == old || tolerated_losses(new_voters.len()) < tolerated_losses(voters.len()) {
+            if new_replica == old_replica
+                || tolerated_losses(new_voters.len()) < tolerated_losses(voters.len())
+            {
                 bail!(
-                    "replica {new} at {address} is already a voter; give the address of a new \
+                    "replica {new_replica} at {address} is already a voter; give the address of a new \
                      replica"
                 );
             }
-            check_no_other_learner(&metadata, &status, new)?;
-            println!("replica {new} is catching up");
+            check_no_other_learner(&metadata, &status, new_replica)?;
+            println!("replica {new_replica} is catching up");
             metadata
-                .replace_replica(old, new, address)
+                .replace_replica(old_replica, new_replica, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} has replaced {old} as a voter; the old replica can be stopped in a \
+                "replica {new_replica} has replaced {old_replica} as a voter; the old replica can be stopped in a \
                  minute\n{CONFIGURATION_NOTE}"
             );
         }
@@ -178,11 +184,11 @@ async fn add_learner(
 
 async fn change_voters(
     metadata: &Metadata,
-    to_add: Option<u64>,
-    to_remove: Option<u64>,
+    added_voter: Option<u64>,
+    removed_voter: Option<u64>,
 ) -> Result<()> {
     metadata
-        .change_voters(to_add, to_remove)
+        .change_voters(added_voter, removed_voter)
         .await
         .map_err(|error| with_retry_hint(&error))
 }
@@ -249,8 +255,8 @@ fn check_no_other_learner(
 }
 
 /// Returns how many of `voter_count` voters can fail without losing the majority.
-fn tolerated_losses(voters: usize) -> usize {
-    voters.saturating_sub(1) / 2
+fn tolerated_losses(voter_count: usize) -> usize {
+    voter_count.saturating_sub(1) / 2
 }
 
 /// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the
@@ -272,10 +278,10 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn status(responding: &[u64], voters: &[u64]) -> MetadataStatus {
+    fn metadata_status(responding_replicas: &[u64], voters: &[u64]) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
-            leader: responding.first().copied(),
+            leader: responding_replicas.first().copied(),
             term: 1,
             voters: voters.to_vec(),
             learners: Vec::new(),
@@ -283,7 +289,7 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica = |replica: &u64| {
+        let replica_status = |replica: &u64| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
@@ -293,25 +299,25 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: responding.iter().map(replica).collect(),
+            replicas: responding_replicas.iter().map(replica_status).collect(),
             unreachable: Vec::new(),
         }
     }
 
     #[test]
-    fn tolerance_is_computed_before_removal() {
-        let healthy = status(&[1, 2, 3], &[1, 2, 3]);
-        assert_eq!(healthy.tolerated_failures(), Some(1));
-        assert_eq!(tolerance_without(&healthy, 3), Some(0));
-        let one_dead = status(&[1, 2], &[1, 2, 3]);
-        assert_eq!(one_dead.tolerated_failures(), Some(0));
+    fn predicts_fault_tolerance_after_replica_removal() {
+        let healthy_status = metadata_status(&[1, 2, 3], &[1, 2, 3]);
+        assert_eq!(healthy_status.tolerated_failures(), Some(1));
+        assert_eq!(tolerance_without(&healthy_status, 3), Some(0));
+        let status_with_one_down = metadata_status(&[1, 2], &[1, 2, 3]);
+        assert_eq!(status_with_one_down.tolerated_failures(), Some(0));
         assert_eq!(
-            tolerance_without(&one_dead, 3),
+            tolerance_without(&status_with_one_down, 3),
             Some(0),
             "the dead replica can be removed"
         );
         assert_eq!(
-            tolerance_without(&one_dead, 2),
+            tolerance_without(&status_with_one_down, 2),
             None,
             "a replica needed for the majority cannot be removed"
         );

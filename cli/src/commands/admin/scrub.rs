@@ -10,7 +10,7 @@ use tenfour_daemon::config::ClusterSection;
 use tenfour_daemon::connect::connect;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterStatus, ScrubProgress};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, ClusterSuccess, ScrubProgress};
 use tenfour_placement::NodeState;
 use tenfour_report::cluster_status;
 use tenfour_report::scrub::{bad_shards, sum};
@@ -25,9 +25,9 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// finish.
 pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     let metadata = connect(section).await?;
-    let before = sum(&cluster_status(&metadata).await?);
-    let scrub_id = match metadata.cluster(ClusterCommand::Scrub).await? {
-        Ok(ClusterDone::Scrub(scrub_id)) => scrub_id,
+    let totals_before = sum(&cluster_status(&metadata).await?);
+    let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
+        Ok(ClusterSuccess::Scrub(scrub_id)) => scrub_id,
         Ok(other) => {
             bail!("unexpected response from the metadata service to a scrub request: {other:?}")
         }
@@ -37,28 +37,28 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
         println!("scrub started on all nodes; `tenfour status` shows the progress");
         return Ok(());
     }
-    let scrubbed = wait_for_scrub(&metadata, scrub_id).await?;
-    let after = wait_for_repair(&metadata, scrubbed).await?;
-    let (bad, intact) = (
-        bad_shards(&after).saturating_sub(bad_shards(&before)),
-        after.whole.saturating_sub(before.whole),
+    let totals_after_scrub = wait_for_scrub(&metadata, scrub_id).await?;
+    let totals_after = wait_for_repair(&metadata, totals_after_scrub).await?;
+    let (bad_count, intact_count) = (
+        bad_shards(&totals_after).saturating_sub(bad_shards(&totals_before)),
+        totals_after.intact.saturating_sub(totals_before.intact),
     );
     println!(
-        "{intact} shards are intact, {bad} were bad: {}",
-        describe_damage(&before, &after)
+        "{intact_count} shards are intact, {bad_count} were bad: {}",
+        describe_damage(&totals_before, &totals_after)
     );
-    let unavailable = unavailable_nodes(&cluster_status(&metadata).await?);
-    if !unavailable.is_empty() {
+    let down_nodes = unavailable_nodes(&cluster_status(&metadata).await?);
+    if !down_nodes.is_empty() {
         println!(
             "these nodes are down, and will scrub when they return: {}",
-            unavailable.join(", ")
+            down_nodes.join(", ")
         );
     }
-    match after.left {
+    match totals_after.pending_rebuilds {
         0 => Ok(()),
-        unrepaired => {
+        unrepaired_count => {
             bail!(
-                "{unrepaired} bad shards have not been repaired yet; see `tenfour status` and the \
+                "{unrepaired_count} bad shards have not been repaired yet; see `tenfour status` and the \
                  nodes' logs"
             )
         }
@@ -75,7 +75,7 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
             status
                 .scrub
                 .get(node)
-                .is_some_and(|progress| progress.fulfilled >= scrub_id)
+                .is_some_and(|progress| progress.completed_request >= scrub_id)
         };
         let up_nodes = status
             .map
@@ -96,7 +96,7 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
             "{} nodes done, {} remaining, {} bad shards",
             finished_nodes.len(),
             pending_nodes.len(),
-            totals.left
+            totals.pending_rebuilds
         ));
         sleep(POLL_INTERVAL).await;
     }
@@ -108,28 +108,31 @@ async fn wait_for_repair(
     mut progress: ScrubProgress,
 ) -> Result<ScrubProgress> {
     let mut last_progress_at = Instant::now();
-    while progress.left > 0 && last_progress_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
+    while progress.pending_rebuilds > 0
+        && last_progress_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled()
+    {
         sleep(POLL_INTERVAL).await;
-        let current = sum(&cluster_status(metadata).await?);
-        if current.left < progress.left {
+        let current_progress = sum(&cluster_status(metadata).await?);
+        if current_progress.pending_rebuilds < progress.pending_rebuilds {
             last_progress_at = Instant::now();
         }
-        progress = current;
+        progress = current_progress;
     }
     Ok(progress)
 }
 
 fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
-    let down = status
+    let down_nodes = status
         .map
         .nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Down);
-    down.map(|(id, _)| id.to_string()).collect()
+    down_nodes.map(|(id, _)| id.to_string()).collect()
 }
 
-fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
-    let increase = |field: fn(&ScrubProgress) -> u64| field(after).saturating_sub(field(before));
+fn describe_damage(totals_before: &ScrubProgress, totals_after: &ScrubProgress) -> String {
+    let increase =
+        |field: fn(&ScrubProgress) -> u64| field(totals_after).saturating_sub(field(totals_before));
     let (damaged, unreadable, missing) = (
         increase(|totals| totals.damaged),
         increase(|totals| totals.unreadable),
@@ -137,6 +140,6 @@ fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
     );
     format!(
         "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} still to be repaired",
-        after.left
+        totals_after.pending_rebuilds
     )
 }

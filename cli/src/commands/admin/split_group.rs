@@ -8,8 +8,8 @@ use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::{ClusterDone, Splits};
-use tenfour_report::splitting::{self, objects, to_text};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, Splits};
+use tenfour_report::splitting::{self, object_counts, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,27 +37,27 @@ pub struct SplitGroupArguments {
 }
 
 pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.section()?).await?;
+    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
     if arguments.cancel {
         commit_cluster_command(&metadata, ClusterCommand::CancelSplit).await?;
         println!("the split is cancelled");
         return Ok(());
     }
-    if let Some(above) = arguments.above {
+    if let Some(max_objects) = arguments.above {
         commit_cluster_command(
             &metadata,
-            ClusterCommand::LimitGroups {
-                objects: Some(above),
+            ClusterCommand::SetSplitThreshold {
+                objects: Some(max_objects),
             },
         )
         .await?;
     }
-    let (splits, objects) = (
+    let (splits, object_counts) = (
         splitting::fetch(&metadata).await?,
-        objects(&metadata).await?,
+        object_counts(&metadata).await?,
     );
     let Some(group) = arguments.group.map(MetaGroupId) else {
-        print_groups(&metadata, &splits, &objects);
+        print_groups(&metadata, &splits, &object_counts);
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
@@ -67,9 +67,11 @@ pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
         );
     }
     if !arguments.yes {
-        let size_note = objects.get(&group).map_or(String::new(), |objects| {
-            format!(", which has {objects} objects,")
-        });
+        let size_note = object_counts
+            .get(&group)
+            .map_or(String::new(), |object_count| {
+                format!(", which has {object_count} objects,")
+            });
         println!(
             "half of the keys of metadata group {}{size_note} would move to a new group on the \
              same replicas. Each replica first copies the group, which needs as much disk space \
@@ -80,12 +82,12 @@ pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
         return Ok(());
     }
     match metadata
-        .cluster(ClusterCommand::SplitGroup { group })
+        .cluster_command(ClusterCommand::SplitGroup { group })
         .await?
     {
-        Ok(ClusterDone::Group(child)) => println!(
+        Ok(ClusterSuccess::Group(new_group)) => println!(
             "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
-            group.0, child.0
+            group.0, new_group.0
         ),
         Ok(_) => bail!("unexpected response type from the metadata service"),
         Err(error) => bail!("rejected: {error}"),
@@ -97,16 +99,16 @@ pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
     }
 }
 
-fn print_groups(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u64>) {
+fn print_groups(metadata: &Metadata, splits: &Splits, object_counts: &BTreeMap<MetaGroupId, u64>) {
     let config = metadata.config();
-    let row = |group: &MetaGroupId| {
-        let slots = config.slots.iter().filter(|slot| *slot == group).count();
-        let objects = objects
+    let format_row = |group: &MetaGroupId| {
+        let slot_count = config.slots.iter().filter(|slot| *slot == group).count();
+        let object_count = object_counts
             .get(group)
             .map_or("being counted".to_owned(), u64::to_string);
-        vec![group.0.to_string(), objects, slots.to_string()]
+        vec![group.0.to_string(), object_count, slot_count.to_string()]
     };
-    let rows: Vec<_> = metadata.index_groups().iter().map(row).collect();
+    let rows: Vec<_> = metadata.index_groups().iter().map(format_row).collect();
     table::print(&["group", "objects", "key slots"], &rows);
     match splits.objects_max {
         Some(limit) => println!("groups with more than {limit} objects are split automatically"),

@@ -5,10 +5,10 @@ use anyhow::{Context, Result, bail};
 use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::joining::tokens::{self, ROLES, Token};
-use tenfour_daemon::joining::{DocumentUpdates, update};
+use tenfour_daemon::joining::{DocumentUpdates, update_documents};
 use tenfour_daemon::table;
 use tenfour_metadata_client::JoinToken;
-use tenfour_report::units::{Period, age, format_elapsed, now_ms};
+use tenfour_report::units::{Period, format_age_since, format_elapsed, now_ms};
 
 const DEFAULT_LIFETIME: Period = Period(Duration::from_hours(1));
 /// Length of a token id in hexadecimal digits.
@@ -51,7 +51,7 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
     let (TokenCommand::Create { which: cluster, .. }
     | TokenCommand::List { which: cluster }
     | TokenCommand::Revoke { which: cluster, .. }) = &command;
-    let section = cluster.section()?;
+    let section = cluster.load_cluster_section()?;
     let metadata = connect(&section).await?;
     match command {
         TokenCommand::Create {
@@ -63,19 +63,19 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 JoinToken::new(&section.cluster_key()?, rand::random()),
                 now_ms(),
             );
-            let until_ms = now.saturating_add(lifetime.0.as_millis() as u64);
-            let created = Token {
+            let expires_at_ms = now.saturating_add(lifetime.0.as_millis() as u64);
+            let token_record = Token {
                 created_ms: now,
-                until_ms,
+                until_ms: expires_at_ms,
                 roles,
             };
-            update(&metadata, |config| {
-                let expired = tokens::list(config)
+            update_documents(&metadata, |config| {
+                let expired_tokens = tokens::list(config)
                     .into_iter()
                     .filter(|(_, stored_token)| stored_token.until_ms <= now);
-                let removals = expired.map(|(id, _)| tokens::document(id, None));
+                let removals = expired_tokens.map(|(id, _)| tokens::document_update(id, None));
                 removals
-                    .chain([tokens::document(token.id(), Some(&created))])
+                    .chain([tokens::document_update(token.id(), Some(&token_record))])
                     .collect::<Result<DocumentUpdates>>()
             })
             .await?;
@@ -91,25 +91,25 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
             );
         }
         TokenCommand::List { .. } => {
-            let row = |(id, token): (u64, Token)| {
-                let remaining = match token.until_ms.checked_sub(now_ms()) {
-                    Some(remaining) if remaining > 0 => {
-                        format!("in {}", format_elapsed(remaining / 1000))
+            let format_row = |(id, token): (u64, Token)| {
+                let expiry = match token.until_ms.checked_sub(now_ms()) {
+                    Some(remaining_ms) if remaining_ms > 0 => {
+                        format!("in {}", format_elapsed(remaining_ms / 1000))
                     }
                     _ => "expired".to_owned(),
                 };
-                let created = format!("{} ago", age(token.created_ms));
+                let created_text = format!("{} ago", format_age_since(token.created_ms));
                 vec![
                     format!("{id:016x}"),
-                    created,
-                    remaining,
+                    created_text,
+                    expiry,
                     token.roles.join(" "),
                 ]
             };
             let all_tokens = tokens::list(&*metadata.refresh_config().await?);
             table::print(
                 &["token", "made", "expires", "for"],
-                &all_tokens.into_iter().map(row).collect::<Vec<_>>(),
+                &all_tokens.into_iter().map(format_row).collect::<Vec<_>>(),
             );
         }
         TokenCommand::Revoke { token, .. } => {
@@ -119,11 +119,11 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
             let id = id.context(
                 "a token id must be 16 hexadecimal digits; see `tenfour admin token list`",
             )?;
-            update(&metadata, |config| {
+            update_documents(&metadata, |config| {
                 if !tokens::list(config).contains_key(&id) {
                     bail!("there is no token {id:016x}: it was revoked, or has expired");
                 }
-                Ok(vec![tokens::document(id, None)?])
+                Ok(vec![tokens::document_update(id, None)?])
             })
             .await?;
             println!("revoked the token {id:016x}");

@@ -9,7 +9,7 @@ use std::pin::pin;
 use tenfour_access::directory::{Changes, escape_unprintable};
 use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::local::keys::{self, check_secret_key, root_credentials};
+use tenfour_daemon::local::keys::{self, check_secret_key, validate_root_credentials};
 use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
@@ -36,7 +36,7 @@ pub struct SecretArguments {
 
 impl SecretArguments {
     fn or_generated(self) -> String {
-        self.secret_key.unwrap_or_else(keys::secret_key)
+        self.secret_key.unwrap_or_else(keys::generate_secret_key)
     }
 }
 
@@ -144,9 +144,9 @@ async fn add(
         );
     }
     let has_explicit_key = access_key.is_some();
-    let access_key = access_key.unwrap_or_else(keys::access_key);
+    let access_key = access_key.unwrap_or_else(keys::generate_access_key);
     let secret_key = secret.or_generated();
-    root_credentials(Some(&access_key), Some(&secret_key))?;
+    validate_root_credentials(Some(&access_key), Some(&secret_key))?;
     let user = User {
         access_key,
         secret_key,
@@ -154,7 +154,7 @@ async fn add(
         enabled: true,
         root: false,
     };
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
         // If a user with this name exists, persist its identity first, so that policies that name
@@ -176,7 +176,7 @@ async fn add(
 
 fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result<()> {
     let (name, access_key) = (&user.display_name, &user.access_key);
-    if let Some(existing) = config
+    if let Some(existing_user) = config
         .users
         .values()
         .find(|user| !has_explicit_key && user.display_name == *name)
@@ -186,7 +186,7 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
              rotate-secret {0}` to give it a new secret key. To create a separate user with the \
              same name and its own buckets, specify an access key: `tenfour admin user add {name} \
              --access-key KEY`",
-            existing.access_key
+            existing_user.access_key
         );
     }
     if directory(config)
@@ -236,7 +236,7 @@ async fn commit_identity_change(
             }
             return Ok(());
         }
-        match metadata.cluster(batch_command).await? {
+        match metadata.cluster_command(batch_command).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
             Err(error) => bail!("rejected: {error}"),
@@ -246,12 +246,12 @@ async fn commit_identity_change(
 }
 
 async fn list(cluster: &ClusterArguments) -> Result<()> {
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     let config = metadata.refresh_config().await?;
-    let last_used = fetch_last_uses(&metadata, &config).await;
+    let last_uses = fetch_last_uses(&metadata, &config).await;
     let bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
     let directory = directory(&config);
-    let row = |user: &User| {
+    let format_row = |user: &User| {
         let key_owner = directory.user_for_key(&user.access_key);
         let state = match key_owner {
             Some(key_owner) if key_owner.is_retired_key(&user.access_key) => "deleted",
@@ -263,7 +263,7 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
             Some(key_owner) if key_owner.owner.is_none() => "IAM",
             _ => "owner",
         };
-        let last_used = last_used.get(&user.access_key).map_or("-", String::as_str);
+        let last_used = last_uses.get(&user.access_key).map_or("-", String::as_str);
         let cells = [
             &user.display_name,
             &user.access_key,
@@ -275,15 +275,20 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
         cells.map(str::to_owned).to_vec()
     };
     // IAM users may have no access key yet.
-    let without_keys = directory
+    let keyless_users = directory
         .users()
         .filter(|user| user.owner.is_none() && directory.user_keys(user).next().is_none());
-    let without_keys = without_keys.map(|user| {
+    let keyless_rows = keyless_users.map(|user| {
         [user.entity.name.as_str(), "-", "-", "0", "IAM", "-"]
             .map(str::to_owned)
             .to_vec()
     });
-    let rows: Vec<_> = config.users.values().map(row).chain(without_keys).collect();
+    let rows: Vec<_> = config
+        .users
+        .values()
+        .map(format_row)
+        .chain(keyless_rows)
+        .collect();
     table::print(
         &[
             "user",
@@ -301,18 +306,18 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
 /// Returns the time of last use of each access key. Omits keys that were never used or whose
 /// metadata group does not respond.
 async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
-    let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
+    let mut keys_by_group: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
         .users
         .keys()
         .filter_map(|access_key| ObjectKey::new(access_key).ok())
     {
-        groups
+        keys_by_group
             .entry(metadata.group_of(key_usage::USAGE_BUCKET, &key))
             .or_default()
             .push(key);
     }
-    let queries = groups
+    let queries = keys_by_group
         .into_iter()
         .map(|(group, keys)| fetch_last_uses_in_group(metadata, group, keys));
     join_all(queries).await.into_iter().flatten().collect()
@@ -347,7 +352,7 @@ async fn fetch_last_uses_in_group(
 
 /// Removes a user with all its access keys and IAM state.
 async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     commit_identity_change(&metadata, |config| {
         if find_user(config, access_key)?.root {
             bail!("the root user cannot be removed");
@@ -360,16 +365,16 @@ async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
         let belongs_to_user = |name: &&str| {
             directory
                 .user(name)
-                .is_ok_and(|user| user.key_records().any(|key| key == access_key))
+                .is_ok_and(|user| user.all_access_keys().any(|key| key == access_key))
         };
-        let Some(name) = key_owner.filter(belongs_to_user) else {
+        let Some(user_name) = key_owner.filter(belongs_to_user) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange {
                 removed_users,
                 ..IdentityChange::default()
             });
         };
-        let Changes { documents, keys } = directory.force_delete_user(name)?;
+        let Changes { documents, keys } = directory.force_delete_user(user_name)?;
         let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
         Ok(IdentityChange {
             documents,
@@ -387,11 +392,11 @@ async fn rotate_secret(
 ) -> Result<()> {
     let secret_key = secret.or_generated();
     check_secret_key(&secret_key)?;
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     commit_identity_change(&metadata, |config| {
-        let existing = find_user(config, access_key)?;
+        let existing_user = find_user(config, access_key)?;
         reject_deleted_key(config, access_key)?;
-        if existing.secret_key == secret_key {
+        if existing_user.secret_key == secret_key {
             bail!(
                 "{access_key} already has this secret key: specify a different one, or omit it to \
                  generate one"
@@ -399,7 +404,7 @@ async fn rotate_secret(
         }
         let user = User {
             secret_key: secret_key.clone(),
-            ..existing.clone()
+            ..existing_user.clone()
         };
         Ok(IdentityChange {
             put_users: vec![user],
@@ -425,11 +430,11 @@ fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> 
     {
         return Ok(());
     }
-    let keys = Credentials {
+    let credentials = Credentials {
         access_key: user.access_key.clone(),
         secret_key: user.secret_key.clone(),
     };
-    config::write_private(&file, &keys)
+    config::write_private(&file, &credentials)
 }
 
 fn print_keys(user: &User) {
@@ -444,7 +449,7 @@ fn print_keys(user: &User) {
 /// Enables or disables a user. Disabling affects all of the user's access keys. Enabling affects
 /// only the given key, since the others may have been deactivated deliberately.
 async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
-    let metadata = connect(&cluster.section()?).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
     commit_identity_change(&metadata, |config| {
         if find_user(config, access_key)?.root && !enabled {
             bail!(

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::config::{Host, SharedConfig};
-use tenfour_daemon::joining::hosts;
+use tenfour_daemon::joining::host_sections;
 use tenfour_metadata_client::api::Config;
 use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
@@ -38,7 +38,7 @@ pub struct JoinOptions {
 pub struct UsedIds {
     pub nodes: BTreeSet<u32>,
     /// Ids of removed nodes, which are never reused.
-    pub removed: BTreeSet<u32>,
+    pub removed_nodes: BTreeSet<u32>,
     pub disks: BTreeSet<u32>,
     /// Addresses of the metadata replicas, by id.
     pub replicas: BTreeMap<u64, HostPort>,
@@ -74,61 +74,62 @@ impl UsedIds {
 
     /// Returns whether the host's node was removed and the host has no metadata replica.
     fn is_removed(&self, id: u32) -> bool {
-        self.removed.contains(&id) && !self.replicas.contains_key(&id.into())
+        self.removed_nodes.contains(&id) && !self.replicas.contains_key(&id.into())
     }
 
     fn contains(&self, id: u32) -> bool {
-        let disks = id * HOST_ID_LIMIT..(id + 1) * HOST_ID_LIMIT;
+        let disk_id_range = id * HOST_ID_LIMIT..(id + 1) * HOST_ID_LIMIT;
         self.nodes.contains(&id)
-            || self.removed.contains(&id)
+            || self.removed_nodes.contains(&id)
             || self.replicas.contains_key(&id.into())
-            || self.disks.range(disks).next().is_some()
+            || self.disks.range(disk_id_range).next().is_some()
     }
 }
 
 /// Assigns the host entry. `base_config` is `cluster.toml` from a replica's host; `config` has the
 /// hosts that have joined since.
 pub fn assign(
-    base: &str,
+    base_config: &str,
     config: &Config,
-    used: &UsedIds,
+    used_ids: &UsedIds,
     options: &JoinOptions,
 ) -> Result<HostAssignment> {
-    let mut joined_hosts = hosts(config);
-    joined_hosts.retain(|id, _| !used.is_removed(*id));
-    reject_duplicate_name(&joined_hosts, used, options)?;
-    let listed_ids: BTreeSet<u32> = SharedConfig::read(parse_table(base)?).map_or_else(
-        |_| BTreeSet::new(),
-        |shared_config| shared_config.host_ids().collect(),
-    );
+    let mut joined_hosts = host_sections(config);
+    joined_hosts.retain(|id, _| !used_ids.is_removed(*id));
+    reject_duplicate_name(&joined_hosts, used_ids, options)?;
+    let listed_ids: BTreeSet<u32> = SharedConfig::from_table(parse_table(base_config)?)
+        .map_or_else(
+            |_| BTreeSet::new(),
+            |shared_config| shared_config.host_ids().collect(),
+        );
     joined_hosts.retain(|id, _| !listed_ids.contains(id));
     // An interrupted join resumes with the same id.
-    let resumed_id = joined_hosts
+    let resumed_entry = joined_hosts
         .iter()
-        .find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
-    let resumed_id = resumed_id.map(|(id, _)| *id);
+        .find(|(id, section)| !used_ids.contains(**id) && has_name(section, &options.name));
+    let resumed_id = resumed_entry.map(|(id, _)| *id);
     resumed_id
         .iter()
         .for_each(|id| drop(joined_hosts.remove(id)));
     let text = joined_hosts
         .values()
-        .fold(base.trim_end().to_owned() + "\n", |text, section| {
+        .fold(base_config.trim_end().to_owned() + "\n", |text, section| {
             text + section
         });
-    let shared_config = SharedConfig::read(parse_table(&text)?)?;
-    let replaced = options
+    let shared_config = SharedConfig::from_table(parse_table(&text)?)?;
+    let replaced_host = options
         .replaces
         .as_ref()
-        .map(|name| find_replaced(&shared_config, used, name))
+        .map(|name| find_replaced(&shared_config, used_ids, name))
         .transpose()?;
 
-    let listed_host = shared_config.host(&options.name).ok();
+    let listed_host = shared_config.find_host(&options.name).ok();
     if let Some(host) = listed_host.filter(|host| {
-        replaced
+        replaced_host
             .as_ref()
             .is_none_or(|replaced| replaced.host != Some(host.id))
     }) {
-        if used.is_active(host) {
+        if used_ids.is_active(host) {
             bail!(
                 "{} is already in the cluster as host {1}. If that machine is permanently lost \
                  and this one replaces it, pass --replace {1}; otherwise give this machine a \
@@ -137,7 +138,7 @@ pub fn assign(
                 host.id
             );
         }
-        if used.is_removed(host.id) && host.roles().any(|role| role == "node") {
+        if used_ids.is_removed(host.id) && host.roles().any(|role| role == "node") {
             bail!(
                 "{} was removed from the cluster as host {}, but is still listed in cluster.toml: \
                  give this machine a different name, or remove that host from the file on the \
@@ -158,21 +159,21 @@ pub fn assign(
             section: None,
         });
     }
-    let ids: BTreeSet<u32> = shared_config.host_ids().collect();
-    let max_id = ids
+    let host_ids: BTreeSet<u32> = shared_config.host_ids().collect();
+    let max_id = host_ids
         .iter()
-        .chain(&used.nodes)
+        .chain(&used_ids.nodes)
         .filter(|id| **id < HOST_ID_LIMIT)
         .max()
         .copied()
         .unwrap_or(0);
     let free_id = (max_id + 1..HOST_ID_LIMIT)
         .chain(1..=max_id)
-        .find(|id| !ids.contains(id) && !used.contains(*id));
+        .find(|id| !host_ids.contains(id) && !used_ids.contains(*id));
     let id = resumed_id
         .or(free_id)
         .context("the cluster already has the maximum of 999 hosts")?;
-    let section = section(id, options, replaced.as_ref());
+    let section = build_host_section(id, options, replaced_host.as_ref());
     Ok(HostAssignment {
         id,
         text: text + &section,
@@ -184,11 +185,12 @@ pub fn assign(
 /// id, and thus the same disk ids.
 fn reject_duplicate_name(
     joined_hosts: &BTreeMap<u32, String>,
-    used: &UsedIds,
+    used_ids: &UsedIds,
     options: &JoinOptions,
 ) -> Result<()> {
-    let is_pending_with_same_name =
-        |(id, section): &(&u32, &String)| !used.contains(**id) && has_name(section, &options.name);
+    let is_pending_with_same_name = |(id, section): &(&u32, &String)| {
+        !used_ids.contains(**id) && has_name(section, &options.name)
+    };
     let Some((id, section)) = joined_hosts.iter().find(is_pending_with_same_name) else {
         return Ok(());
     };
@@ -222,16 +224,20 @@ fn has_name(section: &str, name: &str) -> bool {
     host_option(section, "name").is_some_and(|own_name| own_name.eq_ignore_ascii_case(name))
 }
 
-fn find_replaced(shared_config: &SharedConfig, used: &UsedIds, name: &str) -> Result<ReplacedHost> {
-    let matches =
+fn find_replaced(
+    shared_config: &SharedConfig,
+    used_ids: &UsedIds,
+    name: &str,
+) -> Result<ReplacedHost> {
+    let is_named_host =
         |host: &&Host| host.id.to_string() == name || host.name.eq_ignore_ascii_case(name);
-    let Some(host) = shared_config.hosts.iter().find(matches) else {
+    let Some(host) = shared_config.hosts.iter().find(is_named_host) else {
         let replica = name
             .parse::<u64>()
             .ok()
-            .filter(|replica| used.replicas.contains_key(replica));
+            .filter(|replica| used_ids.replicas.contains_key(replica));
         if replica.is_none() {
-            let known_replicas = used
+            let known_replicas = used_ids
                 .replicas
                 .iter()
                 .map(|(id, address)| format!("{id} at {address}"));
@@ -247,7 +253,7 @@ fn find_replaced(shared_config: &SharedConfig, used: &UsedIds, name: &str) -> Re
         });
     };
     let address = shared_config.replica_address(host);
-    let replica_at_address = used
+    let replica_at_address = used_ids
         .replicas
         .iter()
         .find(|(_, replica_address)| replica_address.to_string().eq_ignore_ascii_case(&address));
@@ -262,7 +268,11 @@ fn find_replaced(shared_config: &SharedConfig, used: &UsedIds, name: &str) -> Re
 }
 
 /// Builds the `[[host]]` section for `cluster.toml`.
-fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> String {
+fn build_host_section(
+    id: u32,
+    options: &JoinOptions,
+    replaced_host: Option<&ReplacedHost>,
+) -> String {
     let toml_string = |text: &str| Value::String(text.to_owned()).to_string();
     let mut text = format!(
         "\n[[host]]\nname = {}\nid = {id}\n",
@@ -272,12 +282,17 @@ fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> S
     if let Some(rack) = &options.rack {
         text += &format!("rack = {}\n", toml_string(rack));
     }
-    if let Some(host) = replaced.and_then(|replaced| replaced.host) {
+    if let Some(host) = replaced_host.and_then(|replaced| replaced.host) {
         text += &format!("replaces = {host}\n");
     }
-    let is_requested = |role: &str| options.roles.iter().any(|requested| requested == role);
+    let is_requested = |role: &str| {
+        options
+            .roles
+            .iter()
+            .any(|requested_role| requested_role == role)
+    };
     if is_requested("meta") {
-        let replica = replaced
+        let replica = replaced_host
             .filter(|replaced| replaced.is_renumbered)
             .and_then(|replaced| replaced.replica);
         let value = replica.map_or("true".to_owned(), |replica| {
@@ -286,25 +301,25 @@ fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> S
         text += &format!("meta = {value}\n");
     }
     if is_requested("node") || options.roles.is_empty() {
-        let disks = options
+        let disk_list = options
             .disks
             .iter()
             .map(|dir| toml_string(dir))
             .collect::<Vec<_>>()
             .join(", ");
-        let disks = (!disks.is_empty()).then(|| format!("disks = [{disks}]"));
-        let capacity = options
+        let disks_option = (!disk_list.is_empty()).then(|| format!("disks = [{disk_list}]"));
+        let capacity_option = options
             .capacity
             .map(|capacity| format!("capacity = \"{capacity}\""));
-        let value = disks
+        let node_options = disks_option
             .into_iter()
-            .chain(capacity)
+            .chain(capacity_option)
             .collect::<Vec<_>>()
             .join(", ");
-        text += &if value.is_empty() {
+        text += &if node_options.is_empty() {
             "node = true\n".to_owned()
         } else {
-            format!("node = {{ {value} }}\n")
+            format!("node = {{ {node_options} }}\n")
         };
     }
     text + if is_requested("gateway") {
@@ -326,7 +341,7 @@ mod tests {
                         [node]\ndisks = ['/mnt/disk-{1...2}']\ncapacity = '1TiB'\n\
                         [[host]]\nname = 'storage-{1...3}'\nid = 1\nmeta = true\nnode = true\n";
 
-    fn used() -> UsedIds {
+    fn initial_used_ids() -> UsedIds {
         let replicas = [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
         let (nodes, disks) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
         UsedIds {
@@ -361,19 +376,31 @@ mod tests {
 
     #[test]
     fn each_host_gets_unused_id_and_sees_earlier_joins() {
-        let first = assign(
+        let first_host = assign(
             BASE,
             &Config::default(),
-            &used(),
+            &initial_used_ids(),
             &options("new-a", &[], None),
         )
         .unwrap();
-        assert_eq!(first.id, 5, "id 4 is taken by a leftover disk");
-        let config = config_with(&[&first]);
-        let rejoined = assign(BASE, &config, &used(), &options("new-a", &["node"], None)).unwrap();
-        assert_eq!((rejoined.id, &rejoined.text), (5, &first.text));
-        let second = assign(BASE, &config, &used(), &options("new-b", &["node"], None)).unwrap();
-        let shared_config = SharedConfig::read(second.text.parse().unwrap()).unwrap();
+        assert_eq!(first_host.id, 5, "id 4 is taken by a leftover disk");
+        let config = config_with(&[&first_host]);
+        let resumed_host = assign(
+            BASE,
+            &config,
+            &initial_used_ids(),
+            &options("new-a", &["node"], None),
+        )
+        .unwrap();
+        assert_eq!((resumed_host.id, &resumed_host.text), (5, &first_host.text));
+        let second_host = assign(
+            BASE,
+            &config,
+            &initial_used_ids(),
+            &options("new-b", &["node"], None),
+        )
+        .unwrap();
+        let shared_config = SharedConfig::from_table(second_host.text.parse().unwrap()).unwrap();
         let names: Vec<_> = shared_config
             .hosts
             .iter()
@@ -390,57 +417,64 @@ mod tests {
             (node.listen[0].as_str(), node.targets[1].id),
             ("10.0.0.9:9201", 6002)
         );
-        let other_address = JoinOptions {
+        let options_with_other_address = JoinOptions {
             address: "10.0.0.8".to_owned(),
             ..options("new-b", &["node"], None)
         };
-        let duplicate = assign(
+        let duplicate_name_error = assign(
             BASE,
-            &config_with(&[&first, &second]),
-            &used(),
-            &other_address,
+            &config_with(&[&first_host, &second_host]),
+            &initial_used_ids(),
+            &options_with_other_address,
         )
         .unwrap_err();
         assert!(
-            duplicate.to_string().contains("pass --address 10.0.0.9"),
-            "{duplicate}"
+            duplicate_name_error
+                .to_string()
+                .contains("pass --address 10.0.0.9"),
+            "{duplicate_name_error}"
         );
-        let third = assign(
-            &second.text,
+        let third_host = assign(
+            &second_host.text,
             &config,
-            &used(),
+            &initial_used_ids(),
             &options("new-c", &["node"], None),
         )
         .unwrap();
-        assert_eq!(third.id, 7, "the file already lists all earlier hosts");
+        assert_eq!(third_host.id, 7, "the file already lists all earlier hosts");
     }
 
     #[test]
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
-        let error =
-            assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
+        let error = assign(
+            BASE,
+            &config,
+            &initial_used_ids(),
+            &options("storage-2", &roles, None),
+        )
+        .unwrap_err();
         assert!(error.to_string().contains("pass --replace 2"), "{error}");
-        for (name, replaced) in [("storage-2", "2"), ("other", "storage-2")] {
+        for (name, replaced_name) in [("storage-2", "2"), ("other", "storage-2")] {
             let assignment = assign(
                 BASE,
                 &config,
-                &used(),
-                &options(name, &roles, Some(replaced)),
+                &initial_used_ids(),
+                &options(name, &roles, Some(replaced_name)),
             )
             .unwrap();
-            let shared_config = SharedConfig::read(assignment.text.parse().unwrap()).unwrap();
+            let shared_config = SharedConfig::from_table(assignment.text.parse().unwrap()).unwrap();
             let process_config = shared_config
-                .process_config(shared_config.host(name).unwrap(), "meta")
+                .process_config(shared_config.find_host(name).unwrap(), "meta")
                 .unwrap();
             let replica: MetaFile = process_config.try_into().unwrap();
             assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");
         }
         // Replica 2 once lost its store, and now has id 4.
-        let mut used_ids = used();
+        let mut used_ids = initial_used_ids();
         let address = used_ids.replicas.remove(&2).unwrap();
         used_ids.replicas.insert(4, address);
-        let renumbered = assign(
+        let assignment = assign(
             BASE,
             &config,
             &used_ids,
@@ -448,7 +482,7 @@ mod tests {
         )
         .unwrap();
         assert!(
-            renumbered
+            assignment
                 .section
                 .unwrap()
                 .contains("meta = { replaces = 4 }")
@@ -470,11 +504,12 @@ mod tests {
 
     #[test]
     fn listed_host_keeps_its_configuration() {
-        let (config, mut used_ids) = (Config::default(), used());
+        let (config, mut used_ids) = (Config::default(), initial_used_ids());
         used_ids.nodes.remove(&3);
         used_ids.replicas.remove(&3);
-        let listed = assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap();
-        assert_eq!((listed.id, listed.section), (3, None));
+        let assignment =
+            assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap();
+        assert_eq!((assignment.id, assignment.section), (3, None));
         assert!(
             assign(
                 BASE,
@@ -484,40 +519,43 @@ mod tests {
             )
             .is_err()
         );
-        used_ids.removed.insert(3);
-        let removed =
+        used_ids.removed_nodes.insert(3);
+        let removed_host_error =
             assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap_err();
-        assert!(removed.to_string().contains("was removed"), "{removed}");
+        assert!(
+            removed_host_error.to_string().contains("was removed"),
+            "{removed_host_error}"
+        );
     }
 
     #[test]
     fn removed_host_rejoins_with_new_id() {
-        let first = assign(
+        let first_host = assign(
             BASE,
             &Config::default(),
-            &used(),
+            &initial_used_ids(),
             &options("new-a", &[], None),
         )
         .unwrap();
         let used_ids = UsedIds {
-            removed: [5].into(),
-            ..used()
+            removed_nodes: [5].into(),
+            ..initial_used_ids()
         };
-        let rejoined = assign(
+        let rejoined_host = assign(
             BASE,
-            &config_with(&[&first]),
+            &config_with(&[&first_host]),
             &used_ids,
             &options("new-a", &[], None),
         )
         .unwrap();
-        assert_eq!(rejoined.id, 6);
-        let next = assign(
+        assert_eq!(rejoined_host.id, 6);
+        let next_host = assign(
             BASE,
-            &config_with(&[&first, &rejoined]),
+            &config_with(&[&first_host, &rejoined_host]),
             &used_ids,
             &options("new-b", &[], None),
         )
         .unwrap();
-        assert_eq!(next.id, 7);
+        assert_eq!(next_host.id, 7);
     }
 }

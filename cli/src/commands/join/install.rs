@@ -15,10 +15,13 @@ use tenfour_types::HostPort;
 /// Returns `cluster.toml` with its paths rewritten from the replica host's configuration directory
 /// to `config_dir`.
 pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
-    let (from, to) = (bundle.folder.display(), config_dir.display());
+    let (source_dir, destination_dir) = (bundle.folder.display(), config_dir.display());
     let mut text = bundle.file.clone();
     for quote in ['"', '\''] {
-        text = text.replace(&format!("{quote}{from}/"), &format!("{quote}{to}/"));
+        text = text.replace(
+            &format!("{quote}{source_dir}/"),
+            &format!("{quote}{destination_dir}/"),
+        );
     }
     text
 }
@@ -30,12 +33,14 @@ pub fn check_no_conflicts(
     shared_config: &SharedConfig,
     bundle: &JoinBundle,
 ) -> Result<()> {
-    let (file, cluster) = (
+    let (file, cluster_section) = (
         config_dir.join("cluster.toml"),
         shared_config.cluster_section()?,
     );
     if file.try_exists().with_path(&file)?
-        && read_cluster_section(&file).map_or(true, |existing| existing.id != cluster.id)
+        && read_cluster_section(&file).map_or(true, |existing_section| {
+            existing_section.id != cluster_section.id
+        })
     {
         bail!(
             "{} belongs to another cluster: rename or remove it, or choose another directory with \
@@ -53,14 +58,14 @@ pub fn check_no_conflicts(
         }
     }
     let keys = [
-        (Some(cluster.key_file), Some(&bundle.cluster_key)),
+        (Some(cluster_section.key_file), Some(&bundle.cluster_key)),
         (shared_config.master_key_file(), bundle.master_key.as_ref()),
     ];
     for (file, key) in keys {
         let (Some(file), Some(key)) = (file, key) else {
             continue;
         };
-        if fs::read_to_string(&file).is_ok_and(|existing| existing.trim() != key.trim()) {
+        if fs::read_to_string(&file).is_ok_and(|existing_key| existing_key.trim() != key.trim()) {
             bail!(
                 "{} contains a key that differs from the cluster's: rename or remove it",
                 file.display()
@@ -75,12 +80,12 @@ pub fn check_no_conflicts(
 /// This usually runs as root, which can write into an unmounted mount point. A directory is
 /// therefore created only directly under a mount point or `config_dir`. Anywhere else, the operator
 /// has to create it.
-pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
-    let mut missing = Vec::new();
-    for target in &node.targets {
-        let (dir, parent) = (&target.folder, parent_dir(&target.folder));
+pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
+    let mut missing_dirs = Vec::new();
+    for disk in &node_config.targets {
+        let (dir, parent) = (&disk.folder, parent_dir(&disk.folder));
         require_mounted(dir)?;
-        check_capacity(dir, target.capacity)?;
+        check_capacity(dir, disk.capacity)?;
         if dir.try_exists().with_path(dir)? {
             continue;
         }
@@ -92,9 +97,9 @@ pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
                 parent.display()
             );
         }
-        missing.push(dir);
+        missing_dirs.push(dir);
     }
-    for dir in missing {
+    for dir in missing_dirs {
         DirBuilder::new().mode(0o700).create(dir).with_path(dir)?;
         chown_like(dir, config_dir)?;
     }
@@ -109,15 +114,15 @@ pub fn write_files(
     bundle: &JoinBundle,
     replicas: &[HostPort],
 ) -> Result<PathBuf> {
-    let (cluster, file) = (
+    let (cluster_section, file) = (
         shared_config.cluster_section()?,
         config_dir.join("cluster.toml"),
     );
-    write_key(&cluster.key_file, &bundle.cluster_key)?;
+    write_key(&cluster_section.key_file, &bundle.cluster_key)?;
     if let (Some(file), Some(key)) = (shared_config.master_key_file(), &bundle.master_key) {
         write_key(&file, key)?;
     }
-    save_replicas(&file, &cluster.id, replicas)?;
+    save_replicas(&file, &cluster_section.id, replicas)?;
     // Write `cluster.toml` last, since processes can start as soon as it exists.
     replace_private_text(&file, text)?;
     Ok(file)

@@ -14,10 +14,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tenfour_daemon::config::{
-    ClusterSection, Host, MetaFile, NodeFile, SharedConfig, expand, hostname,
+    ClusterSection, Host, MetaFile, NodeFile, SharedConfig, expand_ranges, hostname,
 };
 use tenfour_daemon::joining::tokens::ROLES;
-use tenfour_daemon::joining::{ATTEMPTS_MAX, BundleRequest, JoinBundle, host_document, try_update};
+use tenfour_daemon::joining::{
+    ATTEMPTS_MAX, BundleRequest, JoinBundle, host_document, try_update_documents,
+};
 use tenfour_daemon::mounts::require_mounted;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{JoinToken, Metadata, MetadataConfig, request_join};
@@ -107,7 +109,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         options.address = own_address;
     }
     let base_config = install::relocate_config(&bundle, &config_dir);
-    let shared_config = SharedConfig::read(base_config.parse()?)
+    let shared_config = SharedConfig::from_table(base_config.parse()?)
         .context("the cluster's configuration file is invalid")?;
     install::create_config_dir(&config_dir)?;
     install::check_no_conflicts(&config_dir, &shared_config, &bundle)?;
@@ -119,7 +121,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     )
     .await?;
     let assignment = register_host(&metadata, &base_config, &options, &config_dir).await?;
-    let shared_config = SharedConfig::read(assignment.text.parse()?)?;
+    let shared_config = SharedConfig::from_table(assignment.text.parse()?)?;
     let this_host = shared_config
         .hosts
         .iter()
@@ -163,16 +165,16 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         this_host.id,
         roles.join(", ")
     );
-    if let Some(key) = shared_config
+    if let Some(key_file) = shared_config
         .master_key_file()
         .filter(|_| needs_master_key && bundle.master_key.is_none())
     {
         println!(
             "first copy {} from another gateway's host: none of the metadata hosts has it",
-            key.display()
+            key_file.display()
         );
     }
-    start(
+    start_or_print_commands(
         &arguments,
         &file,
         &roles,
@@ -183,7 +185,12 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
 }
 
 /// Starts the processes with `--start`; otherwise prints the commands to do so.
-fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool) -> Result<()> {
+fn start_or_print_commands(
+    arguments: &JoinArguments,
+    file: &Path,
+    roles: &[&str],
+    can_use_systemd_units: bool,
+) -> Result<()> {
     let units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
     if arguments.start {
         let status = Command::new("systemctl")
@@ -197,18 +204,18 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
             );
         }
         println!("started: {}", units.join(" "));
-    } else if has_units {
+    } else if can_use_systemd_units {
         println!("start it:\n  systemctl enable --now {}", units.join(" "));
     } else {
         println!("start it:");
-        let host = arguments
+        let host_flag = arguments
             .host
             .as_ref()
             .map(|host| format!(" --host {host}"))
             .unwrap_or_default();
         roles
             .iter()
-            .for_each(|role| println!("  tenfour {role} --config {}{host}", file.display()));
+            .for_each(|role| println!("  tenfour {role} --config {}{host_flag}", file.display()));
     }
     Ok(())
 }
@@ -249,7 +256,7 @@ impl JoinArguments {
         // Catch an invalid range before changing anything.
         self.disks
             .iter()
-            .try_for_each(|disks| expand(disks).map(drop))?;
+            .try_for_each(|disks| expand_ranges(disks).map(drop))?;
         Ok(JoinOptions {
             name: self.host.clone().unwrap_or_else(hostname),
             address: self.own_address.clone().unwrap_or_default(),
@@ -281,12 +288,16 @@ async fn connect(
     replica: &HostPort,
 ) -> Result<Metadata> {
     section.apply_to_process();
-    let others = section.metadata.iter().filter(|other| *other != replica);
+    let other_replicas = section.metadata.iter().filter(|other| *other != replica);
     let config = MetadataConfig {
         cluster: section.cluster_id()?,
         cluster_key: ClusterKey::from_hex(&bundle.cluster_key)?,
-        peers: [replica].into_iter().chain(others).cloned().collect(),
-        deadline: Duration::from_secs(10),
+        peers: [replica]
+            .into_iter()
+            .chain(other_replicas)
+            .cloned()
+            .collect(),
+        timeout: Duration::from_secs(10),
     };
     Metadata::connect(config)
         .await
@@ -302,15 +313,15 @@ async fn register_host(
 ) -> Result<HostAssignment> {
     metadata.status().await?;
     let map = metadata.refresh_map().await?;
-    let removed = match metadata.cluster_query(ClusterQuery::Removed).await? {
-        ClusterResponse::Removed { nodes, .. } => nodes.iter().map(|node| node.0).collect(),
+    let removed_node_ids = match metadata.cluster_query(ClusterQuery::RemovedIds).await? {
+        ClusterResponse::RemovedIds { nodes, .. } => nodes.iter().map(|node| node.0).collect(),
         _ => bail!("unexpected response type from the metadata service"),
     };
     let used_ids = UsedIds {
         nodes: map.nodes.keys().map(|node| node.0).collect(),
-        disks: map.targets.keys().map(|target| target.0).collect(),
+        disks: map.disks.keys().map(|disk_id| disk_id.0).collect(),
         replicas: metadata.replicas().borrow().addresses.clone(),
-        removed,
+        removed_nodes: removed_node_ids,
     };
     let mut attempts = 0;
     loop {
@@ -321,7 +332,7 @@ async fn register_host(
             return Ok(assignment);
         };
         prepare_host(&assignment, config_dir)?;
-        if try_update(
+        if try_update_documents(
             metadata,
             &config,
             vec![host_document(assignment.id, section)],
@@ -340,18 +351,18 @@ async fn register_host(
 /// Checks that the host's process configurations are valid and its disks are mounted, and creates
 /// missing disk directories.
 fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
-    let shared_config = SharedConfig::read(assignment.text.parse()?)?;
+    let shared_config = SharedConfig::from_table(assignment.text.parse()?)?;
     let this_host = shared_config
         .hosts
         .iter()
         .find(|host| host.id == assignment.id)
         .context("this host is missing from the updated configuration")?;
     if this_host.roles().any(|role| role == "meta") {
-        let replica: MetaFile = shared_config
+        let replica_config: MetaFile = shared_config
             .process_config(this_host, "meta")?
             .try_into()
             .context("invalid metadata replica configuration")?;
-        require_mounted(&replica.folder)?;
+        require_mounted(&replica_config.folder)?;
     }
     if !this_host.roles().any(|role| role == "node") {
         return Ok(());
@@ -363,10 +374,10 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
              '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
         );
     }
-    let node: NodeFile = process_config
+    let node_config: NodeFile = process_config
         .try_into()
         .context("invalid node configuration")?;
-    install::create_disk_dirs(&node, config_dir)
+    install::create_disk_dirs(&node_config, config_dir)
 }
 
 #[cfg(test)]

@@ -23,28 +23,33 @@ impl UsedIds {
     /// Fetches the ids in the cluster map, and those of removed nodes and disks.
     pub async fn fetch(metadata: &Metadata) -> Result<Self> {
         let map = metadata.map();
-        let mut used = Self {
+        let mut used_ids = Self {
             nodes: map.nodes.keys().map(|node| node.0).collect(),
-            disks: map.targets.keys().map(|target| target.0).collect(),
+            disks: map.disks.keys().map(|disk_id| disk_id.0).collect(),
             is_complete: true,
         };
-        match metadata.cluster_query(ClusterQuery::Removed).await {
-            Ok(ClusterResponse::Removed { nodes, targets }) => {
-                used.nodes.extend(nodes.iter().map(|node| node.0));
-                used.disks.extend(targets.iter().map(|target| target.0));
+        match metadata.cluster_query(ClusterQuery::RemovedIds).await {
+            Ok(ClusterResponse::RemovedIds {
+                nodes,
+                disks: targets,
+            }) => {
+                used_ids.nodes.extend(nodes.iter().map(|node| node.0));
+                used_ids
+                    .disks
+                    .extend(targets.iter().map(|disk_id| disk_id.0));
             }
             Ok(_) => bail!("unexpected response type from the metadata service"),
             // During an upgrade, this query is unavailable until the cluster feature level has been
             // raised.
-            Err(MetadataError::Level { .. }) => used.is_complete = false,
+            Err(MetadataError::FeatureLevelTooLow { .. }) => used_ids.is_complete = false,
             Err(error) => return Err(error.into()),
         }
-        Ok(used)
+        Ok(used_ids)
     }
 
     fn next_node_id(&self) -> Option<u32> {
         self.is_complete
-            .then(|| self.nodes.last().map_or(1, |last| last + 1))
+            .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
     /// Returns the next unused disk id. Avoids the range of directory-derived ids while lower ids
@@ -54,13 +59,13 @@ impl UsedIds {
             self.disks
                 .range(..limit)
                 .next_back()
-                .map_or(1, |last| last + 1)
+                .map_or(1, |max_id| max_id + 1)
         };
-        let next = match next_id_below(FIRST_DIR_DERIVED_ID) {
+        let next_id = match next_id_below(FIRST_DIR_DERIVED_ID) {
             FIRST_DIR_DERIVED_ID => next_id_below(FIRST_ASSIGNED_ID),
-            next => next,
+            next_id => next_id,
         };
-        (self.is_complete && next < FIRST_ASSIGNED_ID).then_some(next)
+        (self.is_complete && next_id < FIRST_ASSIGNED_ID).then_some(next_id)
     }
 
     /// Formats the next free ids. Returns `None` while the cluster is being upgraded.
@@ -80,7 +85,7 @@ impl UsedIds {
 mod tests {
     use super::*;
 
-    fn next(disks: &[u32]) -> Option<u32> {
+    fn next_id_for(disks: &[u32]) -> Option<u32> {
         UsedIds {
             disks: disks.iter().copied().collect(),
             is_complete: true,
@@ -92,22 +97,29 @@ mod tests {
     #[test]
     fn next_disk_id_is_unused_and_not_directory_derived() {
         assert_eq!(
-            (next(&[]), next(&[1, 2, 9]), next(&[3, 1_000_004])),
+            (
+                next_id_for(&[]),
+                next_id_for(&[1, 2, 9]),
+                next_id_for(&[3, 1_000_004])
+            ),
             (Some(1), Some(10), Some(4))
         );
         assert_eq!(
-            next(&[1001, 1002, 14_012]),
+            next_id_for(&[1001, 1002, 14_012]),
             Some(1),
             "directory-derived ids are ignored"
         );
-        assert_eq!(next(&[7, 999, 1000, 1001]), Some(1002));
-        assert_eq!(next(&[999, 999_999]), None);
-        let upgrading = UsedIds {
+        assert_eq!(next_id_for(&[7, 999, 1000, 1001]), Some(1002));
+        assert_eq!(next_id_for(&[999, 999_999]), None);
+        let ids_during_upgrade = UsedIds {
             disks: [4].into(),
             ..UsedIds::default()
         };
         assert_eq!(
-            (upgrading.to_text(), &upgrading.as_json()["next_disk"]),
+            (
+                ids_during_upgrade.to_text(),
+                &ids_during_upgrade.as_json()["next_disk"]
+            ),
             (None, &Value::Null)
         );
     }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
 pub(super) struct Archive {
-    out: GzEncoder<File>,
+    encoder: GzEncoder<File>,
     mtime: u64,
 }
 
@@ -16,23 +16,23 @@ impl Archive {
     /// epoch.
     pub(super) fn new(file: File, mtime: u64) -> Self {
         Self {
-            out: GzEncoder::new(file, Compression::default()),
+            encoder: GzEncoder::new(file, Compression::default()),
             mtime,
         }
     }
 
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.out
+        self.encoder
             .write_all(&header(name, bytes.len(), self.mtime)?)?;
-        self.out.write_all(bytes)?;
+        self.encoder.write_all(bytes)?;
         let padding = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
-        self.out.write_all(&[0; BLOCK_BYTES][..padding])
+        self.encoder.write_all(&[0; BLOCK_BYTES][..padding])
     }
 
     /// Writes the end-of-archive marker, syncs the file, and returns its size in bytes.
     pub(super) fn finish(mut self) -> io::Result<u64> {
-        self.out.write_all(&[0; 2 * BLOCK_BYTES])?;
-        let file = self.out.finish()?;
+        self.encoder.write_all(&[0; 2 * BLOCK_BYTES])?;
+        let file = self.encoder.finish()?;
         file.sync_all()?;
         Ok(file.metadata()?.len())
     }

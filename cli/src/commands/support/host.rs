@@ -39,43 +39,44 @@ pub(super) fn read_kernel_state() -> String {
 
 /// Measures the CPU usage of each thread of tenfour's processes.
 pub(super) async fn measure_thread_cpu() -> Result<String> {
-    let before = ticks();
+    let ticks_before = read_thread_ticks();
     sleep(SAMPLE_DURATION).await;
-    let after = ticks();
-    if after.is_empty() {
+    let ticks_after = read_thread_ticks();
+    if ticks_after.is_empty() {
         bail!("no tenfour process is running on this host, or they belong to another user");
     }
     let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
     let cpu_percent = |(thread, current_ticks): (Thread, u64)| {
-        let ticks =
-            current_ticks.saturating_sub(before.get(&thread).copied().unwrap_or(current_ticks));
+        let ticks = current_ticks
+            .saturating_sub(ticks_before.get(&thread).copied().unwrap_or(current_ticks));
         (
             ticks as f64 / ticks_per_second / SAMPLE_DURATION.as_secs_f64() * 100.0,
             thread,
         )
     };
-    let mut usage: Vec<_> = after.into_iter().map(cpu_percent).collect();
+    let mut usage: Vec<_> = ticks_after.into_iter().map(cpu_percent).collect();
     usage.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let line = |(percent, (pid, _, role, name)): &(f64, Thread)| {
+    let format_line = |(percent, (pid, _, role, name)): &(f64, Thread)| {
         format!("{percent:5.1} %  {role:<8} {pid:>8}  {name}\n")
     };
-    Ok(usage.iter().take(THREADS_MAX).map(line).collect())
+    Ok(usage.iter().take(THREADS_MAX).map(format_line).collect())
 }
 
 /// Returns the CPU time of each thread, in clock ticks.
-fn ticks() -> BTreeMap<Thread, u64> {
-    let mut by_thread = BTreeMap::new();
+fn read_thread_ticks() -> BTreeMap<Thread, u64> {
+    let mut ticks_by_thread = BTreeMap::new();
     for pid in numeric_entries(Path::new("/proc")) {
         let dir = Path::new("/proc").join(pid.to_string());
         let Some(role) = role_of(&dir) else { continue };
-        for thread in numeric_entries(&dir.join("task")) {
-            let stat = fs::read_to_string(dir.join("task").join(thread.to_string()).join("stat"));
+        for thread_id in numeric_entries(&dir.join("task")) {
+            let stat =
+                fs::read_to_string(dir.join("task").join(thread_id.to_string()).join("stat"));
             if let Some((name, ticks)) = stat.ok().as_deref().and_then(parse_stat) {
-                by_thread.insert((pid, thread, role.clone(), name), ticks);
+                ticks_by_thread.insert((pid, thread_id, role.clone(), name), ticks);
             }
         }
     }
-    by_thread
+    ticks_by_thread
 }
 
 fn numeric_entries(dir: &Path) -> Vec<u32> {

@@ -50,7 +50,7 @@ pub struct SupportArguments {
 #[derive(Default)]
 struct Bundle {
     members: Vec<Member>,
-    missing: Vec<String>,
+    missing_reasons: Vec<String>,
 }
 
 struct Member {
@@ -73,16 +73,21 @@ impl Bundle {
         });
     }
 
-    fn add_or_note_missing(&mut self, name: &str, description: &'static str, text: Result<String>) {
+    fn add_or_record_missing(
+        &mut self,
+        name: &str,
+        description: &'static str,
+        text: Result<String>,
+    ) {
         match text {
             Ok(text) => self.add(name, description, text),
-            Err(error) => self.missing.push(format!("{name}: {error:#}")),
+            Err(error) => self.missing_reasons.push(format!("{name}: {error:#}")),
         }
     }
 
     /// Returns the table of contents, one line per member.
-    fn contents(&self) -> String {
-        let line = |member: &Member| {
+    fn table_of_contents(&self) -> String {
+        let format_line = |member: &Member| {
             format!(
                 "{:<40} {:>9}  {}\n",
                 member.name,
@@ -90,11 +95,15 @@ impl Bundle {
                 member.description
             )
         };
-        let missing = self
-            .missing
+        let missing_lines = self
+            .missing_reasons
             .iter()
             .map(|reason| format!("missing: {reason}\n"));
-        self.members.iter().map(line).chain(missing).collect()
+        self.members
+            .iter()
+            .map(format_line)
+            .chain(missing_lines)
+            .collect()
     }
 }
 
@@ -123,7 +132,7 @@ pub async fn run(
         .open(&path);
     let file = file.with_context(|| format!("failed to create {}", path.display()))?;
     let bundle = collect_bundle(&cluster).await;
-    let contents = bundle.contents();
+    let contents = bundle.table_of_contents();
     let mut archive = Archive::new(file, now_ms() / 1000);
     archive
         .add(CONTENTS_FILE, contents.as_bytes())
@@ -162,14 +171,14 @@ async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
             &["top", "--once", "--every", "10s"],
         ),
     ] {
-        bundle.add_or_note_missing(name, description, run_subcommand(cluster, arguments).await);
+        bundle.add_or_record_missing(name, description, run_subcommand(cluster, arguments).await);
     }
-    bundle.add_or_note_missing(
+    bundle.add_or_record_missing(
         "metrics.txt",
         "Prometheus metrics",
         scrape_once(cluster).await,
     );
-    bundle.add_or_note_missing(
+    bundle.add_or_record_missing(
         "threads.txt",
         "CPU usage per thread of this host's processes",
         host::measure_thread_cpu().await,
@@ -183,7 +192,7 @@ async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
     match &cluster.config {
         None => add_logs(&mut bundle, &cluster.data.join("logs")),
         Some(_) => {
-            bundle.add_or_note_missing(
+            bundle.add_or_record_missing(
                 "journal.txt",
                 "systemd journal of the last day",
                 read_journal().await,
@@ -202,7 +211,7 @@ async fn run_subcommand(cluster: &ClusterArguments, arguments: &[&str]) -> Resul
         Some(file) => command.arg("--config").arg(file),
         None => command.arg("--data").arg(&cluster.data),
     };
-    output(command).await
+    run_and_capture_output(command).await
 }
 
 async fn read_journal() -> Result<String> {
@@ -215,11 +224,11 @@ async fn read_journal() -> Result<String> {
         "--unit",
         UNIT_PATTERN,
     ]);
-    output(command).await
+    run_and_capture_output(command).await
 }
 
 /// Returns a command's stdout and stderr, regardless of its exit status.
-async fn output(mut command: Command) -> Result<String> {
+async fn run_and_capture_output(mut command: Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = timeout(COMMAND_TIMEOUT.scaled(), output)
         .await
@@ -263,18 +272,18 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
     };
     files.sort();
     for path in files {
-        let process = path
+        let process_name = path
             .parent()
             .and_then(Path::file_name)
             .filter(|_| path.ends_with("config.toml"));
-        let name = process
+        let name = process_name
             .or(path.file_name())
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        let text = config::read_table(&path).map(|table| redacted::redacted(table).to_string());
+        let text = config::read_table(&path).map(|table| redacted::redact_table(table).to_string());
         let name = format!("configuration/{}.toml", name.trim_end_matches(".toml"));
-        bundle.add_or_note_missing(&name, "secrets removed", text);
+        bundle.add_or_record_missing(&name, "secrets removed", text);
     }
 }
 
@@ -291,7 +300,7 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) {
         );
         match read_tail(&path) {
             Ok(bytes) => bundle.add(name, "last 8 MiB", bytes),
-            Err(error) => bundle.missing.push(format!("{name}: {error:#}")),
+            Err(error) => bundle.missing_reasons.push(format!("{name}: {error:#}")),
         }
     }
 }
@@ -318,7 +327,7 @@ mod tests {
     #[test]
     fn bundle_has_redacted_config_and_log_tails() {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path();
+        let data_dir = dir.path();
         for (file, text) in [
             ("cluster.toml", "format = 1"),
             ("credentials", "secret_key = 'never'"),
@@ -328,17 +337,17 @@ mod tests {
             ),
             ("logs/gateway-1.log", "ready\n"),
         ] {
-            let path = data.join(file);
+            let path = data_dir.join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
         let cluster = ClusterArguments {
-            data: data.to_owned(),
+            data: data_dir.to_owned(),
             config: None,
         };
         let mut bundle = Bundle::default();
         add_configuration(&mut bundle, &cluster);
-        add_logs(&mut bundle, &data.join("logs"));
+        add_logs(&mut bundle, &data_dir.join("logs"));
         let names: Vec<_> = bundle
             .members
             .iter()
@@ -364,7 +373,8 @@ mod tests {
             "{all_text}"
         );
         assert!(
-            bundle.contents().lines().count() == 3 && bundle.contents().contains("secrets removed")
+            bundle.table_of_contents().lines().count() == 3
+                && bundle.table_of_contents().contains("secrets removed")
         );
     }
 }

@@ -10,7 +10,7 @@ const REDACTED_PLACEHOLDER: &str = "HIDDEN";
 const SECRET_OPTIONS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
 /// Hides secret options, and reduces URLs to their scheme and host.
-pub(super) fn redacted(table: Table) -> Table {
+pub(super) fn redact_table(table: Table) -> Table {
     table
         .into_iter()
         .map(|(name, value)| (name.clone(), redact_value(&name, value)))
@@ -21,7 +21,7 @@ fn redact_value(name: &str, value: Value) -> Value {
     let is_secret =
         SECRET_OPTIONS.iter().any(|secret| name.contains(secret)) && !name.ends_with("_file");
     match value {
-        Value::Table(table) => Value::Table(redacted(table)),
+        Value::Table(table) => Value::Table(redact_table(table)),
         Value::Array(values) => Value::Array(
             values
                 .into_iter()
@@ -46,7 +46,7 @@ fn redact_urls(text: &str) -> String {
     let mut urls = Vec::<String>::new();
     for part in text.split(',') {
         match urls.last_mut() {
-            Some(last) if !part.contains("://") => last.extend([",", part]),
+            Some(last_url) if !part.contains("://") => last_url.extend([",", part]),
             _ => urls.push(part.to_owned()),
         }
     }
@@ -73,7 +73,7 @@ fn redact_url(text: &str) -> String {
     let host = authority
         .rsplit_once('@')
         .map_or(authority, |(_, host)| host);
-    let user = if host.len() < authority.len() {
+    let user_info = if host.len() < authority.len() {
         format!("{REDACTED_PLACEHOLDER}@")
     } else {
         String::new()
@@ -83,7 +83,7 @@ fn redact_url(text: &str) -> String {
     } else {
         path.to_owned()
     };
-    format!("{scheme}://{user}{host}{path}")
+    format!("{scheme}://{user_info}{host}{path}")
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
     fn only_secret_options_are_redacted() {
         let text = "secret_key = 'aiB'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = '/t'\nwebhook \
              = 'https://h/x'\n[[kms]]\nvault_token = ['b']\nkeys = ['k']";
-        let actual = redacted(text.parse().unwrap());
+        let actual = redact_table(text.parse().unwrap());
         let expected = "secret_key = 'HIDDEN'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = \
              '/t'\nwebhook = 'https://h/HIDDEN'\n[[kms]]\nvault_token = ['HIDDEN']\nkeys = ['k']";
         assert_eq!(actual, expected.parse::<Table>().unwrap());

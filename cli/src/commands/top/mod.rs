@@ -54,12 +54,12 @@ pub async fn run(arguments: TopArguments) -> Result<()> {
              half second"
         );
     }
-    let metadata = connect(&cluster.section()?).await?;
-    let mut before = take_sample(&metadata, &cluster).await?;
+    let metadata = connect(&cluster.load_cluster_section()?).await?;
+    let mut previous_sample = take_sample(&metadata, &cluster).await?;
     loop {
         sleep(every.0).await;
-        let after = take_sample(&metadata, &cluster).await?;
-        let rates = Rates::between(&before, &after);
+        let sample = take_sample(&metadata, &cluster).await?;
+        let rates = Rates::between(&previous_sample, &sample);
         if json {
             println!("{}", serde_json::to_string(&rates)?);
         } else {
@@ -71,16 +71,16 @@ pub async fn run(arguments: TopArguments) -> Result<()> {
         if once {
             return Ok(());
         }
-        before = after;
+        previous_sample = sample;
     }
 }
 
 async fn take_sample(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Sample> {
     let status = cluster_status(metadata).await?;
-    let disks = status.figures.into_iter().flat_map(|(node, disks)| {
+    let disks = status.disk_metrics.into_iter().flat_map(|(node, disks)| {
         disks
             .into_iter()
-            .map(move |disk| ((node, disk.target), disk))
+            .map(move |disk| ((node, disk.disk), disk))
             .collect::<Vec<_>>()
     });
     let gateways: BTreeMap<_, _> =

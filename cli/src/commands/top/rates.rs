@@ -4,7 +4,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tenfour_ops::counters::{OperationMetrics, RequestMetrics, SlowRequest};
 use tenfour_types::metrics::{DiskMetrics, HistogramSnapshot, ReplicaMetrics};
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 use tokio::time::Instant;
 
 /// Number of slowest requests to show.
@@ -19,7 +19,7 @@ const SLOW_MARGIN_SECONDS: f64 = 0.01;
 pub(super) struct Sample {
     pub(super) taken_at: Instant,
     pub(super) gateways: BTreeMap<String, RequestMetrics>,
-    pub(super) disks: BTreeMap<(NodeId, TargetId), DiskMetrics>,
+    pub(super) disks: BTreeMap<(NodeId, DiskId), DiskMetrics>,
     pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
 }
 
@@ -86,13 +86,13 @@ pub(super) struct ReplicaRate {
 }
 
 impl Rates {
-    pub(super) fn between(before: &Sample, after: &Sample) -> Self {
-        let seconds = after
+    pub(super) fn between(earlier_sample: &Sample, later_sample: &Sample) -> Self {
+        let seconds = later_sample
             .taken_at
-            .duration_since(before.taken_at)
+            .duration_since(earlier_sample.taken_at)
             .as_secs_f64()
             .max(0.001);
-        let requests = after
+        let requests = later_sample
             .gateways
             .values()
             .flat_map(|metrics| metrics.slowest.iter().cloned());
@@ -101,25 +101,29 @@ impl Rates {
         slowest_requests.truncate(REQUESTS_MAX);
         Self {
             seconds,
-            gateways: after.gateways.keys().cloned().collect(),
-            operations: operations(before, after, seconds),
+            gateways: later_sample.gateways.keys().cloned().collect(),
+            operations: operation_rates(earlier_sample, later_sample, seconds),
             slowest_requests,
-            disks: disks(before, after, seconds),
-            replicas: replicas(before, after, seconds),
+            disks: disk_rates(earlier_sample, later_sample, seconds),
+            replicas: replica_rates(earlier_sample, later_sample, seconds),
         }
     }
 }
 
-fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRate> {
+fn operation_rates(
+    earlier_sample: &Sample,
+    later_sample: &Sample,
+    seconds: f64,
+) -> Vec<OperationRate> {
     let mut totals = BTreeMap::<String, OperationMetrics>::new();
-    for (gateway, metrics) in &after.gateways {
+    for (gateway, metrics) in &later_sample.gateways {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
-        let Some(previous) = before.gateways.get(gateway) else {
+        let Some(previous) = earlier_sample.gateways.get(gateway) else {
             continue;
         };
-        let mut previous = previous.by_operation();
+        let mut previous_by_operation = previous.by_operation();
         for (operation, current) in metrics.by_operation() {
-            let previous = previous.remove(&operation).unwrap_or_default();
+            let previous = previous_by_operation.remove(&operation).unwrap_or_default();
             let total = totals.entry(operation).or_default();
             total.times.add(&current.times.since(&previous.times));
             total
@@ -130,7 +134,7 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
             total.sent += counter_delta(previous.sent, current.sent);
         }
     }
-    let rate = |(operation, total): (String, OperationMetrics)| OperationRate {
+    let to_rate = |(operation, total): (String, OperationMetrics)| OperationRate {
         operation,
         per_second: total.times.count() as f64 / seconds,
         errors_per_second: total.errors as f64 / seconds,
@@ -142,7 +146,7 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
     };
     let mut rates: Vec<_> = totals
         .into_iter()
-        .map(rate)
+        .map(to_rate)
         .filter(|rate| rate.per_second > 0.0)
         .collect();
     rates.sort_by(|a, b| b.per_second.total_cmp(&a.per_second));
@@ -165,10 +169,10 @@ fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, sec
     before.map_or(0, |before| after.since(before).count()) as f64 / seconds
 }
 
-fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
-    let rate = |(key, disk): (&(NodeId, TargetId), &DiskMetrics)| {
-        let previous = before.disks.get(key);
-        let (writes, flushes, reads) = (
+fn disk_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> Vec<DiskRate> {
+    let to_rate = |(key, disk): (&(NodeId, DiskId), &DiskMetrics)| {
+        let previous = earlier_sample.disks.get(key);
+        let (previous_writes, previous_flushes, previous_reads) = (
             previous.map(|previous| &previous.writes),
             previous.map(|previous| &previous.flushes),
             previous.map(|previous| &previous.reads),
@@ -176,18 +180,18 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
         DiskRate {
             node: key.0.0,
             disk: key.1.0,
-            writes_per_second: per_second(writes, &disk.writes, seconds),
-            reads_per_second: per_second(reads, &disk.reads, seconds),
-            write_seconds: mean_latency(writes, &disk.writes),
-            flush_seconds: mean_latency(flushes, &disk.flushes),
-            read_seconds: mean_latency(reads, &disk.reads),
+            writes_per_second: per_second(previous_writes, &disk.writes, seconds),
+            reads_per_second: per_second(previous_reads, &disk.reads, seconds),
+            write_seconds: mean_latency(previous_writes, &disk.writes),
+            flush_seconds: mean_latency(previous_flushes, &disk.flushes),
+            read_seconds: mean_latency(previous_reads, &disk.reads),
             busy_seconds: disk.busy_ms as f64 / 1e3,
             waiting: disk.waiting,
             errors: disk.errors,
             is_slow: false,
         }
     };
-    let mut rates: Vec<_> = after.disks.iter().map(rate).collect();
+    let mut rates: Vec<_> = later_sample.disks.iter().map(to_rate).collect();
     // A hung disk completes no operations, so also count how long its current operation has been
     // running.
     let latency = |disk: &DiskRate| {
@@ -204,24 +208,30 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
     rates
 }
 
-fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
-    let commits = |metrics: &ReplicaMetrics| {
+fn replica_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> Vec<ReplicaRate> {
+    let merge_commit_latencies = |metrics: &ReplicaMetrics| {
         let mut sum = HistogramSnapshot::default();
-        metrics.commits.iter().for_each(|(_, times)| sum.add(times));
+        metrics
+            .commits
+            .iter()
+            .for_each(|(_, latencies)| sum.add(latencies));
         sum
     };
-    let rate = |(id, metrics): (&u64, &ReplicaMetrics)| {
-        let previous = before.replicas.get(id);
-        let flushes = previous.map(|previous| &previous.flushes);
+    let to_rate = |(id, metrics): (&u64, &ReplicaMetrics)| {
+        let previous = earlier_sample.replicas.get(id);
+        let previous_flushes = previous.map(|previous| &previous.flushes);
         ReplicaRate {
             replica: *id,
-            flushes_per_second: per_second(flushes, &metrics.flushes, seconds),
-            flush_seconds: mean_latency(flushes, &metrics.flushes),
-            commit_seconds: mean_latency(previous.map(commits).as_ref(), &commits(metrics)),
+            flushes_per_second: per_second(previous_flushes, &metrics.flushes, seconds),
+            flush_seconds: mean_latency(previous_flushes, &metrics.flushes),
+            commit_seconds: mean_latency(
+                previous.map(merge_commit_latencies).as_ref(),
+                &merge_commit_latencies(metrics),
+            ),
             is_slow: false,
         }
     };
-    let mut rates: Vec<_> = after.replicas.iter().map(rate).collect();
+    let mut rates: Vec<_> = later_sample.replicas.iter().map(to_rate).collect();
     let latency = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
     rates.sort_by(|a, b| latency(b).total_cmp(&latency(a)));
     let threshold = slow_threshold(&rates.iter().map(latency).collect::<Vec<_>>());
@@ -248,19 +258,19 @@ mod tests {
     use tenfour_ops::counters::{CompletedRequest, Operation, RequestCounters, RequestTransport};
     use tenfour_types::metrics::Histogram;
 
-    fn times(count: usize, ms: u64) -> HistogramSnapshot {
+    fn histogram_of(count: usize, ms: u64) -> HistogramSnapshot {
         let histogram = Histogram::default();
         (0..count).for_each(|_| histogram.record(Duration::from_millis(ms)));
         histogram.snapshot()
     }
 
     fn sample(seconds: u64, start: Instant, disks: &[(u32, HistogramSnapshot)]) -> Sample {
-        let metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
-            let target = TargetId(*id * 10);
+        let disk_metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
+            let disk_id = DiskId(*id * 10);
             (
-                (NodeId(*id), target),
+                (NodeId(*id), disk_id),
                 DiskMetrics {
-                    target,
+                    disk: disk_id,
                     flushes: flushes.clone(),
                     ..DiskMetrics::default()
                 },
@@ -269,7 +279,7 @@ mod tests {
         Sample {
             taken_at: start + Duration::from_secs(seconds),
             gateways: BTreeMap::new(),
-            disks: disks.iter().map(metrics).collect(),
+            disks: disks.iter().map(disk_metrics).collect(),
             replicas: BTreeMap::new(),
         }
     }
@@ -277,20 +287,29 @@ mod tests {
     #[test]
     fn currently_slow_disk_is_listed_first() {
         let start = Instant::now();
-        let before: Vec<_> = (1..=14).map(|id| (id, times(100, 3))).collect();
-        let mut after: Vec<_> = (1..=14).map(|id| (id, times(110, 3))).collect();
-        after[6].1 = times(100, 3);
-        after[6].1.add(&times(5, 200));
-        let rates = Rates::between(&sample(0, start, &before), &sample(5, start, &after));
-        let first = &rates.disks[0];
-        assert_eq!((first.node, first.disk, first.is_slow), (7, 70, true));
+        let earlier_flushes: Vec<_> = (1..=14).map(|id| (id, histogram_of(100, 3))).collect();
+        let mut later_flushes: Vec<_> = (1..=14).map(|id| (id, histogram_of(110, 3))).collect();
+        later_flushes[6].1 = histogram_of(100, 3);
+        later_flushes[6].1.add(&histogram_of(5, 200));
+        let rates = Rates::between(
+            &sample(0, start, &earlier_flushes),
+            &sample(5, start, &later_flushes),
+        );
+        let slowest_disk = &rates.disks[0];
+        assert_eq!(
+            (slowest_disk.node, slowest_disk.disk, slowest_disk.is_slow),
+            (7, 70, true)
+        );
         assert!(
-            (first.flush_seconds.unwrap() - 0.2).abs() < 1e-9,
+            (slowest_disk.flush_seconds.unwrap() - 0.2).abs() < 1e-9,
             "the mean must cover only the interval"
         );
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
         // An idle interval falls back to the overall means.
-        let rates = Rates::between(&sample(5, start, &after), &sample(10, start, &after));
+        let rates = Rates::between(
+            &sample(5, start, &later_flushes),
+            &sample(10, start, &later_flushes),
+        );
         assert_eq!(
             (rates.disks[0].node, rates.disks[0].writes_per_second),
             (7, 0.0)
@@ -300,27 +319,28 @@ mod tests {
     #[test]
     fn hung_disk_is_slow_before_any_operation_completes() {
         let start = Instant::now();
-        let mut hung = sample(
+        let mut sample_with_hung_disk = sample(
             1,
             start,
             &[
-                (1, times(9, 1)),
-                (2, times(9, 1)),
+                (1, histogram_of(9, 1)),
+                (2, histogram_of(9, 1)),
                 (3, HistogramSnapshot::default()),
             ],
         );
-        hung.disks
-            .get_mut(&(NodeId(3), TargetId(30)))
+        sample_with_hung_disk
+            .disks
+            .get_mut(&(NodeId(3), DiskId(30)))
             .unwrap()
             .busy_ms = 4000;
-        let rates = Rates::between(&sample(0, start, &[]), &hung);
+        let rates = Rates::between(&sample(0, start, &[]), &sample_with_hung_disk);
         assert_eq!((rates.disks[0].node, rates.disks[0].is_slow), (3, true));
     }
 
     #[test]
     fn rates_sum_gateways_over_the_sample_interval() {
         let (start, requests) = (Instant::now(), RequestCounters::default());
-        let get = CompletedRequest {
+        let get_request = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
             status: Some(200),
@@ -340,29 +360,29 @@ mod tests {
                 ..sample(seconds, start, &[])
             }
         };
-        requests.record(&get, SlowRequest::default);
+        requests.record(&get_request, SlowRequest::default);
         let before = sample_at(0);
-        (0..10).for_each(|_| requests.record(&get, SlowRequest::default));
+        (0..10).for_each(|_| requests.record(&get_request, SlowRequest::default));
         requests.record(
             &CompletedRequest {
                 status: Some(500),
-                ..get
+                ..get_request
             },
             SlowRequest::default,
         );
         let rates = Rates::between(&before, &sample_at(2));
-        let [gets] = &rates.operations[..] else {
+        let [get_rate] = &rates.operations[..] else {
             panic!("{rates:?}")
         };
         assert_eq!(
             (
-                gets.per_second,
-                gets.errors_per_second,
-                gets.sent_bytes_per_second
+                get_rate.per_second,
+                get_rate.errors_per_second,
+                get_rate.sent_bytes_per_second
             ),
             (11.0, 1.0, 11_000.0)
         );
-        assert!(gets.first_byte_p99_seconds.unwrap() <= 0.0025);
+        assert!(get_rate.first_byte_p99_seconds.unwrap() <= 0.0025);
         assert_eq!(rates.slowest_requests.len(), REQUESTS_MAX);
         assert!(
             Rates::between(&sample(0, start, &[]), &sample_at(2))

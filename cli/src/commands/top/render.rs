@@ -8,7 +8,7 @@ use tenfour_report::units::ByteSize;
 /// Maximum number of disks shown.
 const DISKS_MAX: usize = 10;
 /// Maximum number of characters shown of a path.
-const PATH_MAX: usize = 60;
+const PATH_CHARS_MAX: usize = 60;
 
 pub(super) fn print(rates: &Rates) {
     match rates.gateways.as_slice() {
@@ -69,26 +69,26 @@ pub(super) fn print(rates: &Rates) {
             .disks
             .iter()
             .take(DISKS_MAX)
-            .map(disk)
+            .map(disk_row)
             .collect::<Vec<_>>(),
     );
     println!("\nmetadata replicas");
     table::print(
         &["replica", "flushes/s", "flush ms", "commit ms", ""],
-        &rates.replicas.iter().map(replica).collect::<Vec<_>>(),
+        &rates.replicas.iter().map(replica_row).collect::<Vec<_>>(),
     );
 }
 
 /// Returns a one-line summary of the slow disks.
 fn slow_disk_summary(disks: &[DiskRate]) -> String {
-    let slow: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
-    match slow.as_slice() {
+    let slow_disks: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
+    match slow_disks.as_slice() {
         [] => format!(
             "disks ({} in total, slowest first): none is much slower than the others",
             disks.len()
         ),
-        slow => {
-            let names = slow
+        slow_disks => {
+            let names = slow_disks
                 .iter()
                 .map(|disk| format!("t{} of n{}", disk.disk, disk.node));
             format!(
@@ -103,8 +103,8 @@ fn format_ms(seconds: Option<f64>) -> String {
     seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{:.1}", seconds * 1e3))
 }
 
-fn format_bytes(per_second: f64) -> String {
-    ByteSize(per_second as u64).to_string()
+fn format_bytes(bytes_per_second: f64) -> String {
+    ByteSize(bytes_per_second as u64).to_string()
 }
 
 fn operation_row(rate: &OperationRate) -> Vec<String> {
@@ -120,15 +120,16 @@ fn operation_row(rate: &OperationRate) -> Vec<String> {
     ]
 }
 
-fn request_row(slow: &SlowRequest) -> Vec<String> {
+fn request_row(request: &SlowRequest) -> Vec<String> {
     vec![
-        format_ms(Some(slow.seconds)),
-        format_ms(slow.first_byte_seconds),
-        slow.status
+        format_ms(Some(request.seconds)),
+        format_ms(request.first_byte_seconds),
+        request
+            .status
             .map_or_else(|| "-".to_owned(), |status| status.to_string()),
-        slow.operation.clone(),
-        slow.id.clone(),
-        sanitize_path(&slow.path),
+        request.operation.clone(),
+        request.id.clone(),
+        sanitize_path(&request.path),
     ]
 }
 
@@ -136,7 +137,7 @@ fn request_row(slow: &SlowRequest) -> Vec<String> {
 fn sanitize_path(text: &str) -> String {
     let mut sanitized: String = text
         .chars()
-        .take(PATH_MAX)
+        .take(PATH_CHARS_MAX)
         .map(|character| {
             if character.is_control() {
                 '\u{fffd}'
@@ -145,13 +146,13 @@ fn sanitize_path(text: &str) -> String {
             }
         })
         .collect();
-    if text.chars().nth(PATH_MAX).is_some() {
+    if text.chars().nth(PATH_CHARS_MAX).is_some() {
         sanitized.push('…');
     }
     sanitized
 }
 
-fn disk(rate: &DiskRate) -> Vec<String> {
+fn disk_row(rate: &DiskRate) -> Vec<String> {
     vec![
         format!("t{}", rate.disk),
         format!("n{}", rate.node),
@@ -166,7 +167,7 @@ fn disk(rate: &DiskRate) -> Vec<String> {
     ]
 }
 
-fn replica(rate: &ReplicaRate) -> Vec<String> {
+fn replica_row(rate: &ReplicaRate) -> Vec<String> {
     vec![
         rate.replica.to_string(),
         format!("{:.1}", rate.flushes_per_second),
@@ -192,7 +193,7 @@ mod tests {
         );
         assert_eq!(
             sanitize_path(&"é".repeat(100)).chars().count(),
-            PATH_MAX + 1
+            PATH_CHARS_MAX + 1
         );
     }
 }

@@ -1,8 +1,10 @@
 //! Recovery of clusters that have changed since their files were written, and the readiness of
 //! restarted processes. Part of the `restore` tests.
 
-use super::{Hosts, body, output_text};
-use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
+use super::{Hosts, object_body, output_text};
+use crate::common::{
+    ChildGuard, TestCluster, TestDirectory, block_on, eventually, http_get, tenfour_binary,
+};
 use std::fs;
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -10,7 +12,7 @@ use std::process::{Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_client::S3;
-use tenfour_node::store::topology_of;
+use tenfour_node::store::read_topology_in;
 use tenfour_types::ClusterId;
 
 const CLUSTER: ClusterId = ClusterId([0x7d; 16]);
@@ -62,8 +64,8 @@ impl Hosts {
         }
     }
 
-    fn start_probed(&self, role: &str, host: u32) -> Process {
-        let mut command = Command::new(program());
+    fn start_with_readiness_probe(&self, role: &str, host: u32) -> ChildGuard {
+        let mut command = Command::new(tenfour_binary());
         command
             .args([role, "--config"])
             .arg(self.config_dir(host).join("cluster.toml"))
@@ -76,21 +78,21 @@ impl Hosts {
         self.spawn(command, role, host, TIMEOUT_SCALE)
     }
 
-    fn start_ready(&self, role: &str, hosts: &[u32]) -> Vec<Process> {
+    fn start_and_wait_until_ready(&self, role: &str, hosts: &[u32]) -> Vec<ChildGuard> {
         let processes = hosts
             .iter()
-            .map(|host| self.start_probed(role, *host))
+            .map(|host| self.start_with_readiness_probe(role, *host))
             .collect();
         hosts.iter().for_each(|host| wait_until_ready(role, *host));
         processes
     }
 
     fn join(&self, host: u32, options: &[&str]) -> Output {
-        let token = self
+        let token_output = self
             .command(&["admin", "token", "create", "--roles", "meta,node"])
             .output()
             .expect("failed to run the command");
-        let mut command = Command::new(program());
+        let mut command = Command::new(tenfour_binary());
         command.args([
             "join",
             "127.79.0.1",
@@ -106,7 +108,7 @@ impl Hosts {
         command
             .env(
                 "TENFOUR_TOKEN",
-                String::from_utf8_lossy(&token.stdout).trim(),
+                String::from_utf8_lossy(&token_output.stdout).trim(),
             )
             .output()
             .expect("failed to run the command")
@@ -120,7 +122,7 @@ impl Hosts {
 
     /// Creates the placement groups and starts a gateway. Returns the gateway and a client with a
     /// new bucket.
-    fn start_serving(&self) -> (Process, S3) {
+    fn start_serving(&self) -> (ChildGuard, S3) {
         self.admin_ok(&["lay-groups"]);
         let gateway = self.start("gateway", 3, TIMEOUT_SCALE);
         self.wait_for("gateway", 3, "tenfour: ready");
@@ -141,31 +143,39 @@ impl Hosts {
 fn restore_discovers_hosts_missing_from_config_file() {
     let hosts = Hosts::new();
     let root = hosts.test_dir.path();
-    let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
+    let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     for host in [4, 5] {
-        let joined = hosts.join(
+        let join_output = hosts.join(
             host,
             &[
                 "--disks",
                 &format!("{}/disk-{{1...2}}", hosts.config_dir(host).display()),
             ],
         );
-        assert!(joined.status.success(), "{}", output_text(&joined));
+        assert!(
+            join_output.status.success(),
+            "{}",
+            output_text(&join_output)
+        );
     }
     // The three nodes in the original file hold at most nine shards of a stripe.
-    let nodes = hosts.start_ready("node", &[1, 2, 3, 4, 5]);
+    let nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
     let first_disk = root.join("1/disk-1");
     wait_until(
         "a disk knows the new nodes while the replicas are the initial ones",
-        || topology_of(&first_disk, CLUSTER).is_some_and(|topology| topology.nodes.len() == 5),
+        || read_topology_in(&first_disk, CLUSTER).is_some_and(|topology| topology.nodes.len() == 5),
     );
-    drop(metas.remove(1));
-    let joined = hosts.join(6, &["--replace", "host-2"]);
-    assert!(joined.status.success(), "{}", output_text(&joined));
+    drop(replicas.remove(1));
+    let join_output = hosts.join(6, &["--replace", "host-2"]);
+    assert!(
+        join_output.status.success(),
+        "{}",
+        output_text(&join_output)
+    );
     // With `replace_lost`, the new replica starts under the next free id, 7, which no file names.
-    metas.extend(hosts.start_ready("meta", &[6]));
+    replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     let (gateway, client) = hosts.start_serving();
-    block_on(eventually(async || client.put("old", body(3)).await));
+    block_on(eventually(async || client.put("old", object_body(3)).await));
     hosts.admin_ok(&["backup-metadata"]);
     let disks: Vec<PathBuf> = (1..=5)
         .map(|host| {
@@ -178,8 +188,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
         .flat_map(|parent| ["disk-1", "disk-2"].map(|disk| parent.join(disk)))
         .collect();
     wait_until("all disks have the new topology", || {
-        let mut stored = disks.iter().map(|disk| topology_of(disk, CLUSTER));
-        stored.all(|topology| {
+        let mut topologies = disks.iter().map(|disk| read_topology_in(disk, CLUSTER));
+        topologies.all(|topology| {
             topology.is_some_and(|topology| {
                 topology.nodes.len() == 5 && topology.replicas.keys().eq(&[1, 3, 7])
             })
@@ -187,9 +197,9 @@ fn restore_discovers_hosts_missing_from_config_file() {
     });
 
     // Only the replica that the file does not name survives. It has newer data than any backup.
-    drop((gateway, nodes, metas.drain(..2)));
-    for lost in ["meta-1", "meta-2", "meta-3"] {
-        fs::remove_dir_all(root.join(lost)).expect("removed");
+    drop((gateway, nodes, replicas.drain(..2)));
+    for lost_dir in ["meta-1", "meta-2", "meta-3"] {
+        fs::remove_dir_all(root.join(lost_dir)).expect("removed");
     }
     fs::remove_file(root.join("metadata-replicas")).expect("removed");
     let (disk_paths, output_dir) = (
@@ -199,10 +209,10 @@ fn restore_discovers_hosts_missing_from_config_file() {
             .collect::<Vec<_>>(),
         root.join("built"),
     );
-    let restore = ["restore-metadata", "--host", "host-1"];
+    let restore_args = ["restore-metadata", "--host", "host-1"];
     hosts.admin_ok(
         &[
-            &restore[..],
+            &restore_args[..],
             &[
                 "--targets",
                 &disk_paths.join(","),
@@ -217,36 +227,36 @@ fn restore_discovers_hosts_missing_from_config_file() {
         [true, false, true, true]
     );
 
-    let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_probed("node", host));
+    let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_with_readiness_probe("node", host));
     (1..=5).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
     assert_eq!(
         readiness("node", 1),
         Some(503),
         "the node listens, but only to serve the restore"
     );
-    let (succeeded, text) = hosts.admin(&restore);
+    let (succeeded, text) = hosts.admin(&restore_args);
     assert!(
         !succeeded && text.contains("replica 7 is responding"),
         "{text}"
     );
 
-    metas.clear();
+    replicas.clear();
     fs::remove_dir_all(hosts.config_dir(6).join("meta")).expect("removed");
-    let listed =
-        hosts.admin_ok(&[&restore[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
+    let list_output =
+        hosts.admin_ok(&[&restore_args[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
     assert!(
-        listed.contains("whole") && !listed.contains("skipped:"),
-        "one node is enough: {listed}"
+        list_output.contains("whole") && !list_output.contains("skipped:"),
+        "one node is enough: {list_output}"
     );
-    let text = hosts.admin_ok(&restore);
+    let text = hosts.admin_ok(&restore_args);
     assert!(
         text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"),
         "{text}"
     );
     assert!(text.contains("; 0 of them cannot be read"), "{text}");
-    metas.extend(hosts.start_ready("meta", &[1]));
-    metas.extend(hosts.start_ready("meta", &[3]));
-    metas.extend(hosts.start_ready("meta", &[6]));
+    replicas.extend(hosts.start_and_wait_until_ready("meta", &[1]));
+    replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
+    replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     wait_until("three replicas vote", || {
         let status = hosts
             .command(&["status"])
@@ -263,72 +273,77 @@ fn restore_discovers_hosts_missing_from_config_file() {
     hosts.wait_for("gateway", 3, "tenfour: ready");
     assert_eq!(
         block_on(eventually(async || client.get_bytes("old", None).await)),
-        body(3)
+        object_body(3)
     );
 }
 
 #[test]
 fn join_rejects_unmounted_mount_points() {
     let hosts = Hosts::new();
-    let _metas = hosts.start_ready("meta", &[1, 2, 3]);
-    let mnt = hosts.test_dir.path().join("mnt");
-    fs::create_dir_all(mnt.join("disk-1")).expect("a mount point");
-    let disks = format!("{}/disk-{{1...2}}/tenfour", mnt.display());
-    let rejected = hosts.join(4, &["--disks", &disks]);
+    let _replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
+    let mount_dir = hosts.test_dir.path().join("mnt");
+    fs::create_dir_all(mount_dir.join("disk-1")).expect("a mount point");
+    let disks = format!("{}/disk-{{1...2}}/tenfour", mount_dir.display());
+    let failed_output = hosts.join(4, &["--disks", &disks]);
     assert!(
-        !rejected.status.success() && output_text(&rejected).contains("no disk is mounted"),
+        !failed_output.status.success()
+            && output_text(&failed_output).contains("no disk is mounted"),
         "{}",
-        output_text(&rejected)
+        output_text(&failed_output)
     );
-    assert!(!mnt.join("disk-1/tenfour").exists() && !mnt.join("disk-2").exists());
+    assert!(!mount_dir.join("disk-1/tenfour").exists() && !mount_dir.join("disk-2").exists());
     assert!(!hosts.config_dir(4).join("cluster.toml").exists());
 
     for disk in ["disk-1", "disk-2"] {
-        fs::create_dir_all(mnt.join(disk).join("tenfour")).expect("created on purpose");
+        fs::create_dir_all(mount_dir.join(disk).join("tenfour")).expect("created on purpose");
     }
-    let joined = hosts.join(5, &["--disks", &disks]);
+    let join_output = hosts.join(5, &["--disks", &disks]);
     assert!(
-        output_text(&joined).contains("host-5 is host 4 of"),
+        output_text(&join_output).contains("host-5 is host 4 of"),
         "the rejected host took no id: {}",
-        output_text(&joined)
+        output_text(&join_output)
     );
 }
 
 #[test]
 fn restarted_processes_are_ready_only_when_caught_up() {
     let hosts = Hosts::new();
-    let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
-    let joined = hosts.join(
+    let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
+    let join_output = hosts.join(
         4,
         &[
             "--disks",
             &format!("{}/disk-{{1...2}}", hosts.config_dir(4).display()),
         ],
     );
-    assert!(joined.status.success(), "{}", output_text(&joined));
-    let mut nodes = hosts.start_ready("node", &[1, 2, 3, 4]);
+    assert!(
+        join_output.status.success(),
+        "{}",
+        output_text(&join_output)
+    );
+    let mut nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4]);
     let (_gateway, client) = hosts.start_serving();
 
-    drop((nodes.pop(), metas.pop()));
-    for key in 6..12 {
+    drop((nodes.pop(), replicas.pop()));
+    for number in 6..12 {
         block_on(eventually(async || {
-            client.put(&key.to_string(), body(key)).await
+            client.put(&number.to_string(), object_body(number)).await
         }));
     }
-    metas.extend(hosts.start_ready("meta", &[3]));
-    nodes.extend(hosts.start_ready("node", &[4]));
+    replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
+    nodes.extend(hosts.start_and_wait_until_ready("node", &[4]));
     // A rolling restart now stops the next node and replica.
-    drop((nodes.remove(0), metas.remove(0)));
-    for key in 6..12 {
+    drop((nodes.remove(0), replicas.remove(0)));
+    for number in 6..12 {
         assert_eq!(
             block_on(eventually(async || client
-                .get_bytes(&key.to_string(), None)
+                .get_bytes(&number.to_string(), None)
                 .await)),
-            body(key)
+            object_body(number)
         );
     }
 
-    drop(metas.remove(0));
+    drop(replicas.remove(0));
     wait_until("a replica without a leader is not ready", || {
         readiness("meta", 3) == Some(503)
     });
@@ -336,26 +351,34 @@ fn restarted_processes_are_ready_only_when_caught_up() {
 
 #[test]
 fn moved_directory_starts_and_decrypts() {
-    let (first, staging_dir) = (
+    let (first_dir, staging_dir) = (
         TestDirectory::new(),
         tempfile::tempdir().expect("a temporary directory"),
     );
-    let cluster = TestCluster::start(&first, 1, &["--nodes", "1", "--encrypt"]);
+    let cluster = TestCluster::start(&first_dir, 1, &["--nodes", "1", "--encrypt"]);
     let client = cluster.client(0, "kept");
     block_on(async {
         eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("secret", body(2)).await).await;
+        eventually(async || client.put("secret", object_body(2)).await).await;
     });
     cluster.stop();
-    fs::rename(first.path().join("data"), staging_dir.path().join("data")).expect("moved");
-    drop(first);
+    fs::rename(
+        first_dir.path().join("data"),
+        staging_dir.path().join("data"),
+    )
+    .expect("moved");
+    drop(first_dir);
 
-    let second = TestDirectory::new();
-    fs::rename(staging_dir.path().join("data"), second.path().join("data")).expect("moved");
-    let cluster = TestCluster::start(&second, 1, &[]);
+    let second_dir = TestDirectory::new();
+    fs::rename(
+        staging_dir.path().join("data"),
+        second_dir.path().join("data"),
+    )
+    .expect("moved");
+    let cluster = TestCluster::start(&second_dir, 1, &[]);
     let client = cluster.client(0, "kept");
     assert_eq!(
         block_on(eventually(async || client.get_bytes("secret", None).await)),
-        body(2)
+        object_body(2)
     );
 }

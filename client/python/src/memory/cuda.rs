@@ -52,7 +52,7 @@ pub struct CudaArray {
     address: u64,
     bytes: usize,
     is_writable: bool,
-    filled_by: Option<u64>,
+    producer_stream: Option<u64>,
     _owner: Owner,
 }
 
@@ -72,7 +72,7 @@ unsafe impl CudaMemory for CudaArray {
     }
 
     fn filled_by(&self) -> Option<u64> {
-        self.filled_by
+        self.producer_stream
     }
 }
 
@@ -119,14 +119,17 @@ impl CudaArray {
             (unsafe { &*contents.cast::<Tensor>() }, true)
         } else if let Some(contents) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
             // SAFETY: as above.
-            let versioned = unsafe { &*contents.cast::<VersionedTensor>() };
-            if versioned.major != 1 {
+            let versioned_tensor = unsafe { &*contents.cast::<VersionedTensor>() };
+            if versioned_tensor.major != 1 {
                 return Err(PyBufferError::new_err(format!(
                     "unsupported DLPack version {}",
-                    versioned.major
+                    versioned_tensor.major
                 )));
             }
-            (&versioned.tensor, versioned.flags & READ_ONLY_FLAG == 0)
+            (
+                &versioned_tensor.tensor,
+                versioned_tensor.flags & READ_ONLY_FLAG == 0,
+            )
         } else {
             return Ok(None);
         };
@@ -144,12 +147,12 @@ impl CudaArray {
         };
         let shape = read_array(tensor.shape);
         let strides = (!tensor.strides.is_null()).then(|| read_array(tensor.strides));
-        let bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
+        let element_bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,
-            bytes: (element_count(&shape, strides.as_deref(), 1)? * bits).div_ceil(8),
+            bytes: (element_count(&shape, strides.as_deref(), 1)? * element_bits).div_ceil(8),
             is_writable,
-            filled_by: Some(DEFAULT_STREAM),
+            producer_stream: Some(DEFAULT_STREAM),
             _owner: Owner(Some(object.clone().unbind())),
         }))
     }
@@ -160,41 +163,41 @@ impl CudaArray {
         object: &Bound<'_, PyAny>,
         interface: &Bound<'_, PyDict>,
     ) -> PyResult<Self> {
-        let required = |name: &str| {
-            let missing =
+        let required_item = |name: &str| {
+            let missing_error =
                 || PyTypeError::new_err(format!("__cuda_array_interface__ is missing {name}"));
-            interface.get_item(name)?.ok_or_else(missing)
+            interface.get_item(name)?.ok_or_else(missing_error)
         };
-        let optional =
+        let optional_item =
             |name: &str| PyResult::Ok(interface.get_item(name)?.filter(|item| !item.is_none()));
-        if optional("mask")?.is_some() {
+        if optional_item("mask")?.is_some() {
             return Err(PyTypeError::new_err(
                 "masked arrays are not supported: store the data and the mask separately",
             ));
         }
-        let (address, is_read_only) = required("data")?.extract::<(u64, bool)>()?;
-        let typestr = required("typestr")?.extract::<String>()?;
+        let (address, is_read_only) = required_item("data")?.extract::<(u64, bool)>()?;
+        let typestr = required_item("typestr")?.extract::<String>()?;
         let element_bytes = typestr
             .get(2..)
-            .and_then(|element_bytes| element_bytes.parse::<usize>().ok());
+            .and_then(|digits| digits.parse::<usize>().ok());
         let element_bytes = element_bytes.ok_or_else(|| {
             PyTypeError::new_err(format!(
                 "cannot determine the element size of type {typestr:?}"
             ))
         })?;
-        let shape = required("shape")?.extract::<Vec<i64>>()?;
-        let strides = optional("strides")?
+        let shape = required_item("shape")?.extract::<Vec<i64>>()?;
+        let strides = optional_item("strides")?
             .map(|strides| strides.extract::<Vec<i64>>())
             .transpose()?;
-        let has_stream = required("version")?.extract::<u32>()? >= 3;
-        let stream = optional("stream")?
+        let has_stream = required_item("version")?.extract::<u32>()? >= 3;
+        let stream = optional_item("stream")?
             .map(|stream| stream.extract::<u64>())
             .transpose()?;
         Ok(Self {
             address,
             bytes: element_count(&shape, strides.as_deref(), element_bytes as i64)? * element_bytes,
             is_writable: !is_read_only,
-            filled_by: if has_stream {
+            producer_stream: if has_stream {
                 stream
             } else {
                 Some(DEFAULT_STREAM)
@@ -215,7 +218,7 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
             kwargs.del_item("max_version")?;
             object.call_method("__dlpack__", (), Some(&kwargs))
         }
-        exported => exported,
+        result => result,
     }
 }
 
@@ -228,8 +231,9 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) ->
     let count = count.and_then(|count| usize::try_from(count).ok());
     let count = count.ok_or_else(|| PyTypeError::new_err(format!("invalid shape {shape:?}")))?;
     let is_contiguous = strides.is_none_or(|strides| {
-        let pairs = || shape.iter().zip(strides);
-        is_dense(pairs().rev(), element_stride) || is_dense(pairs(), element_stride)
+        let lengths_and_strides = || shape.iter().zip(strides);
+        is_densely_packed(lengths_and_strides().rev(), element_stride)
+            || is_densely_packed(lengths_and_strides(), element_stride)
     });
     if count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
@@ -241,7 +245,7 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) ->
 }
 
 /// Returns whether the dimensions, given innermost first, have no gaps between them.
-fn is_dense<'a>(
+fn is_densely_packed<'a>(
     mut dimensions: impl Iterator<Item = (&'a i64, &'a i64)>,
     element_stride: i64,
 ) -> bool {

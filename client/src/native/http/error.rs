@@ -16,7 +16,7 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
             let reported_code = text_of(&text, "Code");
             let is_s3_error = reported_code.is_some();
             let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
-            let mut s3_error = rejection(
+            let mut s3_error = rejection_from_code(
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
                 message,
             );
@@ -27,13 +27,15 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
             }
             s3_error.into()
         }
-        ClientError::Unreachable(_) => Failure::broken(false),
-        ClientError::Connection(_) | ClientError::TimedOut => Failure::broken(is_mutation),
+        ClientError::Unreachable(_) => Failure::connection_broken(false),
+        ClientError::Connection(_) | ClientError::TimedOut => {
+            Failure::connection_broken(is_mutation)
+        }
         other => Failure::not_applied(Error::Http(other)),
     }
 }
 
-pub(super) fn rejection(code: String, message: String) -> Refusal {
+pub(super) fn rejection_from_code(code: String, message: String) -> Refusal {
     let retry = match code.as_str() {
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => Retry::Later,
         "InternalError" => Retry::OutcomeUnknown,
@@ -84,7 +86,7 @@ mod tests {
             let failure = to_failure(error, true);
             (failure.may_have_applied, failure.error.is_retryable())
         };
-        let status = |code: u16| {
+        let outcome_of_status = |code: u16| {
             outcome(ClientError::Status {
                 status: StatusCode::from_u16(code).unwrap(),
                 text: String::new(),
@@ -98,8 +100,11 @@ mod tests {
             outcome(ClientError::Connection("reset".into())),
             (true, true)
         );
-        assert_eq!([500, 502, 503, 504].map(status), [(true, true); 4]);
-        assert_eq!([429, 408].map(status), [(false, true); 2]);
-        assert_eq!([400, 403, 404].map(status), [(false, false); 3]);
+        assert_eq!(
+            [500, 502, 503, 504].map(outcome_of_status),
+            [(true, true); 4]
+        );
+        assert_eq!([429, 408].map(outcome_of_status), [(false, true); 2]);
+        assert_eq!([400, 403, 404].map(outcome_of_status), [(false, false); 3]);
     }
 }

@@ -68,7 +68,7 @@ pub(super) const fn checksum_name(kind: ChecksumKind) -> &'static str {
     }
 }
 
-pub(super) fn base64(bytes: &[u8]) -> String {
+pub(super) fn encode_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
@@ -84,9 +84,10 @@ pub(super) fn checksum_header(kind: ChecksumKind) -> String {
     format!("x-amz-checksum-{}", checksum_name(kind))
 }
 
-fn quote_etags(tags: &[ETag]) -> String {
-    tags.iter()
-        .map(|tag| format!("\"{tag}\""))
+fn quote_etags(etags: &[ETag]) -> String {
+    etags
+        .iter()
+        .map(|etag| format!("\"{etag}\""))
         .collect::<Vec<_>>()
         .join(", ")
 }
@@ -97,7 +98,7 @@ pub(super) fn precondition_header(condition: &Precondition) -> Option<(String, S
         Precondition::None => None,
         Precondition::Absent => header("if-none-match", "*".to_owned()),
         Precondition::Present => header("if-match", "*".to_owned()),
-        Precondition::Match(tags) => header("if-match", quote_etags(tags)),
+        Precondition::Match(etags) => header("if-match", quote_etags(etags)),
     }
 }
 
@@ -108,14 +109,14 @@ pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
 /// here, as in the native protocol, because HTTP would return the whole object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
-        matches,
-        none_matches,
+        matches: if_match,
+        none_matches: if_none_match,
         modified_since,
         unmodified_since,
     } = &options.conditions;
-    let tag = |tag: &Tag| match tag {
+    let format_tag = |tag: &Tag| match tag {
         Tag::Any => "*".to_owned(),
-        Tag::OneOf(tags) => quote_etags(tags),
+        Tag::OneOf(etags) => quote_etags(etags),
     };
     let range = match options.range {
         Range::All | Range::Part(_) => None,
@@ -136,8 +137,8 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
     let headers = [
         (CHECKSUM_MODE, Some("ENABLED".to_owned())),
         ("range", range),
-        ("if-match", matches.as_ref().map(tag)),
-        ("if-none-match", none_matches.as_ref().map(tag)),
+        ("if-match", if_match.as_ref().map(format_tag)),
+        ("if-none-match", if_none_match.as_ref().map(format_tag)),
         ("if-modified-since", modified_since.map(format_http_date)),
         (
             "if-unmodified-since",
@@ -175,10 +176,11 @@ fn is_stored_header(name: &str) -> bool {
 }
 
 /// Validates that the headers can be stored with an object and sent over HTTP.
-pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
-    let is_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
+pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
+    let is_valid_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
-        if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str())) || !is_name(name)
+        if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str()))
+            || !is_valid_name(name)
         {
             let message = format!(
                 "The header {name:?} cannot be stored with an object. Use a lower-case \
@@ -198,11 +200,11 @@ pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
 
 /// Parses the object's metadata and the returned range from a GET or HEAD response.
 pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
-    let value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let length: u64 = value("content-length")
+    let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let length: u64 = header_value("content-length")
         .and_then(|text| text.parse().ok())
         .ok_or_else(unexpected_response)?;
-    let (range, size) = match value("content-range") {
+    let (range, size) = match header_value("content-range") {
         None => ((0, length), length),
         Some(text) => parse_content_range(text).ok_or_else(unexpected_response)?,
     };
@@ -210,20 +212,20 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
     let stored_headers = headers
         .iter()
         .filter(|(name, _)| is_reported(name.as_str()));
-    let text = |value: &[u8]| {
+    let decode_value = |value: &[u8]| {
         decode_rfc2047(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned())
     };
     let stored_headers =
-        stored_headers.map(|(name, value)| (name.to_string(), text(value.as_bytes())));
+        stored_headers.map(|(name, value)| (name.to_string(), decode_value(value.as_bytes())));
     let object = ObjectInfo {
         size,
-        etag: etag(headers).ok_or_else(unexpected_response)?,
-        modified_ms: value("last-modified")
+        etag: etag_from_headers(headers).ok_or_else(unexpected_response)?,
+        modified_ms: header_value("last-modified")
             .and_then(parse_http_date_ms)
             .unwrap_or(0),
         headers: Headers(stored_headers.collect()),
-        checksums: checksums(headers),
-        parts: value("x-amz-mp-parts-count").and_then(|text| text.parse().ok()),
+        checksums: checksums_from_headers(headers),
+        parts: header_value("x-amz-mp-parts-count").and_then(|text| text.parse().ok()),
     };
     Ok((object, range))
 }
@@ -245,7 +247,7 @@ fn parse_content_range(text: &str) -> Option<((u64, u64), u64)> {
     ))
 }
 
-pub(super) fn etag(headers: &HeaderMap) -> Option<ETag> {
+pub(super) fn etag_from_headers(headers: &HeaderMap) -> Option<ETag> {
     parse_etag(headers.get("etag")?.to_str().ok()?)
 }
 
@@ -266,7 +268,7 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
     })
 }
 
-pub(super) fn checksums(headers: &HeaderMap) -> Vec<Checksum> {
+pub(super) fn checksums_from_headers(headers: &HeaderMap) -> Vec<Checksum> {
     let checksum_for = |kind: ChecksumKind| {
         parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?)
     };
@@ -288,21 +290,22 @@ pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum>
     })
 }
 
-const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
+const WEEKDAYS_FROM_EPOCH: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
 const MONTHS: [&str; 12] = [
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 ];
 
 /// Formats Unix seconds as an HTTP date.
 fn format_http_date(seconds: i64) -> String {
-    let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    let date = tenfour_types::native::login::format_date(day);
-    let field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
-    let month = field(4..6)
+    let (days_since_epoch, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let date = tenfour_types::native::login::format_date(days_since_epoch);
+    let date_field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
+    let month = date_field(4..6)
         .parse::<usize>()
         .ok()
         .and_then(|month| MONTHS.get(month.wrapping_sub(1)));
-    let weekday = DAYS.get(usize::try_from(day.rem_euclid(7)).unwrap_or(0));
+    let weekday =
+        WEEKDAYS_FROM_EPOCH.get(usize::try_from(days_since_epoch.rem_euclid(7)).unwrap_or(0));
     let (weekday, month) = (
         weekday.copied().unwrap_or_default(),
         month.copied().unwrap_or_default(),
@@ -310,8 +313,8 @@ fn format_http_date(seconds: i64) -> String {
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
     format!(
         "{weekday}, {} {month} {} {hour:02}:{minute:02}:{second:02} GMT",
-        field(6..8),
-        field(0..4)
+        date_field(6..8),
+        date_field(0..4)
     )
 }
 
@@ -330,8 +333,8 @@ pub(super) fn parse_iso_date_ms(text: &str) -> Option<u64> {
 }
 
 fn to_unix_ms(date: &str, time: &str) -> Option<u64> {
-    let (clock, fraction) = time.split_once('.').unwrap_or((time, "0"));
-    let mut fields = clock.split(':').map(|field| field.parse::<u64>().ok());
+    let (hms, fraction) = time.split_once('.').unwrap_or((time, "0"));
+    let mut fields = hms.split(':').map(|field| field.parse::<u64>().ok());
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
     let ms: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
     let day = u64::try_from(day_number(date)?).ok()?;
@@ -371,8 +374,12 @@ mod tests {
     #[test]
     fn rfc2047_metadata_is_decoded() {
         assert_eq!(decode_rfc2047(b"=?UTF-8?B?w6Q=?=").as_deref(), Some("ä"));
-        for other in ["ä", "a", "=?UTF-8?B?w6?=", "=?UTF-8?Q?a?="] {
-            assert_eq!(decode_rfc2047(other.as_bytes()), None, "{other}");
+        for unsupported_value in ["ä", "a", "=?UTF-8?B?w6?=", "=?UTF-8?Q?a?="] {
+            assert_eq!(
+                decode_rfc2047(unsupported_value.as_bytes()),
+                None,
+                "{unsupported_value}"
+            );
         }
     }
 
@@ -383,19 +390,19 @@ mod tests {
 
     #[test]
     fn unrepresentable_requests_are_rejected() {
-        let code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
+        let error_code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
         for (first, end) in [(0, 0), (5, 5), (5, 2)] {
             let options = GetOptions {
                 range: Range::From(first, Some(end)),
                 ..GetOptions::default()
             };
             assert_eq!(
-                code(read_request_headers(&options).unwrap_err()),
+                error_code(read_request_headers(&options).unwrap_err()),
                 "InvalidArgument"
             );
         }
-        let header = |name: &str, value: &str| {
-            stored_headers(&Headers(vec![(name.to_owned(), value.to_owned())]))
+        let validate_header = |name: &str, value: &str| {
+            validate_stored_headers(&Headers(vec![(name.to_owned(), value.to_owned())]))
         };
         for (name, value) in [
             ("x-amz-meta-a b", "v"),
@@ -405,12 +412,15 @@ mod tests {
             ("x-amz-meta-a", "two\nlines"),
         ] {
             assert_eq!(
-                code(header(name, value).unwrap_err()),
+                error_code(validate_header(name, value).unwrap_err()),
                 "InvalidArgument",
                 "{name:?} {value:?}"
             );
         }
-        assert!(header("x-amz-meta-a", "ä, and more").is_ok());
-        assert_eq!(code(invalid_name(NameError::Bucket)), "InvalidBucketName");
+        assert!(validate_header("x-amz-meta-a", "ä, and more").is_ok());
+        assert_eq!(
+            error_code(invalid_name(NameError::Bucket)),
+            "InvalidBucketName"
+        );
     }
 }

@@ -35,19 +35,23 @@ async fn mock_server_client_with(
             let respond = respond.clone();
             tokio::spawn(async move {
                 let mut request = vec![0; 1 << 16];
-                let read = stream.read(&mut request).await.unwrap_or(0);
-                let response = respond(&String::from_utf8_lossy(&request[..read]));
+                let bytes_read = stream.read(&mut request).await.unwrap_or(0);
+                let response = respond(&String::from_utf8_lossy(&request[..bytes_read]));
                 tokio::time::sleep(delay).await;
-                if read > 0 && stream.write_all(response.as_bytes()).await.is_ok() {
-                    while stream.read(&mut request).await.is_ok_and(|read| read > 0) {}
+                if bytes_read > 0 && stream.write_all(response.as_bytes()).await.is_ok() {
+                    while stream
+                        .read(&mut request)
+                        .await
+                        .is_ok_and(|bytes_read| bytes_read > 0)
+                    {}
                 }
             });
         }
     });
-    client(&format!("http://{address}")).await
+    client_for_url(&format!("http://{address}")).await
 }
 
-async fn client(url: &str) -> Client {
+async fn client_for_url(url: &str) -> Client {
     let mut config = ClientConfig::new("user", "secret");
     config.fallback_http = Some(url.to_owned());
     config.answer_deadline = RESPONSE_TIMEOUT;
@@ -77,13 +81,13 @@ async fn timeout_grows_only_with_transfer_size() {
     let started = Instant::now();
     put(&slow_client, 1 << 20).await.unwrap();
     assert!(started.elapsed() > 2 * RESPONSE_TIMEOUT);
-    let small_put = put(&slow_client, 100).await;
+    let small_put_result = put(&slow_client, 100).await;
     assert!(
-        matches!(small_put, Err(Error::OutcomeUnknown)),
-        "{small_put:?}"
+        matches!(small_put_result, Err(Error::OutcomeUnknown)),
+        "{small_put_result:?}"
     );
-    let read = head(&slow_client).await;
-    assert!(matches!(read, Err(Error::Broken)), "{read:?}");
+    let head_result = head(&slow_client).await;
+    assert!(matches!(head_result, Err(Error::Broken)), "{head_result:?}");
 }
 
 #[tokio::test]
@@ -109,7 +113,7 @@ async fn failed_connect_means_not_applied() {
         .unwrap()
         .local_addr()
         .unwrap();
-    let unreachable_client = client(&format!("http://{address}")).await;
+    let unreachable_client = client_for_url(&format!("http://{address}")).await;
     for result in [
         put(&unreachable_client, 100).await,
         head(&unreachable_client).await,
@@ -125,16 +129,16 @@ async fn never_reached_address_gets_shorter_timeout() {
         .unwrap()
         .local_addr()
         .unwrap();
-    let mut unreachable_client = client(&format!("http://{address}")).await;
+    let mut unreachable_client = client_for_url(&format!("http://{address}")).await;
     let config = &mut Arc::get_mut(&mut unreachable_client.inner).unwrap().config;
     (config.retry.patience, config.connect_deadline) =
         (Duration::from_secs(24 * 3600), Duration::ZERO);
-    let read = timeout(Duration::from_secs(60), head(&unreachable_client))
+    let head_result = timeout(Duration::from_secs(60), head(&unreachable_client))
         .await
         .expect("the operation should finish in time");
     assert!(
-        matches!(read, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
-        "{read:?}"
+        matches!(head_result, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
+        "{head_result:?}"
     );
     let failing_client = mock_server_client(BAD_GATEWAY_RESPONSE, Duration::ZERO).await;
     head(&failing_client).await.unwrap_err();
@@ -160,8 +164,11 @@ async fn proxy_failure_makes_only_writes_outcome_unknown() {
             matches!(delete_result, Err(Error::OutcomeUnknown)),
             "{delete_result:?}"
         );
-        let read = head(&failing_client).await.unwrap_err();
-        assert_eq!((read.code(), read.is_retryable()), (Some(code), true));
+        let head_error = head(&failing_client).await.unwrap_err();
+        assert_eq!(
+            (head_error.code(), head_error.is_retryable()),
+            (Some(code), true)
+        );
     }
 }
 
@@ -178,10 +185,10 @@ async fn head_succeeds_without_checksum_permission() {
     };
     let client = mock_server_client_with(respond, Duration::ZERO).await;
     head(&client).await.unwrap();
-    let rejected = head(&mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
+    let error = head(&mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
         .await
         .unwrap_err();
-    assert_eq!(rejected.code(), Some("AccessDenied"));
+    assert_eq!(error.code(), Some("AccessDenied"));
 }
 
 #[tokio::test]

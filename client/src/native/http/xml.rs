@@ -14,7 +14,7 @@ fn url_decoded_text(xml: &str, name: &str) -> Option<String> {
 /// Parses a ListBuckets response.
 pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
     check_root(xml, "ListAllMyBucketsResult").ok()?;
-    let bucket = |entry| {
+    let parse_bucket = |entry| {
         let created_ms = text_of(entry, "CreationDate")
             .as_deref()
             .and_then(parse_iso_date_ms)
@@ -24,7 +24,7 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
             created_ms,
         })
     };
-    elements(xml, "Bucket").map(bucket).collect()
+    elements(xml, "Bucket").map(parse_bucket).collect()
 }
 
 /// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted
@@ -95,7 +95,7 @@ pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
             let name = super::headers::checksum_name(checksum.kind).to_uppercase();
             format!(
                 "<Checksum{name}>{}</Checksum{name}>",
-                super::headers::base64(&checksum.value)
+                super::headers::encode_base64(&checksum.value)
             )
         });
         let checksum = checksum.unwrap_or_default();

@@ -95,21 +95,28 @@ impl Call {
     }
 
     /// Writes a chunk, and notifies the gateway.
-    pub(in crate::native) async fn write(
+    pub(in crate::native) async fn write_chunk(
         &self,
         source: Frozen,
-        remote: Remote,
-        chunk: u32,
+        remote_region: Remote,
+        chunk_index: u32,
     ) -> Result<(), OperationError> {
         self.link
-            .write_then_send(source, remote, &ToGateway::Written { id: self.id, chunk })
+            .write_then_send(
+                source,
+                remote_region,
+                &ToGateway::Written {
+                    id: self.id,
+                    chunk: chunk_index,
+                },
+            )
             .await
     }
 
     /// Waits for the request's next event. A timeout closes the connection, which is the only
     /// reliable way to stop the gateway from using the grants.
-    pub(in crate::native) async fn next_event(&mut self, time_limit: Duration) -> Event {
-        match timeout(time_limit.scaled(), self.events.recv()).await {
+    pub(in crate::native) async fn next_event(&mut self, response_timeout: Duration) -> Event {
+        match timeout(response_timeout.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,
             Ok(None) => Event::Broken(RequestGrants::default()),
             Err(_) => {
@@ -125,10 +132,10 @@ impl Call {
     /// Waits for the final response. Returns the grants if the connection dies first.
     pub(in crate::native) async fn wait_for_reply(
         &mut self,
-        time_limit: Duration,
+        response_timeout: Duration,
     ) -> Result<Reply, RequestGrants> {
         loop {
-            match self.next_event(time_limit).await {
+            match self.next_event(response_timeout).await {
                 Event::Reply(reply) => return Ok(*reply),
                 Event::Broken(grants) => return Err(grants),
                 // Unexpected for this request; keep waiting for the response.
@@ -145,7 +152,7 @@ impl Call {
             OperationError::LocalProtection => {
                 Failure::not_applied(Error::Buffer("the buffer belongs to another client"))
             }
-            _ => Failure::broken(false),
+            _ => Failure::connection_broken(false),
         }
     }
 }
@@ -153,9 +160,9 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if !self.is_sent {
-            let removed = self.link.core.state().pending.remove(&self.id);
+            let pending_request = self.link.core.state().pending.remove(&self.id);
             // Deregistration is slow, so drop the grants outside the lock.
-            drop(removed);
+            drop(pending_request);
         }
     }
 }

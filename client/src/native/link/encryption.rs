@@ -25,7 +25,7 @@ pub(super) fn transport_binding(
     let transport = TransportBinding::new(
         &provider_name,
         binding,
-        connection.wanted_encryption(),
+        connection.requested_encryption(),
         peer_greeting,
     );
     transport.ok_or(Error::Untrusted(

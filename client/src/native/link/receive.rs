@@ -1,6 +1,6 @@
 //! Dispatches a gateway's messages to the pending requests.
 
-use super::{Event, LinkCore, PendingRequest, Reply, open};
+use super::{Event, LinkCore, PendingRequest, Reply, open_frame};
 use crate::native::error::Error;
 use std::sync::Arc;
 use tenfour_rdma::Received;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// Runs until the connection ends, then fails all pending requests.
 pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
-    let error = receive(&core, &mut opener).await;
+    let error = receive_until_error(&core, &mut opener).await;
     if let Error::Untrusted(reason) = error {
         tracing::warn!(
             connection = core.connection.id(),
@@ -26,7 +26,7 @@ pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
     }
 }
 
-async fn receive(core: &LinkCore, opener: &mut Opener) -> Error {
+async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
     loop {
         let frame = match core.connection.recv().await {
             Ok(Received::Message(frame)) => frame,
@@ -35,7 +35,7 @@ async fn receive(core: &LinkCore, opener: &mut Opener) -> Error {
             }
             Err(_) => return Error::Broken,
         };
-        let message = match open(opener, &frame) {
+        let message = match open_frame(opener, &frame) {
             Ok(message) => message,
             Err(error) => return error,
         };
@@ -67,7 +67,7 @@ async fn receive(core: &LinkCore, opener: &mut Opener) -> Error {
                 drop(state);
                 // If the caller is gone, the grants are dropped with the event.
                 drop(events.send(Event::Reply(Box::new(Reply {
-                    fabric,
+                    node_transport: fabric,
                     result,
                     grants,
                 }))));

@@ -18,9 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 struct Fixture {
     client: Client,
     link: Arc<Link>,
-    gateway: Connection,
-    server: Domain,
-    _slot: Grant<Open>,
+    gateway_connection: Connection,
+    gateway_domain: Domain,
+    _slot_grant: Grant<Open>,
 }
 
 impl Fixture {
@@ -30,11 +30,11 @@ impl Fixture {
 
     async fn with_config(mut config: ClientConfig) -> Self {
         let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let open = |name: &str| {
+        let open_domain = |name: &str| {
             Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), 1 << 20)).unwrap()
         };
-        let (server, domain) = (open("gateway"), open("client"));
-        let mut listener = server
+        let (gateway_domain, client_domain) = (open_domain("gateway"), open_domain("client"));
+        let mut listener = gateway_domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
             .unwrap();
@@ -48,26 +48,26 @@ impl Fixture {
                 .await
                 .unwrap()
         };
-        let (connection, gateway) = tokio::join!(
-            domain.connect(&endpoint, ConnectOptions::default()),
+        let (connection, gateway_connection) = tokio::join!(
+            client_domain.connect(&endpoint, ConnectOptions::default()),
             accept_future
         );
         drop(listener);
-        let slot = gateway
+        let slot_grant = gateway_connection
             .grant_write(
-                server.pool().try_lease(SLOT_BYTES).unwrap(),
+                gateway_domain.pool().try_lease(SLOT_BYTES).unwrap(),
                 0..SLOT_BYTES,
                 GRANT_TTL,
             )
             .unwrap();
         let slots = vec![Slot {
             index: 0,
-            remote: slot.remote(),
+            remote: slot_grant.remote(),
         }];
         let welcome = Welcome {
             slots,
             requests_max: 8,
-            carrier: "tcp".to_owned(),
+            transport: "tcp".to_owned(),
         };
         let link = Link::start(
             connection.unwrap(),
@@ -83,23 +83,23 @@ impl Fixture {
         let mut shared_link = SharedLink::default();
         shared_link.record_result(&Ok((link.clone(), 0)));
         let (shared_link, copied_bytes) = (Mutex::new(shared_link), Default::default());
-        let cuda = Default::default();
+        let cuda_devices = Default::default();
         let inner = Inner {
             config,
-            domain,
+            domain: client_domain,
             http: None,
             shared_link,
             copied_bytes,
-            cuda,
+            cuda_devices,
         };
         Self {
             client: Client {
                 inner: Arc::new(inner),
             },
             link,
-            gateway,
-            server,
-            _slot: slot,
+            gateway_connection,
+            gateway_domain,
+            _slot_grant: slot_grant,
         }
     }
 
@@ -113,7 +113,7 @@ impl Fixture {
 
     /// Receives the next request at the mock gateway.
     async fn next_request(&self, opener: &mut Opener) -> (u32, Operation) {
-        let Ok(Received::Message(frame)) = self.gateway.recv().await else {
+        let Ok(Received::Message(frame)) = self.gateway_connection.recv().await else {
             panic!("expected a message from the client")
         };
         match request::decode(opener.open(&frame).unwrap().0).unwrap() {
@@ -132,8 +132,8 @@ impl Fixture {
             fabric: String::new(),
             result,
         };
-        self.gateway
-            .send(frame(sealer, &reply.to_bytes()).unwrap())
+        self.gateway_connection
+            .send(seal_frame(sealer, &reply.to_bytes()).unwrap())
             .await
             .unwrap();
         sealer.advance();
@@ -145,12 +145,12 @@ impl Fixture {
     }
 
     async fn wait_for_counts(&self, counts: (usize, usize)) {
-        let poll_counts = async {
+        let poll_loop = async {
             while self.pending_and_free_slots() != counts {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        timeout(TIMEOUT, poll_counts)
+        timeout(TIMEOUT, poll_loop)
             .await
             .expect("pending requests and free slots reach the expected counts");
     }
@@ -172,7 +172,7 @@ async fn unsent_get_is_retried_with_its_buffer() {
         fixture.client.clone(),
         fixture.client.buffer(4096).await.unwrap(),
     );
-    let get = tokio::spawn(async move {
+    let get_task = tokio::spawn(async move {
         client
             .get_object("bucket", "key", destination, &GetOptions::default())
             .await
@@ -180,7 +180,7 @@ async fn unsent_get_is_retried_with_its_buffer() {
     fixture.wait_for_counts((1, 1)).await;
     fixture.link.core.connection.close().await;
     drop(send_lock);
-    let (buffer, result) = timeout(TIMEOUT, get).await.unwrap().unwrap();
+    let (buffer, result) = timeout(TIMEOUT, get_task).await.unwrap().unwrap();
     assert_eq!(buffer.map(|buffer| buffer.len()), Some(4096));
     assert!(
         matches!(result, Err(Error::Connect(_))),
@@ -224,28 +224,32 @@ async fn cancelled_small_put_releases_its_slot() {
     let options = PutOptions::default();
     let send_lock = fixture.link.sealer.lock().await;
     for _ in 0..3 {
-        let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
-        assert!(timeout(Duration::from_millis(20), &mut put).await.is_err());
+        let mut put_future = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
+        assert!(
+            timeout(Duration::from_millis(20), &mut put_future)
+                .await
+                .is_err()
+        );
         assert_eq!(
             fixture.pending_and_free_slots(),
             (1, 0),
             "the PUT is waiting to be sent"
         );
-        drop(put);
+        drop(put_future);
         assert_eq!(fixture.pending_and_free_slots(), (0, 1));
     }
     drop(send_lock);
     // The next PUT uses the slot.
-    let mut put = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
-    let received = tokio::select! {
-        _ = &mut put => panic!("the mock gateway never responds"),
-        received = timeout(TIMEOUT, fixture.gateway.recv()) => received.unwrap().unwrap(),
+    let mut put_future = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
+    let recv_result = tokio::select! {
+        _ = &mut put_future => panic!("the mock gateway never responds"),
+        received = timeout(TIMEOUT, fixture.gateway_connection.recv()) => received.unwrap().unwrap(),
     };
     assert!(
-        matches!(received, Received::Immediate { value: 0, .. }),
-        "{received:?}"
+        matches!(recv_result, Received::Immediate { value: 0, .. }),
+        "{recv_result:?}"
     );
-    drop(put);
+    drop(put_future);
     assert_eq!(
         fixture.pending_and_free_slots(),
         (1, 0),
@@ -289,15 +293,17 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
         };
         fixture.reply(&mut sealer, id, Err(error)).await;
     };
-    let both_attempts = async {
+    let reject_both_attempts = async {
         reject_next("Too few nodes can be reached.").await;
         reject_next("Too few nodes can be reached.").await;
     };
-    let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, both_attempts) })
-        .await
-        .unwrap();
-    assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
+    let head_future = fixture.client.head_object("bucket", "key", &options);
+    let (result, ()) = timeout(TIMEOUT, async {
+        tokio::join!(head_future, reject_both_attempts)
+    })
+    .await
+    .unwrap();
+    assert!(matches!(result, Err(Error::Refused(_))), "{result:?}");
     assert!(
         has_no_connection(&listener).await,
         "there is no other gateway to fail over to"
@@ -306,13 +312,15 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
         reject_next(SHUTTING_DOWN_MESSAGE).await;
         drop(listener.accept().await.unwrap());
     };
-    let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, accept_and_close) })
-        .await
-        .unwrap();
+    let head_future = fixture.client.head_object("bucket", "key", &options);
+    let (result, ()) = timeout(TIMEOUT, async {
+        tokio::join!(head_future, accept_and_close)
+    })
+    .await
+    .unwrap();
     assert!(
-        matches!(rejected, Err(Error::Connect(_))),
-        "the retry should have reconnected: {rejected:?}"
+        matches!(result, Err(Error::Connect(_))),
+        "the retry should have reconnected: {result:?}"
     );
 }
 
@@ -345,11 +353,11 @@ async fn fails_over_from_unavailable_gateway() {
             .await;
         drop(other_listener.accept().await.unwrap());
     };
-    let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, mock_gateway) })
+    let head_future = fixture.client.head_object("bucket", "key", &options);
+    let (result, ()) = timeout(TIMEOUT, async { tokio::join!(head_future, mock_gateway) })
         .await
         .expect("the client tries the other gateway");
-    assert!(matches!(rejected, Err(Error::Connect(_))), "{rejected:?}");
+    assert!(matches!(result, Err(Error::Connect(_))), "{result:?}");
 }
 
 #[tokio::test]
@@ -357,20 +365,29 @@ async fn timeout_grows_only_with_transfer_size() {
     let mut config = ClientConfig::new("user", "secret");
     config.answer_deadline = Duration::from_millis(100);
     let fixture = Fixture::with_config(config).await;
-    let (large, small) = (
+    let (large_buffer, small_buffer) = (
         fixture.client.buffer(512 << 10).await.unwrap(),
         fixture.client.buffer(10).await.unwrap(),
     );
     let options = GetOptions::default();
-    let mut get = Box::pin(fixture.client.get_object("bucket", "key", large, &options));
+    let mut get_future = Box::pin(fixture.client.get_object(
+        "bucket",
+        "key",
+        large_buffer,
+        &options,
+    ));
     assert!(
-        timeout(Duration::from_millis(500), &mut get).await.is_err(),
+        timeout(Duration::from_millis(500), &mut get_future)
+            .await
+            .is_err(),
         "the large GET should still be waiting"
     );
     assert!(fixture.link.is_usable());
     let (_, result) = timeout(
         TIMEOUT,
-        fixture.client.get_object("bucket", "key", small, &options),
+        fixture
+            .client
+            .get_object("bucket", "key", small_buffer, &options),
     )
     .await
     .unwrap();
@@ -405,24 +422,28 @@ async fn oversized_get_is_split_into_ranges() {
                 },
                 Operation::Get {
                     read,
-                    into: Some(destination),
+                    destination: Some(destination),
                 } => {
-                    let Range::From(first, Some(end)) = read.range else {
+                    let Range::From(start, Some(end)) = read.range else {
                         panic!("{read:?}")
                     };
-                    let part = &bytes[first as usize..end as usize];
-                    let mut source = fixture.server.pool().try_lease(part.len()).unwrap();
-                    source.copy_from_slice(part);
+                    let range_bytes = &bytes[start as usize..end as usize];
+                    let mut source = fixture
+                        .gateway_domain
+                        .pool()
+                        .try_lease(range_bytes.len())
+                        .unwrap();
+                    source.copy_from_slice(range_bytes);
                     fixture
-                        .gateway
+                        .gateway_connection
                         .write(source.freeze(), destination, None)
                         .await
                         .unwrap();
-                    ranges.push((first, end, destination.bytes));
+                    ranges.push((start, end, destination.bytes));
                     Response::Read {
                         object,
-                        range: (first, end),
-                        digest: *blake3::hash(part).as_bytes(),
+                        range: (start, end),
+                        digest: *blake3::hash(range_bytes).as_bytes(),
                     }
                 }
                 other => panic!("{other:?}"),

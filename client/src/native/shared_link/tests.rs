@@ -14,18 +14,18 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
-    let count = Arc::new(AtomicU32::new(0));
-    let counter = count.clone();
+    let connection_count = Arc::new(AtomicU32::new(0));
+    let counter = connection_count.clone();
     tokio::spawn(async move {
         while let Ok(connection) = listener.accept().await {
             counter.fetch_add(1, Ordering::Relaxed);
             drop(connection);
         }
     });
-    (endpoint, count)
+    (endpoint, connection_count)
 }
 
-fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
+fn test_config(endpoints: Vec<Endpoint>) -> ClientConfig {
     let mut config = ClientConfig::new("user", "secret");
     config.endpoints = endpoints;
     (config.retry.attempts_max, config.retry.pause) = (ATTEMPTS, Duration::from_millis(1));
@@ -34,37 +34,43 @@ fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
 }
 
 /// Returns a client that has connected before, but whose gateways are now all down.
-async fn client(endpoints: Vec<Endpoint>) -> Client {
+async fn disconnected_client(endpoints: Vec<Endpoint>) -> Client {
     let http_config = ClientConfig {
         fallback_http: Some("http://127.0.0.1:1".to_owned()),
-        ..config(Vec::new())
+        ..test_config(Vec::new())
     };
     let mut client = Client::connect(http_config).await.unwrap();
     let inner = Arc::get_mut(&mut client.inner).unwrap();
-    (inner.config, inner.http) = (config(endpoints), None);
+    (inner.config, inner.http) = (test_config(endpoints), None);
     inner.shared_link().has_connected = true;
     client
 }
 
 #[tokio::test]
 async fn every_call_makes_configured_connect_attempts() {
-    let (endpoint, count) = disconnecting_gateway().await;
+    let (endpoint, connection_count) = disconnecting_gateway().await;
     // This machine or build may have no RDMA device, which must not stop the retries.
     let endpoints = vec![endpoint.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
-    let error = Client::connect(config(endpoints.clone()))
+    let error = Client::connect(test_config(endpoints.clone()))
         .await
         .err()
         .unwrap();
     assert!(error.to_string().contains(&endpoint.to_string()), "{error}");
     assert_eq!(
-        (error.is_retryable(), count.swap(0, Ordering::Relaxed)),
+        (
+            error.is_retryable(),
+            connection_count.swap(0, Ordering::Relaxed)
+        ),
         (true, ATTEMPTS),
         "{error}"
     );
-    let client = client(endpoints).await;
+    let client = disconnected_client(endpoints).await;
     let error = client.transport().await.unwrap_err();
     assert_eq!(
-        (error.is_retryable(), count.swap(0, Ordering::Relaxed)),
+        (
+            error.is_retryable(),
+            connection_count.swap(0, Ordering::Relaxed)
+        ),
         (true, ATTEMPTS),
         "{error}"
     );
@@ -73,7 +79,10 @@ async fn every_call_makes_configured_connect_attempts() {
         .await
         .unwrap_err();
     assert_eq!(
-        (error.is_retryable(), count.load(Ordering::Relaxed)),
+        (
+            error.is_retryable(),
+            connection_count.load(Ordering::Relaxed)
+        ),
         (true, ATTEMPTS),
         "{error}"
     );
@@ -81,7 +90,7 @@ async fn every_call_makes_configured_connect_attempts() {
 
 #[tokio::test]
 async fn required_encryption_rejects_plain_http() {
-    let mut config = config(Vec::new());
+    let mut config = test_config(Vec::new());
     config.encryption = WireEncryption::Always;
     config.fallback_http = Some("http://127.0.0.1:1".to_owned());
     let error = Client::connect(config).await.err().unwrap();
@@ -93,8 +102,8 @@ async fn required_encryption_rejects_plain_http() {
 
 #[tokio::test]
 async fn concurrent_calls_share_one_connect() {
-    let (endpoint, count) = disconnecting_gateway().await;
-    let mut client = client(vec![endpoint]).await;
+    let (endpoint, connection_count) = disconnecting_gateway().await;
+    let mut client = disconnected_client(vec![endpoint]).await;
     let retry = &mut Arc::get_mut(&mut client.inner).unwrap().config.retry;
     (retry.attempts_max, retry.patience) = (1, LONG_TIMEOUT);
     let options = GetOptions::default();
@@ -103,26 +112,26 @@ async fn concurrent_calls_share_one_connect() {
     for error in [first, second, third].map(Result::unwrap_err) {
         assert!(error.is_retryable(), "{error}");
     }
-    assert_eq!(count.load(Ordering::Relaxed), 1);
+    assert_eq!(connection_count.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
 async fn waits_for_unavailable_gateway() {
-    let (endpoint, count) = disconnecting_gateway().await;
-    let mut client = client(vec![endpoint]).await;
+    let (endpoint, connection_count) = disconnecting_gateway().await;
+    let mut client = disconnected_client(vec![endpoint]).await;
     Arc::get_mut(&mut client.inner)
         .unwrap()
         .config
         .retry
         .patience = LONG_TIMEOUT;
     let options = GetOptions::default();
-    let enough_attempts = async {
-        while count.load(Ordering::Relaxed) <= 3 * ATTEMPTS {
+    let wait_for_attempts = async {
+        while connection_count.load(Ordering::Relaxed) <= 3 * ATTEMPTS {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::select! {
         result = client.head_object("bucket", "key", &options) => panic!("{result:?}"),
-        () = enough_attempts => {}
+        () = wait_for_attempts => {}
     }
 }

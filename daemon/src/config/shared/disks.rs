@@ -1,7 +1,7 @@
 //! Expands a node's `disks`, `capacity` and `disk_ids` options into `[[target]]` sections, one per
 //! disk.
 
-use super::ranges::expand;
+use super::ranges::expand_ranges;
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
@@ -25,7 +25,7 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         .context("`disks` must be a list of directories")?;
     let dirs = disks
         .iter()
-        .map(|dir| expand(dir))
+        .map(|dir| expand_ranges(dir))
         .collect::<Result<Vec<_>>>()?
         .concat();
     let capacity =
@@ -37,22 +37,22 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         })
         .transpose()?;
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
-    let (mut targets, mut existing) = (Vec::new(), BTreeSet::new());
+    let (mut disk_sections, mut used_ids) = (Vec::new(), BTreeSet::new());
     for dir in &dirs {
         let id_from_name = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
         let id = ids.remove(dir).or_else(id_from_name);
-        let Some(id) = id.filter(|id| existing.insert(*id)) else {
+        let Some(id) = id.filter(|id| used_ids.insert(*id)) else {
             bail!(
                 "cannot derive a unique id from the name of disk {dir:?}: assign an id that the \
                  cluster has never used, such as disk_ids = {{ {dir:?} = {} }}",
                 node * DISKS_PER_NODE + 1
             );
         };
-        let mut target = Table::new();
-        target.insert("id".to_owned(), Value::Integer(id.into()));
-        target.insert("folder".to_owned(), Value::String(dir.clone()));
-        target.insert("capacity".to_owned(), capacity.clone());
-        targets.push(Value::Table(target));
+        let mut disk_section = Table::new();
+        disk_section.insert("id".to_owned(), Value::Integer(id.into()));
+        disk_section.insert("folder".to_owned(), Value::String(dir.clone()));
+        disk_section.insert("capacity".to_owned(), capacity.clone());
+        disk_sections.push(Value::Table(disk_section));
     }
     if let Some(dir) = ids.keys().next() {
         bail!("`disk_ids` lists {dir:?}, which is not a disk of node {node}");
@@ -61,7 +61,7 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         .entry("target")
         .or_insert_with(|| Value::Array(Vec::new()))
     {
-        Value::Array(existing) => existing.extend(targets),
+        Value::Array(explicit_sections) => explicit_sections.extend(disk_sections),
         _ => bail!("`target` must be a list: write [[host.node.target]]"),
     }
     Ok(())
@@ -81,32 +81,32 @@ fn disk_number(dir: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    fn ids(text: &str) -> Result<Vec<i64>> {
+    fn disk_ids(text: &str) -> Result<Vec<i64>> {
         let mut config: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
         expand_disks(&mut config, 7)?;
-        let targets = config["target"].as_array().context("targets")?;
-        Ok(targets
+        let disk_sections = config["target"].as_array().context("targets")?;
+        Ok(disk_sections
             .iter()
-            .filter_map(|target| target.get("id")?.as_integer())
+            .filter_map(|section| section.get("id")?.as_integer())
             .collect())
     }
 
     #[test]
     fn disk_id_is_stable_when_others_change() {
-        let all_ids = ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
+        let all_ids = disk_ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
         assert_eq!(all_ids, [7001, 7002, 7003, 7004]);
-        let after_removal =
-            ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();
-        assert_eq!(after_removal, [7001, 7002, 7004]);
-        let replaced =
+        let ids_after_removal =
+            disk_ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();
+        assert_eq!(ids_after_removal, [7001, 7002, 7004]);
+        let replaced_disk_text =
             "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
-        assert_eq!(ids(replaced).unwrap(), [7101, 7002]);
-        for invalid in [
+        assert_eq!(disk_ids(replaced_disk_text).unwrap(), [7101, 7002]);
+        for invalid_text in [
             "disks = ['/ssd']",
             "disks = ['/a/disk-1', '/b/disk-1']",
             "disks = ['/mnt/5000']",
         ] {
-            let error = ids(invalid).unwrap_err().to_string();
+            let error = disk_ids(invalid_text).unwrap_err().to_string();
             assert!(error.contains("disk_ids = {"), "{error}");
         }
     }

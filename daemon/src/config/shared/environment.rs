@@ -39,11 +39,11 @@ pub(super) fn apply_overrides(
 /// Parses a TOML value such as a number, boolean or list. Anything else is taken as an unquoted
 /// string.
 fn parse_value(text: &str) -> Value {
-    let parsed = format!("value = {text}")
+    let value = format!("value = {text}")
         .parse::<Table>()
         .ok()
         .and_then(|mut table| table.remove("value"));
-    parsed.unwrap_or_else(|| Value::String(text.to_owned()))
+    value.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
 fn set_option(table: &mut Table, path: &[String], value: Value) -> Result<()> {
@@ -93,13 +93,13 @@ mod tests {
             text.unwrap().parse::<Table>().unwrap(),
             expected.parse::<Table>().unwrap()
         );
-        for invalid in [
+        for invalid_name in [
             "TENFOUR__POOL",
             "TENFOUR__GATEWAY__POOL__SIZE",
             "TENFOUR__CLUSTER",
         ] {
-            let error = format!("{:#}", with_overrides(&[(invalid, "1")]).unwrap_err());
-            assert!(error.contains(invalid), "{error}");
+            let error = format!("{:#}", with_overrides(&[(invalid_name, "1")]).unwrap_err());
+            assert!(error.contains(invalid_name), "{error}");
         }
     }
 }

@@ -11,7 +11,7 @@ mod ranges;
 use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, strip_bom};
 use anyhow::{Context, Result, bail};
 use disks::{DISKS_PER_NODE, expand_disks};
-pub use ranges::expand;
+pub use ranges::expand_ranges;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,13 +124,13 @@ impl Host {
 
     /// Returns the id of the host's metadata replica, if it runs one.
     pub fn replica_id(&self) -> Option<u64> {
-        let explicit = self
+        let explicit_id = self
             .role_options
             .get("meta")?
             .get("id")
             .and_then(Value::as_integer);
         Some(
-            explicit
+            explicit_id
                 .and_then(|id| id.try_into().ok())
                 .unwrap_or_else(|| self.id.into()),
         )
@@ -151,7 +151,7 @@ impl Host {
 /// A validated shared configuration file.
 pub struct SharedConfig {
     cluster: Table,
-    options: BTreeMap<&'static str, Table>,
+    role_defaults: BTreeMap<&'static str, Table>,
     /// The current hosts, in file order.
     pub hosts: Vec<Host>,
     /// Hosts that another host has replaced.
@@ -165,7 +165,7 @@ impl SharedConfig {
     }
 
     /// Expands and validates a shared file.
-    pub fn read(table: Table) -> Result<Self> {
+    pub fn from_table(table: Table) -> Result<Self> {
         let SharedFile {
             cluster,
             meta,
@@ -196,17 +196,19 @@ impl SharedConfig {
                 bail!("duplicate host name {:?}", host.name);
             }
         }
-        let options = BTreeMap::from([("meta", meta), ("node", node), ("gateway", gateway)]);
-        let shared = Self {
+        let role_defaults = BTreeMap::from([("meta", meta), ("node", node), ("gateway", gateway)]);
+        let shared_config = Self {
             cluster,
-            options,
+            role_defaults,
             hosts,
             replaced_hosts,
         };
-        if shared.replica_hosts().next().is_none() && !shared.cluster.contains_key("metadata") {
+        if shared_config.replica_hosts().next().is_none()
+            && !shared_config.cluster.contains_key("metadata")
+        {
             bail!("no host has `meta = true`: set it on three or five hosts");
         }
-        Ok(shared)
+        Ok(shared_config)
     }
 
     /// Returns all host ids, including those of replaced hosts, since ids are never reused.
@@ -242,35 +244,41 @@ impl SharedConfig {
 
     /// Returns the address at which peers reach the host's metadata replica.
     pub fn replica_address(&self, host: &Host) -> String {
-        let listen = |options: &Table| {
+        let listen_option = |options: &Table| {
             options
                 .get("listen")
                 .and_then(Value::as_str)
                 .map(str::to_owned)
         };
-        let explicit = host.role_options.get("meta").and_then(listen);
-        let listen = explicit.or_else(|| self.options.get("meta").and_then(listen));
+        let host_listen = host.role_options.get("meta").and_then(listen_option);
+        let listen = host_listen.or_else(|| self.role_defaults.get("meta").and_then(listen_option));
         let port = listen.and_then(|listen| listen.rsplit_once(':')?.1.parse().ok());
         host.endpoint(port.unwrap_or(META_PORT))
     }
 
     /// Returns the gateways' `master_key_file`, if one is configured.
     pub fn master_key_file(&self) -> Option<PathBuf> {
-        let per_host = self
+        let per_host_options = self
             .hosts
             .iter()
             .filter_map(|host| host.role_options.get("gateway"));
-        let mut gateway_options = self.options.get("gateway").into_iter().chain(per_host);
+        let mut gateway_options = self
+            .role_defaults
+            .get("gateway")
+            .into_iter()
+            .chain(per_host_options);
         gateway_options.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
     }
 
     /// Returns the parsed `[cluster]` section.
     pub fn cluster_section(&self) -> Result<ClusterSection> {
-        Value::Table(self.cluster()).try_into().context("[cluster]")
+        Value::Table(self.cluster_table())
+            .try_into()
+            .context("[cluster]")
     }
 
     /// Returns the `[cluster]` table, with `metadata` defaulting to the replicas' addresses.
-    fn cluster(&self) -> Table {
+    fn cluster_table(&self) -> Table {
         let mut cluster = self.cluster.clone();
         let addresses = || {
             self.replica_hosts()
@@ -284,7 +292,7 @@ impl SharedConfig {
     }
 
     /// Finds a host by its full name or, if unambiguous, by its name without the domain.
-    pub fn host(&self, name: &str) -> Result<&Host> {
+    pub fn find_host(&self, name: &str) -> Result<&Host> {
         let short_name = |name: &str| {
             name.split('.')
                 .next()
@@ -325,7 +333,7 @@ impl SharedConfig {
             }
             .into());
         };
-        let mut config = self.options.get(role).cloned().unwrap_or_default();
+        let mut config = self.role_defaults.get(role).cloned().unwrap_or_default();
         config.extend(host_options.clone());
         let mut set_default = |name: &str, value: Value| {
             config.entry(name).or_insert(value);
@@ -346,11 +354,12 @@ impl SharedConfig {
                         .replaced_hosts
                         .iter()
                         .find(|host| host.id == replaced_id);
-                    let replica = replaced_host.map_or(Some(replaced_id.into()), Host::replica_id);
-                    let replica = replica.and_then(|replica| i64::try_from(replica).ok());
-                    replica
+                    let replica_id =
+                        replaced_host.map_or(Some(replaced_id.into()), Host::replica_id);
+                    let replica_id = replica_id.and_then(|replica| i64::try_from(replica).ok());
+                    replica_id
                         .into_iter()
-                        .for_each(|replica| set_default("replaces", Value::Integer(replica)));
+                        .for_each(|replica_id| set_default("replaces", Value::Integer(replica_id)));
                 }
                 // `bootstrap` is ignored once the cluster exists. A replica with an explicit id is
                 // a replacement, and never bootstraps.
@@ -380,16 +389,16 @@ impl SharedConfig {
             }
             _ => set_default("listen", Value::String(host.endpoint(GATEWAY_PORT))),
         }
-        config.insert("cluster".to_owned(), Value::Table(self.cluster()));
+        config.insert("cluster".to_owned(), Value::Table(self.cluster_table()));
         Ok(config)
     }
 }
 
 impl HostSection {
     fn expand_hosts(self) -> Result<Vec<Host>> {
-        let names = expand(&self.name)?;
+        let names = expand_ranges(&self.name)?;
         let addresses = match &self.address {
-            Some(address) => expand(address)?,
+            Some(address) => expand_ranges(address)?,
             None => names.clone(),
         };
         if addresses.len() != names.len() {
@@ -407,7 +416,7 @@ impl HostSection {
         ];
         let role_options = role_options
             .into_iter()
-            .filter_map(|(role, part)| Some((role, part.options()?)));
+            .filter_map(|(role, setting)| Some((role, setting.options()?)));
         let role_options: BTreeMap<_, _> = role_options.collect();
         if role_options.is_empty() {
             bail!(
@@ -422,7 +431,7 @@ impl HostSection {
                 names.len()
             );
         }
-        let host = |((name, address), id): ((String, String), u32)| Host {
+        let build_host = |((name, address), id): ((String, String), u32)| Host {
             name,
             id,
             address,
@@ -441,7 +450,7 @@ impl HostSection {
             .into_iter()
             .zip(addresses)
             .zip(self.id..)
-            .map(host)
+            .map(build_host)
             .collect())
     }
 }
@@ -484,9 +493,9 @@ impl fmt::Display for NoConfigFile {
 /// Returns the default configuration file of a role: its own file if that exists, otherwise the
 /// shared one.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
-    let shared = Path::new(SHARED_FILE);
-    let role_file = shared.with_file_name(format!("{role}.toml"));
-    [role_file, shared.to_owned()]
+    let shared_path = Path::new(SHARED_FILE);
+    let role_file = shared_path.with_file_name(format!("{role}.toml"));
+    [role_file, shared_path.to_owned()]
         .into_iter()
         .find(|file| file.exists())
         .ok_or(NoConfigFile)
@@ -498,11 +507,11 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
     let table = read_table(path)?;
     let display_path = path.display();
     let mut config = if SharedConfig::is_shared(&table) {
-        let shared = SharedConfig::read(table)
+        let shared_config = SharedConfig::from_table(table)
             .with_context(|| format!("{display_path} is not a valid configuration"))?;
-        let config = shared.host(&host.map_or_else(hostname, str::to_owned));
-        config
-            .and_then(|host| shared.process_config(host, T::ROLE))
+        let host_result = shared_config.find_host(&host.map_or_else(hostname, str::to_owned));
+        host_result
+            .and_then(|host| shared_config.process_config(host, T::ROLE))
             .with_context(|| display_path.to_string())?
     } else {
         table
@@ -522,7 +531,9 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let display_path = path.display();
     let context = || format!("{display_path} is not a valid configuration");
     if SharedConfig::is_shared(&table) {
-        let cluster = SharedConfig::read(table).with_context(context)?.cluster();
+        let cluster = SharedConfig::from_table(table)
+            .with_context(context)?
+            .cluster_table();
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
     }
     environment::apply_overrides(&mut table, "", std::env::vars())?;
@@ -585,23 +596,27 @@ node = { disks = ["/ssd"], capacity = "1TiB", disk_ids = { "/ssd" = 77 } }
 gateway = { region = "us-1" }
 "#;
 
-    fn part<T: ProcessFile>(host: &str) -> Result<T> {
-        let shared = SharedConfig::read(FILE.parse().unwrap())?;
-        Ok(shared
-            .process_config(shared.host(host)?, T::ROLE)?
+    fn parse_role_config<T: ProcessFile>(host: &str) -> Result<T> {
+        let shared_config = SharedConfig::from_table(FILE.parse().unwrap())?;
+        Ok(shared_config
+            .process_config(shared_config.find_host(host)?, T::ROLE)?
             .try_into()?)
     }
 
     #[test]
     fn each_process_gets_its_config() {
-        let meta: MetaFile = part("storage-2").unwrap();
+        let meta: MetaFile = parse_role_config("storage-2").unwrap();
         assert_eq!(
             (meta.id, meta.listen.to_string(), meta.bootstrap),
             (2, "10.0.0.2:9101".into(), false)
         );
         assert_eq!(meta.peers["3"].to_string(), "10.0.0.3:9101");
-        assert!(part::<MetaFile>("STORAGE-1.lan").unwrap().bootstrap);
-        let node: NodeFile = part("storage-2").unwrap();
+        assert!(
+            parse_role_config::<MetaFile>("STORAGE-1.lan")
+                .unwrap()
+                .bootstrap
+        );
+        let node: NodeFile = parse_role_config("storage-2").unwrap();
         assert_eq!(
             (node.id, node.rack.as_str(), node.listen),
             (2, "a", vec!["10.0.0.2:9201".to_owned()])
@@ -616,16 +631,16 @@ gateway = { region = "us-1" }
             [(2001, "/mnt/disk-1/tenfour"), (2002, "/mnt/disk-2/tenfour")]
         );
         assert_eq!(node.cluster.metadata.len(), 3);
-        let edge: NodeFile = part("edge").unwrap();
+        let edge_node: NodeFile = parse_role_config("edge").unwrap();
         assert_eq!(
             (
-                edge.targets.len(),
-                edge.targets[0].id,
-                edge.listen[0].as_str()
+                edge_node.targets.len(),
+                edge_node.targets[0].id,
+                edge_node.listen[0].as_str()
             ),
             (1, 77, NODE_SOCKET)
         );
-        let gateway: GatewayFile = part("edge").unwrap();
+        let gateway: GatewayFile = parse_role_config("edge").unwrap();
         assert_eq!(
             (gateway.region.as_str(), gateway.listen.to_string()),
             ("us-1", "edge.lan:9000".into())
@@ -636,15 +651,19 @@ gateway = { region = "us-1" }
     fn replacement_host_may_reuse_name() {
         let replacement = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
              = true\n";
-        let shared = SharedConfig::read(format!("{FILE}\n{replacement}").parse().unwrap()).unwrap();
-        assert_eq!((shared.hosts.len(), shared.host_ids().max()), (4, Some(21)));
-        let meta = |host| {
-            shared
-                .process_config(shared.host(host).unwrap(), "meta")
+        let shared_config =
+            SharedConfig::from_table(format!("{FILE}\n{replacement}").parse().unwrap()).unwrap();
+        assert_eq!(
+            (shared_config.hosts.len(), shared_config.host_ids().max()),
+            (4, Some(21))
+        );
+        let meta_config = |host| {
+            shared_config
+                .process_config(shared_config.find_host(host).unwrap(), "meta")
                 .unwrap()
                 .try_into::<MetaFile>()
         };
-        let replica = meta("storage-1").unwrap();
+        let replica = meta_config("storage-1").unwrap();
         assert_eq!(
             (replica.id, replica.replaces, replica.bootstrap),
             (21, Some(1), false)
@@ -658,12 +677,12 @@ gateway = { region = "us-1" }
             peers,
             ["2 10.0.0.2:9101", "21 10.0.1.1:9101", "3 10.0.0.3:9101"]
         );
-        let other = meta("storage-2").unwrap();
+        let other_replica = meta_config("storage-2").unwrap();
         assert!(
-            !other.bootstrap && other.replaces.is_none(),
+            !other_replica.bootstrap && other_replica.replaces.is_none(),
             "the bootstrap host was replaced, so no host may bootstrap"
         );
-        let section = shared.cluster_section().unwrap();
+        let section = shared_config.cluster_section().unwrap();
         assert!(
             section
                 .metadata
@@ -672,44 +691,51 @@ gateway = { region = "us-1" }
             "{section:?}"
         );
         assert!(
-            shared
-                .process_config(shared.host("storage-1").unwrap(), "node")
+            shared_config
+                .process_config(shared_config.find_host("storage-1").unwrap(), "node")
                 .is_err()
         );
     }
 
     #[test]
     fn errors_name_the_problem() {
-        let error = |from: &str, to: &str| {
-            let text = FILE.replacen(from, to, 1);
+        let error_after_edit = |old: &str, new: &str| {
+            let text = FILE.replacen(old, new, 1);
             assert_ne!(text, FILE);
             let shared_config = text
                 .parse::<Table>()
                 .map_err(Into::into)
-                .and_then(SharedConfig::read);
-            let result = shared_config.and_then(|shared| {
-                let host = shared.host("edge")?;
-                shared
+                .and_then(SharedConfig::from_table);
+            let result = shared_config.and_then(|shared_file| {
+                let host = shared_file.find_host("edge")?;
+                shared_file
                     .process_config(host, "node")
-                    .and_then(|part| Ok(part.try_into::<NodeFile>()?))
+                    .and_then(|table| Ok(table.try_into::<NodeFile>()?))
             });
             format!("{:#}", result.err().unwrap())
         };
-        assert!(error("id = 20", "id = 3").contains("duplicate host id 3"));
-        assert!(error("edge.lan", "storage-1").contains("duplicate host name"));
-        assert!(error("id = 20", "id = 1000").contains("between 1 and 999"));
-        assert!(error("{1...3}\"\nrack", "{1...2}\"\nrack").contains("expands to 3 hosts"));
-        assert!(error("\"/ssd\" = 77", "\"/sdd\" = 77").contains("disk_ids"));
-        assert!(error("capacity = \"1TiB\"", "capacityy = \"1TiB\"").contains("capacityy"));
-        assert!(error("rack = \"a\"", "rakc = \"a\"").contains("rakc"));
-        assert!(error("meta = true\n", "").contains("no host has `meta = true`"));
-        let unknown = part::<NodeFile>("other").err().unwrap().to_string();
+        assert!(error_after_edit("id = 20", "id = 3").contains("duplicate host id 3"));
+        assert!(error_after_edit("edge.lan", "storage-1").contains("duplicate host name"));
+        assert!(error_after_edit("id = 20", "id = 1000").contains("between 1 and 999"));
         assert!(
-            unknown.contains("--host") && unknown.contains("edge.lan"),
-            "{unknown}"
+            error_after_edit("{1...3}\"\nrack", "{1...2}\"\nrack").contains("expands to 3 hosts")
+        );
+        assert!(error_after_edit("\"/ssd\" = 77", "\"/sdd\" = 77").contains("disk_ids"));
+        assert!(
+            error_after_edit("capacity = \"1TiB\"", "capacityy = \"1TiB\"").contains("capacityy")
+        );
+        assert!(error_after_edit("rack = \"a\"", "rakc = \"a\"").contains("rakc"));
+        assert!(error_after_edit("meta = true\n", "").contains("no host has `meta = true`"));
+        let unknown_host_error = parse_role_config::<NodeFile>("other")
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            unknown_host_error.contains("--host") && unknown_host_error.contains("edge.lan"),
+            "{unknown_host_error}"
         );
         assert!(
-            part::<GatewayFile>("storage-1")
+            parse_role_config::<GatewayFile>("storage-1")
                 .err()
                 .unwrap()
                 .is::<RoleNotOnHost>()

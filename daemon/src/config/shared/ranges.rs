@@ -7,7 +7,7 @@ const NAMES_MAX: usize = 10_000;
 
 /// Expands all ranges in `text`, in order. Text without a range yields itself. A range that starts
 /// with 0 is zero-padded.
-pub fn expand(text: &str) -> Result<Vec<String>> {
+pub fn expand_ranges(text: &str) -> Result<Vec<String>> {
     let Some((prefix, rest)) = text.split_once('{') else {
         return Ok(vec![text.to_owned()]);
     };
@@ -17,7 +17,7 @@ pub fn expand(text: &str) -> Result<Vec<String>> {
     let (first, last) = range
         .split_once("...")
         .with_context(|| format!("{text:?}: a range must be written like {{1...14}}"))?;
-    let number = |digits: &str| {
+    let parse_number = |digits: &str| {
         digits
             .parse::<usize>()
             .with_context(|| format!("{text:?}: {digits:?} is not a number"))
@@ -27,13 +27,13 @@ pub fn expand(text: &str) -> Result<Vec<String>> {
     } else {
         0
     };
-    let (first, last) = (number(first)?, number(last)?);
+    let (first, last) = (parse_number(first)?, parse_number(last)?);
     if first > last || last - first >= NAMES_MAX {
         bail!("{text:?}: a range must be ascending and have at most {NAMES_MAX} numbers");
     }
     let mut names = Vec::new();
     for number in first..=last {
-        for rest in expand(suffix)? {
+        for rest in expand_ranges(suffix)? {
             names.push(format!("{prefix}{number:0width$}{rest}"));
         }
         if names.len() > NAMES_MAX {
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn ranges_are_expanded() {
-        let expand_ok = |text| expand(text).unwrap();
+        let expand_ok = |text| expand_ranges(text).unwrap();
         assert_eq!(expand_ok("storage"), ["storage"]);
         assert_eq!(
             expand_ok("s-{9...11}.lan"),
@@ -63,7 +63,7 @@ mod tests {
             expand_ok("r{1...2}-{1...2}"),
             ["r1-1", "r1-2", "r2-1", "r2-2"]
         );
-        for invalid in [
+        for invalid_text in [
             "a{1...",
             "a{1..3}",
             "a{3...1}",
@@ -72,8 +72,11 @@ mod tests {
             "a{1...200}{1...200}",
         ] {
             assert!(
-                expand(invalid).unwrap_err().to_string().contains(invalid),
-                "{invalid}"
+                expand_ranges(invalid_text)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(invalid_text),
+                "{invalid_text}"
             );
         }
     }

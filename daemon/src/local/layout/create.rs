@@ -34,23 +34,23 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
             unexpected_entries.join(", ")
         );
     }
-    let nodes = options.nodes.unwrap_or(14);
-    if !(1..=NODES_MAX).contains(&nodes) {
+    let node_count = options.node_count.unwrap_or(14);
+    if !(1..=NODES_MAX).contains(&node_count) {
         bail!(
-            "invalid --nodes {nodes}: one machine can run between 1 and {NODES_MAX} node processes"
+            "invalid --nodes {node_count}: one machine can run between 1 and {NODES_MAX} node processes"
         );
     }
     let mut rng = rand::rng();
     let credentials = options.credentials.clone().unwrap_or_else(|| Credentials {
-        access_key: keys::access_key(),
-        secret_key: keys::secret_key(),
+        access_key: keys::generate_access_key(),
+        secret_key: keys::generate_secret_key(),
     });
     config::write_private(&root.join("credentials"), &credentials)?;
     write_private_text(
         &root.join("cluster.key"),
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
-    let metadata = round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
+    let metadata_hosts = round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
     let plan = Plan {
         format: 1,
         cluster: hex::encode(rng.random::<[u8; 16]>()),
@@ -58,10 +58,10 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
             .region
             .clone()
             .unwrap_or_else(|| "us-east-1".to_owned()),
-        nodes,
+        nodes: node_count,
         removed: Vec::new(),
-        metadata: free_addresses_on(&metadata, &[])?,
-        node_capacity: node_capacity(root, nodes)?,
+        metadata: free_addresses_on(&metadata_hosts, &[])?,
+        node_capacity: node_capacity(root, node_count)?,
     };
     config::write_private(&root.join("cluster.toml"), &plan)?;
     Ok(plan)

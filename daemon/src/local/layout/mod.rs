@@ -20,8 +20,8 @@ mod plan;
 pub use plan::{add_nodes, node_dir, remove_node};
 
 use crate::config::{
-    self, AuditSection, ClusterSection, Credentials, EventsSection, GatewayFile, KmsSection,
-    MetaFile, NodeFile, Plan, TargetSection, defaults,
+    self, AuditSection, ClusterSection, Credentials, DiskSection, EventsSection, GatewayFile,
+    KmsSection, MetaFile, NodeFile, Plan, defaults,
 };
 use crate::connect::cluster_section;
 use crate::files::PathContext;
@@ -29,7 +29,7 @@ use crate::local::addresses::{free_addresses_on, round_robin};
 use crate::local::console::{ConsoleListen, PortClaim};
 use crate::local::fabric::FabricArguments;
 use crate::local::keys;
-use crate::local::lost_metadata::initialised_nodes;
+use crate::local::lost_metadata::initialized_node_count;
 use crate::local::rdma_endpoints::{RdmaEndpoints, rdma_endpoints};
 use crate::mounts::require_declared_mounts;
 use anyhow::{Context, Result, bail};
@@ -54,17 +54,17 @@ const SOCKET_PATH_BYTES_MAX: usize = 100;
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     /// S3 address of the first gateway. The others use the following ports.
-    pub s3: SocketAddr,
+    pub s3_address: SocketAddr,
     /// Console address, served by the first gateway.
     pub console: ConsoleListen,
     /// RDMA address of the first gateway, if enabled. The others use the following ports.
-    pub rdma: Option<SocketAddr>,
+    pub rdma_address: Option<SocketAddr>,
     /// Certificate and key for serving S3 over TLS.
     pub tls: Option<TlsFiles>,
     /// Number of nodes in a new cluster; 14 if `None`.
-    pub nodes: Option<u32>,
+    pub node_count: Option<u32>,
     /// Number of gateways.
-    pub gateways: u16,
+    pub gateway_count: u16,
     /// Region of a new cluster.
     pub region: Option<String>,
     /// Base domain for virtual-hosted-style requests.
@@ -116,17 +116,17 @@ pub struct Layout {
 impl Layout {
     /// Opens or creates the cluster in `root`, and writes the configuration of every process.
     pub fn open_or_create(root: &Path, options: ClusterOptions) -> Result<Self> {
-        if options.s3.port() == 0
+        if options.s3_address.port() == 0
             || options
-                .s3
+                .s3_address
                 .port()
-                .checked_add(options.gateways.saturating_sub(1))
+                .checked_add(options.gateway_count.saturating_sub(1))
                 .is_none()
         {
             bail!(
                 "invalid --s3 {}: specify a port that starts a range of {} ports, one per gateway",
-                options.s3,
-                options.gateways
+                options.s3_address,
+                options.gateway_count
             );
         }
         if !root.join("cluster.toml").exists() {
@@ -134,7 +134,7 @@ impl Layout {
         }
         fs::create_dir_all(root).with_context(|| format!("failed to create {}", root.display()))?;
         let root = root.canonicalize().with_path(root)?;
-        let lock = lock(&root)?;
+        let lock = lock_cluster_dir(&root)?;
         let plan_file = root.join("cluster.toml");
         let plan = if plan_file.exists() {
             let plan: Plan = config::read(&plan_file)?;
@@ -144,7 +144,8 @@ impl Layout {
             create::create_cluster(&root, &options)?
         };
         let credentials = config::read(&root.join("credentials"))?;
-        let master_key_file = keys::master_key_file(&root, options.master_key_file.as_deref())?;
+        let master_key_file =
+            keys::resolve_master_key_file(&root, options.master_key_file.as_deref())?;
         let mut layout = Self {
             root,
             plan,
@@ -157,7 +158,7 @@ impl Layout {
         layout.console = layout
             .options
             .console
-            .address(&layout.reserved_addresses()?);
+            .choose_address(&layout.reserved_addresses()?);
         layout.write_configurations()?;
         Ok(layout)
     }
@@ -179,15 +180,20 @@ impl Layout {
     }
     /// Names of all gateways, in order.
     pub fn gateway_names(&self) -> Vec<String> {
-        (1..=self.options.gateways)
+        (1..=self.options.gateway_count)
             .map(|number| format!("gateway-{number}"))
             .collect()
     }
     /// The S3 addresses, in the order of the gateways.
     pub fn s3_addresses(&self) -> Vec<SocketAddr> {
-        let first = self.options.s3;
-        (0..self.options.gateways)
-            .map(|offset| SocketAddr::new(first.ip(), first.port().saturating_add(offset)))
+        let first_address = self.options.s3_address;
+        (0..self.options.gateway_count)
+            .map(|offset| {
+                SocketAddr::new(
+                    first_address.ip(),
+                    first_address.port().saturating_add(offset),
+                )
+            })
             .collect()
     }
     /// Returns the S3 addresses as URLs.
@@ -203,20 +209,23 @@ impl Layout {
             .collect()
     }
     /// Returns the gateways' RDMA endpoints in order, or none if RDMA is disabled.
-    pub fn rdma(&self) -> Result<Vec<RdmaEndpoints>> {
+    pub fn gateway_rdma_endpoints(&self) -> Result<Vec<RdmaEndpoints>> {
         Ok(rdma_endpoints(
-            self.options.rdma,
+            self.options.rdma_address,
             &self.gateway_names(),
             &create_socket_dir(&self.root, &self.plan)?,
         ))
     }
     /// Returns the cluster's fixed listen addresses: S3, RDMA and metadata.
     fn reserved_addresses(&self) -> Result<Vec<SocketAddr>> {
-        let rdma = self.rdma()?.into_iter().map(|endpoint| endpoint.address);
+        let rdma_addresses = self
+            .gateway_rdma_endpoints()?
+            .into_iter()
+            .map(|endpoint| endpoint.address);
         Ok(self
             .s3_addresses()
             .into_iter()
-            .chain(rdma)
+            .chain(rdma_addresses)
             .chain(self.plan.metadata.iter().copied())
             .collect())
     }
@@ -234,61 +243,65 @@ impl Layout {
     }
 
     fn write_configurations(&self) -> Result<()> {
-        let sockets = create_socket_dir(&self.root, &self.plan)?;
-        let logs = self.root.join("logs");
-        fs::create_dir_all(&logs).with_path(&logs)?;
+        let socket_directory = create_socket_dir(&self.root, &self.plan)?;
+        let log_dir = self.root.join("logs");
+        fs::create_dir_all(&log_dir).with_path(&log_dir)?;
         for (number, name) in (1u64..).zip(self.meta_names()) {
             let file = self.meta_file(number);
             if file.bootstrap {
                 self.remove_bootstrap_markers(&name, &file.folder)?;
             }
-            self.write(&name, &file)?;
+            self.write_config(&name, &file)?;
         }
-        self.write_nodes(&self.plan.node_ids(), &sockets)?;
-        let mut rdma = self.rdma()?.into_iter();
+        self.write_node_configs(&self.plan.node_ids(), &socket_directory)?;
+        let mut rdma_endpoints = self.gateway_rdma_endpoints()?.into_iter();
         for (address, name) in self.s3_addresses().into_iter().zip(self.gateway_names()) {
-            let endpoints = rdma
+            let endpoints = rdma_endpoints
                 .next()
                 .map(|endpoint| endpoint.to_config())
                 .unwrap_or_default();
-            let mut file = self.gateway_file(&name, address, &sockets);
+            let mut file = self.gateway_file(&name, address, &socket_directory);
             file.rdma_listen = endpoints;
-            self.write(&name, &file)?;
+            self.write_config(&name, &file)?;
         }
         Ok(())
     }
 
-    fn write_nodes(&self, numbers: &[u32], sockets: &Path) -> Result<()> {
-        for (number, listen) in numbers.iter().zip(self.node_endpoints(numbers, sockets)?) {
-            self.write(&node_name(*number), &self.node_file(*number, listen))?;
+    fn write_node_configs(&self, node_ids: &[u32], socket_directory: &Path) -> Result<()> {
+        for (number, listen) in node_ids
+            .iter()
+            .zip(self.node_endpoints(node_ids, socket_directory)?)
+        {
+            self.write_config(&node_name(*number), &self.node_file(*number, listen))?;
         }
         Ok(())
     }
 
-    fn write<T: Serialize>(&self, process: &str, file: &T) -> Result<()> {
+    fn write_config<T: Serialize>(&self, process: &str, file: &T) -> Result<()> {
         create_private(&self.root.join(process))?;
         config::write_private(&self.config_file(process), file)
     }
 
-    fn meta_file(&self, number: u64) -> MetaFile {
+    fn meta_file(&self, replica_id: u64) -> MetaFile {
         let addresses = (1u64..).zip(self.plan.metadata.iter().copied());
         let peers: BTreeMap<u64, HostPort> = addresses
             .map(|(number, address)| (number, address.into()))
             .collect();
         MetaFile {
             cluster: self.cluster_section(),
-            id: number,
+            id: replica_id,
             listen: peers
-                .get(&number)
+                .get(&replica_id)
                 .cloned()
                 .unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
             peers: peers
                 .into_iter()
                 .map(|(number, address)| (number.to_string(), address))
                 .collect(),
-            folder: meta_dir(&self.root, number),
+            folder: meta_dir(&self.root, replica_id),
             index_groups: defaults::index_groups(),
-            bootstrap: number == 1 && initialised_nodes(&self.root, &self.node_names()) == 0,
+            bootstrap: replica_id == 1
+                && initialized_node_count(&self.root, &self.node_names()) == 0,
             replace_lost: true,
             replaces: None,
             node_suspect_after_ms: None,
@@ -305,13 +318,17 @@ impl Layout {
 
     /// Returns the listen endpoints of each node's shard service: a socket path, an address, or
     /// both.
-    fn node_endpoints(&self, nodes: &[u32], sockets: &Path) -> Result<Vec<Vec<String>>> {
+    fn node_endpoints(
+        &self,
+        node_ids: &[u32],
+        socket_directory: &Path,
+    ) -> Result<Vec<Vec<String>>> {
         let fabric = self.options.fabric.fabric;
-        let mut endpoints = vec![Vec::new(); nodes.len()];
+        let mut endpoints = vec![Vec::new(); node_ids.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
-            for (endpoints, number) in endpoints.iter_mut().zip(nodes) {
+            for (endpoints, number) in endpoints.iter_mut().zip(node_ids) {
                 endpoints.push(
-                    sockets
+                    socket_directory
                         .join(node_name(*number))
                         .with_extension("sock")
                         .display()
@@ -323,16 +340,16 @@ impl Layout {
             // Assign by node id, so that a node added later continues the rotation.
             let assigned_addresses = round_robin(
                 &self.options.fabric.node_addresses,
-                nodes.iter().max().map_or(0, |last| *last as usize),
+                node_ids.iter().max().map_or(0, |max_id| *max_id as usize),
             );
-            let hosts: Vec<_> = nodes
+            let hosts: Vec<_> = node_ids
                 .iter()
                 .filter_map(|number| assigned_addresses.get(*number as usize - 1).copied())
                 .collect();
-            let reserved = [&self.plan.metadata[..], &self.s3_addresses()].concat();
+            let reserved_addresses = [&self.plan.metadata[..], &self.s3_addresses()].concat();
             for (endpoints, address) in endpoints
                 .iter_mut()
-                .zip(free_addresses_on(&hosts, &reserved)?)
+                .zip(free_addresses_on(&hosts, &reserved_addresses)?)
             {
                 endpoints.push(address.to_string());
             }
@@ -340,16 +357,16 @@ impl Layout {
         Ok(endpoints)
     }
 
-    fn node_file(&self, number: u32, listen: Vec<String>) -> NodeFile {
+    fn node_file(&self, node_id: u32, listen: Vec<String>) -> NodeFile {
         NodeFile {
             cluster: self.cluster_section(),
-            id: number,
+            id: node_id,
             rack: defaults::rack(),
             fabric: self.options.fabric.fabric.to_string(),
             listen,
-            targets: vec![TargetSection {
-                id: number,
-                folder: target_dir(&self.root, number),
+            targets: vec![DiskSection {
+                id: node_id,
+                folder: disk_dir(&self.root, node_id),
                 capacity: self.plan.node_capacity,
                 replace_lost: true,
             }],
@@ -369,7 +386,7 @@ impl Layout {
         }
     }
 
-    fn gateway_file(&self, name: &str, listen: SocketAddr, sockets: &Path) -> GatewayFile {
+    fn gateway_file(&self, name: &str, listen: SocketAddr, socket_directory: &Path) -> GatewayFile {
         GatewayFile {
             cluster: self.cluster_section(),
             name: Some(name.to_owned()),
@@ -394,7 +411,7 @@ impl Layout {
             cache: self.options.cache,
             codec: self.options.codec.clone(),
             node_down_after_ms: defaults::down_after(),
-            counters: Some(sockets.join(name).with_extension("counters")),
+            counters: Some(socket_directory.join(name).with_extension("counters")),
             metrics: None,
             metrics_buckets: 0,
             log_level: None,
@@ -419,14 +436,14 @@ impl Layout {
                 .options
                 .audit_log
                 .as_deref()
-                .map(|file| AuditSection::to_file(audit_log(file, name))),
+                .map(|file| AuditSection::to_file(audit_log_path(file, name))),
         }
     }
 }
 
 /// Returns a gateway's audit log path. The first gateway uses `log_path`; the others prefix it with
 /// their names.
-fn audit_log(log_path: &Path, gateway: &str) -> PathBuf {
+fn audit_log_path(log_path: &Path, gateway: &str) -> PathBuf {
     let name = log_path.file_name().unwrap_or_default().to_string_lossy();
     if gateway == "gateway-1" {
         log_path.to_owned()
@@ -435,25 +452,25 @@ fn audit_log(log_path: &Path, gateway: &str) -> PathBuf {
     }
 }
 
-fn node_name(number: u32) -> String {
-    format!("node-{number:02}")
+fn node_name(node_id: u32) -> String {
+    format!("node-{node_id:02}")
 }
 
-pub(crate) fn meta_dir(root: &Path, number: u64) -> PathBuf {
-    root.join(format!("meta-{number}")).join("data")
+pub(crate) fn meta_dir(root: &Path, replica_id: u64) -> PathBuf {
+    root.join(format!("meta-{replica_id}")).join("data")
 }
 
-pub(crate) fn target_dir(root: &Path, number: u32) -> PathBuf {
-    node_dir(root, number).join("target")
+pub(crate) fn disk_dir(root: &Path, node_id: u32) -> PathBuf {
+    node_dir(root, node_id).join("target")
 }
 
 /// Returns the counter sockets of the gateways of the cluster in `root`.
 pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
     let plan = config::read(&root.join("cluster.toml"))?;
-    let sockets = socket_dir(&root.canonicalize().with_path(root)?, &plan);
-    let entries = match fs::read_dir(&sockets) {
+    let socket_directory = socket_dir(&root.canonicalize().with_path(root)?, &plan);
+    let entries = match fs::read_dir(&socket_directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.with_path(&sockets)?,
+        entries => entries.with_path(&socket_directory)?,
     };
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(paths
@@ -465,7 +482,7 @@ pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Locks the cluster's directory against other processes until the returned file is dropped.
-pub fn lock(root: &Path) -> Result<File> {
+pub fn lock_cluster_dir(root: &Path) -> Result<File> {
     let path = root.join("lock");
     let file = File::options()
         .create(true)

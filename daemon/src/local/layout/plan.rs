@@ -21,7 +21,7 @@ impl Layout {
     /// Clears `bootstrap`, so that no replica bootstraps a second cluster, even if all replicas
     /// lose their stores.
     pub fn mark_bootstrapped(&self) -> Result<()> {
-        self.write(
+        self.write_config(
             "meta-1",
             &MetaFile {
                 bootstrap: false,
@@ -50,13 +50,13 @@ impl Layout {
     pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
         let known_nodes = self.plan.node_ids();
-        let added: Vec<u32> = plan
+        let added_nodes: Vec<u32> = plan
             .node_ids()
             .into_iter()
             .filter(|number| !known_nodes.contains(number))
             .collect();
-        if !added.is_empty() {
-            self.write_nodes(&added, &create_socket_dir(&self.root, &self.plan)?)?;
+        if !added_nodes.is_empty() {
+            self.write_node_configs(&added_nodes, &create_socket_dir(&self.root, &self.plan)?)?;
         }
         (self.plan.nodes, self.plan.removed) = (plan.nodes, plan.removed);
         Ok(())
@@ -73,10 +73,13 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
             plan.format
         );
     }
-    let existing = plan.node_ids().len();
-    if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != existing) {
+    let node_count = plan.node_ids().len();
+    if let Some(nodes) = options
+        .node_count
+        .filter(|nodes| *nodes as usize != node_count)
+    {
         bail!(
-            "{dir} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour \
+            "{dir} contains a cluster of {node_count} nodes; omit --nodes {nodes} (use `tenfour \
              admin node add` to add nodes), or choose another directory with --data"
         );
     }
@@ -91,13 +94,19 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
             plan.region
         );
     }
-    let existing: Credentials = config::read(&root.join("credentials"))?;
+    let stored_credentials: Credentials = config::read(&root.join("credentials"))?;
     match &options.credentials {
-        Some(requested) if requested.access_key != existing.access_key => bail!(
-            "{dir} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
+        Some(requested_credentials)
+            if requested_credentials.access_key != stored_credentials.access_key =>
+        {
+            bail!(
+                "{dir} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
              unset it and TENFOUR_SECRET_KEY, or choose another directory with --data"
-        ),
-        Some(requested) if requested.secret_key != existing.secret_key => {
+            )
+        }
+        Some(requested_credentials)
+            if requested_credentials.secret_key != stored_credentials.secret_key =>
+        {
             notice(&format!(
                 "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in \
                  {dir}/credentials"
@@ -111,44 +120,44 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
 /// Adds nodes to the plan of the cluster in `root`, and returns their ids.
 pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
     update_plan(root, |plan| {
-        let existing = plan.node_ids().len() as u32;
-        if count == 0 || existing.saturating_add(count) > NODES_MAX {
+        let node_count = plan.node_ids().len() as u32;
+        if count == 0 || node_count.saturating_add(count) > NODES_MAX {
             bail!(
-                "cannot add {count} nodes to the existing {existing}: one machine can run at most \
+                "cannot add {count} nodes to the existing {node_count}: one machine can run at most \
                  {NODES_MAX} node processes"
             );
         }
-        let first = plan.nodes + 1;
+        let first_id = plan.nodes + 1;
         plan.nodes += count;
-        Ok((first..=plan.nodes).collect())
+        Ok((first_id..=plan.nodes).collect())
     })
 }
 
 /// Removes a node from the plan, which stops its process. Returns whether it was listed.
-pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
+pub fn remove_node(root: &Path, node_id: u32) -> Result<bool> {
     update_plan(root, |plan| {
-        let was_listed = plan.node_ids().contains(&number);
+        let was_listed = plan.node_ids().contains(&node_id);
         if was_listed {
-            plan.removed.push(number);
+            plan.removed.push(node_id);
         }
         Ok(was_listed)
     })
 }
 
 /// Updates the plan under a lock on the directory, which serializes changes across processes.
-fn update_plan<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
+fn update_plan<T>(root: &Path, apply_change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
     let path = root.join("cluster.toml");
     let dir = File::open(root)
         .with_context(|| format!("failed to update the cluster plan in {}", root.display()))?;
     dir.lock().with_path(root)?;
     let mut plan: Plan = config::read(&path)?;
-    let outcome = change(&mut plan)?;
+    let outcome = apply_change(&mut plan)?;
     config::write_private(&path, &plan)?;
     Ok(outcome)
 }
 
-pub fn node_dir(root: &Path, number: u32) -> std::path::PathBuf {
-    root.join(node_name(number))
+pub fn node_dir(root: &Path, node_id: u32) -> std::path::PathBuf {
+    root.join(node_name(node_id))
 }
 
 #[cfg(test)]
@@ -192,16 +201,16 @@ mod tests {
         config::write_private(&file, &plan(0)).unwrap();
         chown(&file, Some(65_534), Some(65_534)).unwrap();
         // Symlinks planted by the cluster's user must not be followed.
-        let root_file = dir.path().join("the superuser's");
-        std::fs::write(&root_file, "secret").unwrap();
+        let root_owned_file = dir.path().join("the superuser's");
+        std::fs::write(&root_owned_file, "secret").unwrap();
         for name in ["cluster.new", "plan.lock"] {
-            symlink(&root_file, dir.path().join(name)).unwrap();
+            symlink(&root_owned_file, dir.path().join(name)).unwrap();
         }
         assert_eq!(add_nodes(dir.path(), 1).unwrap(), [4]);
         assert!(remove_node(dir.path(), 2).unwrap());
         let metadata = file.metadata().unwrap();
         assert_eq!((metadata.uid(), metadata.gid()), (65_534, 65_534));
-        assert_eq!(root_file.metadata().unwrap().uid(), 0);
-        assert_eq!(std::fs::read_to_string(&root_file).unwrap(), "secret");
+        assert_eq!(root_owned_file.metadata().unwrap().uid(), 0);
+        assert_eq!(std::fs::read_to_string(&root_owned_file).unwrap(), "secret");
     }
 }

@@ -8,7 +8,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 use crate::kernel::dispatch::{check_block, common_length, places};
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64::split_halves;
-use crate::kernel::x86::crc512::{fold_step, lanes, xor_lanes};
+use crate::kernel::x86::crc512::{fold_step, from_lanes, xor_lanes};
 use crate::kernel::x86::gfni512::V;
 
 /// The polynomial with its highest term, bit-reversed; bit 63 is the coefficient of `x^0`, bit 31
@@ -16,7 +16,7 @@ use crate::kernel::x86::gfni512::V;
 const POLYNOMIAL: u64 = 0x82f6_3b78 << 32 | 1 << 31;
 
 /// `value · x^power` modulo the polynomial; a negative power divides.
-const fn shifted(mut value: u64, power: i32) -> u64 {
+const fn shift_by_power(mut value: u64, power: i32) -> u64 {
     let mut step = 0;
     while step < power {
         value >>= 1;
@@ -32,17 +32,17 @@ const fn shifted(mut value: u64, power: i32) -> u64 {
 
 const fn fold_constants(bits: i32) -> [i64; 2] {
     [
-        shifted(1 << 63, bits + 64 - 1).cast_signed(),
-        shifted(1 << 63, bits - 1).cast_signed(),
+        shift_by_power(1 << 63, bits + 64 - 1).cast_signed(),
+        shift_by_power(1 << 63, bits - 1).cast_signed(),
     ]
 }
 
 #[derive(Clone, Copy)]
-struct Folded {
+struct FoldedCrc32c {
     fold_constants: __m512i,
 }
 
-impl Checksum<V> for Folded {
+impl Checksum<V> for FoldedCrc32c {
     type State = __m512i;
 
     #[inline(always)]
@@ -50,16 +50,16 @@ impl Checksum<V> for Folded {
         const FOLD_CONSTANTS: [i64; 2] = fold_constants(512);
         Self {
             // SAFETY: the caller guarantees that the CPU supports the instruction set.
-            fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) },
+            fold_constants: unsafe { from_lanes([FOLD_CONSTANTS; 4]) },
         }
     }
 
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
         // The initial value (all ones, XORed into the first 4 bytes), shifted back by one vector.
-        const SEED: i64 = shifted(0xffff_ffff << 32, 32 - 512).cast_signed();
+        const SEED: i64 = shift_by_power(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the CPU supports the instruction set.
-        unsafe { lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
+        unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
     }
 
     #[inline(always)]
@@ -78,23 +78,23 @@ impl Checksum<V> for Folded {
         ];
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let [first, second] = split_halves(xor_lanes(fold_step(
+            let [first_half, second_half] = split_halves(xor_lanes(fold_step(
                 state,
-                lanes(FINAL_CONSTANTS),
+                from_lanes(FINAL_CONSTANTS),
                 _mm512_setzero_si512(),
             )));
-            u64::from(!(_mm_crc32_u64(_mm_crc32_u64(0, first), second) as u32))
+            u64::from(!(_mm_crc32_u64(_mm_crc32_u64(0, first_half), second_half) as u32))
         }
     }
 }
 
 mod summed {
-    use super::{Folded, V};
+    use super::{FoldedCrc32c, V};
     use crate::kernel::{dispatch::encode_loop, generic};
 
     encode_loop!(
         V,
-        Folded,
+        FoldedCrc32c,
         #[target_feature(enable = "avx512f,avx512bw,gfni,vpclmulqdq,pclmulqdq,sse4.2")]
     );
 }
@@ -124,11 +124,11 @@ impl Castagnoli {
     ) -> [u64; TOTAL_SHARDS] {
         check_block(&block, common_length(data, parity));
         let inputs = data.map(<[u8]>::as_ptr);
-        let (outputs, aligned) = places::<V>(parity);
+        let (outputs, is_aligned) = places::<V>(parity);
         // SAFETY: `self` proves CPU support; the block is within all slices; `&mut` rules out
         // overlap.
         unsafe {
-            if non_temporal && aligned {
+            if non_temporal && is_aligned {
                 summed::encode::<true>(&inputs, &outputs, block)
             } else {
                 summed::encode::<false>(&inputs, &outputs, block)
@@ -152,22 +152,22 @@ mod tests {
         let Some(kernel) = Castagnoli::detect() else {
             return;
         };
-        for lines in [1, 2, 3, 61, 256] {
+        for cache_lines in [1, 2, 3, 61, 256] {
             let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {
-                (0..lines * 64)
+                (0..cache_lines * 64)
                     .map(|i: usize| (i.wrapping_mul(shard * 2 + 77) >> 3) as u8)
                     .collect()
             });
             let data = data.each_ref().map(|shard| &shard[..]);
-            let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; lines * 64]);
+            let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_lines * 64]);
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-            let sums = kernel.encode_block(&data, &mut outputs, 0..lines * 64, false);
+            let sums = kernel.encode_block(&data, &mut outputs, 0..cache_lines * 64, false);
             let shards = data
                 .into_iter()
                 .chain(parity.iter().map(|shard| &shard[..]));
             let expected =
                 shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
-            assert!(expected.eq(sums), "{lines} lines");
+            assert!(expected.eq(sums), "{cache_lines} lines");
         }
     }
 }

@@ -114,7 +114,7 @@ impl IsaL {
         assert_eq!(outputs.len(), tables.rows, "each output needs one row");
         let bytes = c_int::try_from(common_length(sources, outputs)).unwrap_or_default();
         let mut inputs = sources.map(|source| source.as_ptr().cast_mut());
-        let mut pointers: Vec<*mut u8> = outputs
+        let mut output_pointers: Vec<*mut u8> = outputs
             .iter_mut()
             .map(|output| output.as_mut_ptr())
             .collect();
@@ -127,7 +127,7 @@ impl IsaL {
                 tables.rows as c_int,
                 tables.bytes.as_mut_ptr(),
                 inputs.as_mut_ptr(),
-                pointers.as_mut_ptr(),
+                output_pointers.as_mut_ptr(),
             );
         }
     }

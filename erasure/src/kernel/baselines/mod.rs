@@ -9,7 +9,7 @@ mod pages;
 mod traffic;
 
 #[cfg(target_arch = "x86_64")]
-pub(crate) use {castagnoli::Castagnoli, traffic::Traffic};
+pub(crate) use {castagnoli::Castagnoli, traffic::TrafficGenerator};
 pub(crate) use {
     isal::{IsaL, IsaLLoadError, Tables},
     pages::Pages,

@@ -15,7 +15,7 @@ pub(crate) struct Pages {
     mapping: *mut u8,
     mapping_bytes: usize,
     /// Offset of the first huge page in the mapping.
-    start: usize,
+    start_offset: usize,
     bytes: usize,
 }
 
@@ -23,10 +23,16 @@ impl Pages {
     /// Maps `bytes` of zeroed memory, aligned to 2 MiB.
     pub(crate) fn new(bytes: usize) -> io::Result<Self> {
         let mapping_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
-        let access = ProtFlags::READ | ProtFlags::WRITE;
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice replaces nothing.
-        let mapping =
-            unsafe { mmap_anonymous(ptr::null_mut(), mapping_bytes, access, MapFlags::PRIVATE) }?;
+        let mapping = unsafe {
+            mmap_anonymous(
+                ptr::null_mut(),
+                mapping_bytes,
+                protection,
+                MapFlags::PRIVATE,
+            )
+        }?;
         // SAFETY: the range is exactly the mapping. If the advice is ignored, only performance
         // suffers.
         let _ = unsafe { madvise(mapping, mapping_bytes, Advice::LinuxHugepage) };
@@ -34,7 +40,7 @@ impl Pages {
         Ok(Self {
             mapping,
             mapping_bytes,
-            start: mapping.align_offset(HUGE_PAGE_BYTES),
+            start_offset: mapping.align_offset(HUGE_PAGE_BYTES),
             bytes,
         })
     }
@@ -46,14 +52,14 @@ impl Deref for Pages {
     fn deref(&self) -> &[u8] {
         // SAFETY: start and length lie in the mapping, which lives as long as `self` and is
         // initialised with zeros.
-        unsafe { std::slice::from_raw_parts(self.mapping.add(self.start), self.bytes) }
+        unsafe { std::slice::from_raw_parts(self.mapping.add(self.start_offset), self.bytes) }
     }
 }
 
 impl DerefMut for Pages {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as above, and `self` is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.mapping.add(self.start), self.bytes) }
+        unsafe { std::slice::from_raw_parts_mut(self.mapping.add(self.start_offset), self.bytes) }
     }
 }
 

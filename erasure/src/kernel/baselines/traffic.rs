@@ -13,7 +13,7 @@ use crate::kernel::x86::{avx2, gfni512};
 
 /// The register width with which the traffic is generated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Traffic {
+pub(crate) enum TrafficGenerator {
     /// Requires AVX2.
     Bits256(Detected),
     /// Requires AVX-512F.
@@ -24,7 +24,7 @@ pub(crate) enum Traffic {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Detected(());
 
-impl Traffic {
+impl TrafficGenerator {
     /// Returns the widths that this CPU supports.
     pub(crate) fn all() -> Vec<Self> {
         let widths = [
@@ -52,19 +52,35 @@ impl Traffic {
     ) {
         let bytes = common_length(sources, outputs);
         let inputs = sources.map(<[u8]>::as_ptr);
-        let (pointers, aligned) = places::<gfni512::V>(outputs);
+        let (output_pointers, is_aligned) = places::<gfni512::V>(outputs);
         // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
         unsafe {
-            match (self, outputs.len(), non_temporal && aligned) {
-                (Self::Bits256(_), 1, false) => move_256::<1, false>(&inputs, &pointers, bytes),
-                (Self::Bits256(_), 1, true) => move_256::<1, true>(&inputs, &pointers, bytes),
-                (Self::Bits256(_), 4, false) => move_256::<4, false>(&inputs, &pointers, bytes),
-                (Self::Bits256(_), 4, true) => move_256::<4, true>(&inputs, &pointers, bytes),
-                (Self::Bits512(_), 1, false) => move_512::<1, false>(&inputs, &pointers, bytes),
-                (Self::Bits512(_), 1, true) => move_512::<1, true>(&inputs, &pointers, bytes),
-                (Self::Bits512(_), 4, false) => move_512::<4, false>(&inputs, &pointers, bytes),
-                (Self::Bits512(_), 4, true) => move_512::<4, true>(&inputs, &pointers, bytes),
-                (_, outputs, _) => panic!("expected 1 or 4 outputs, got {outputs}"),
+            match (self, outputs.len(), non_temporal && is_aligned) {
+                (Self::Bits256(_), 1, false) => {
+                    move_256::<1, false>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits256(_), 1, true) => {
+                    move_256::<1, true>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits256(_), 4, false) => {
+                    move_256::<4, false>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits256(_), 4, true) => {
+                    move_256::<4, true>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits512(_), 1, false) => {
+                    move_512::<1, false>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits512(_), 1, true) => {
+                    move_512::<1, true>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits512(_), 4, false) => {
+                    move_512::<4, false>(&inputs, &output_pointers, bytes);
+                }
+                (Self::Bits512(_), 4, true) => {
+                    move_512::<4, true>(&inputs, &output_pointers, bytes);
+                }
+                (_, output_count, _) => panic!("expected 1 or 4 outputs, got {output_count}"),
             }
         }
     }
@@ -74,12 +90,12 @@ impl Traffic {
 trait KeepAlive: Vector {
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn keep(self);
+    unsafe fn keep_alive(self);
 }
 
 impl KeepAlive for avx2::V {
     #[inline(always)]
-    unsafe fn keep(self) {
+    unsafe fn keep_alive(self) {
         // SAFETY: the CPU supports the instruction set.
         unsafe { keep_256(self.0) };
     }
@@ -87,7 +103,7 @@ impl KeepAlive for avx2::V {
 
 impl KeepAlive for gfni512::V {
     #[inline(always)]
-    unsafe fn keep(self) {
+    unsafe fn keep_alive(self) {
         // SAFETY: the CPU supports the instruction set.
         unsafe { keep_512(self.0) };
     }
@@ -146,7 +162,7 @@ unsafe fn move_all<V: KeepAlive, const WRITES: usize, const STREAM: bool>(
             let values = load_all::<V>(inputs, offset);
             let mut index = 0;
             while index < DATA_SHARDS {
-                values[index].keep();
+                values[index].keep_alive();
                 index += 1;
             }
             store_all::<V, WRITES, STREAM>(&[values[0]; WRITES], outputs, offset);

@@ -52,8 +52,8 @@ impl Words for W {
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let chosen = _mm256_and_si256(_mm256_xor_si256(c.0, d.0), b.0);
-            self.add(Self(_mm256_xor_si256(chosen, d.0)))
+            let masked = _mm256_and_si256(_mm256_xor_si256(c.0, d.0), b.0);
+            self.add(Self(_mm256_xor_si256(masked, d.0)))
         }
     }
 
@@ -91,21 +91,21 @@ impl Words for W {
             let mut words = [Self::same(0); BLOCK_WORDS];
             let mut half = 0;
             while half < 2 {
-                let mut lines = [_mm256_loadu_si256(inputs[0].add(offset + half * 32).cast()); 8];
+                let mut rows = [_mm256_loadu_si256(inputs[0].add(offset + half * 32).cast()); 8];
                 let mut lane = 1;
                 while lane < 8 {
-                    lines[lane] = _mm256_loadu_si256(inputs[lane].add(offset + half * 32).cast());
+                    rows[lane] = _mm256_loadu_si256(inputs[lane].add(offset + half * 32).cast());
                     lane += 1;
                 }
                 // Half q of `columns[4 g + w]` is word 4 q + w of lanes 4 g to 4 g + 3.
-                let mut columns = lines;
+                let mut columns = rows;
                 let mut group = 0;
                 while group < 8 {
                     let [a, b, c, d] = [
-                        lines[group],
-                        lines[group + 1],
-                        lines[group + 2],
-                        lines[group + 3],
+                        rows[group],
+                        rows[group + 1],
+                        rows[group + 2],
+                        rows[group + 3],
                     ];
                     let [low_ab, low_cd] =
                         [_mm256_unpacklo_epi32(a, b), _mm256_unpacklo_epi32(c, d)];

@@ -82,22 +82,22 @@ impl Words for W {
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
         unsafe {
-            let mut lines = [_mm512_loadu_si512(inputs[0].add(offset).cast()); 16];
+            let mut rows = [_mm512_loadu_si512(inputs[0].add(offset).cast()); 16];
             let mut lane = 1;
             while lane < 16 {
-                lines[lane] = _mm512_loadu_si512(inputs[lane].add(offset).cast());
+                rows[lane] = _mm512_loadu_si512(inputs[lane].add(offset).cast());
                 lane += 1;
             }
             // Four lanes in each quarter: after this, quarter q of `columns[4 g + w]` is word 4 q +
             // w of lanes 4 g to 4 g + 3.
-            let mut columns = lines;
+            let mut columns = rows;
             let mut group = 0;
             while group < 16 {
                 let [a, b, c, d] = [
-                    lines[group],
-                    lines[group + 1],
-                    lines[group + 2],
-                    lines[group + 3],
+                    rows[group],
+                    rows[group + 1],
+                    rows[group + 2],
+                    rows[group + 3],
                 ];
                 let [low_ab, low_cd] = [_mm512_unpacklo_epi32(a, b), _mm512_unpacklo_epi32(c, d)];
                 let [high_ab, high_cd] = [_mm512_unpackhi_epi32(a, b), _mm512_unpackhi_epi32(c, d)];
@@ -134,7 +134,7 @@ impl Words for W {
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         // SAFETY: the CPU supports the instruction set; all 16 gathered words are within the array.
         Self(unsafe {
-            _mm512_i32gather_epi32::<4>(places(), chains.as_ptr().cast::<i32>().add(word))
+            _mm512_i32gather_epi32::<4>(chain_offsets(), chains.as_ptr().cast::<i32>().add(word))
         })
     }
 
@@ -145,7 +145,7 @@ impl Words for W {
         unsafe {
             _mm512_i32scatter_epi32::<4>(
                 chains.as_mut_ptr().cast::<i32>().add(word),
-                places(),
+                chain_offsets(),
                 self.0,
             );
         }
@@ -154,11 +154,11 @@ impl Words for W {
 
 /// Returns the offset of each chain, in words.
 #[inline(always)]
-unsafe fn places() -> __m512i {
+unsafe fn chain_offsets() -> __m512i {
     // SAFETY: the CPU supports the instruction set.
     unsafe {
-        let numbers = _mm512_set_epi32(15, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0);
-        _mm512_mullo_epi32(numbers, _mm512_set1_epi32(4))
+        let lane_indexes = _mm512_set_epi32(15, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0);
+        _mm512_mullo_epi32(lane_indexes, _mm512_set1_epi32(4))
     }
 }
 

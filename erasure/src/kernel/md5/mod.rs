@@ -218,14 +218,15 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
-        let mut second = *inputs;
-        second.rotate_left(W::LANES);
+        let mut upper_inputs = *inputs;
+        upper_inputs.rotate_left(W::LANES);
         // SAFETY: as above; the second half's inputs now come first.
-        let (first, second) = unsafe { (W::block(inputs, offset), W::block(&second, offset)) };
-        let mut words = [Self(first[0], second[0]); BLOCK_WORDS];
+        let (lower_words, upper_words) =
+            unsafe { (W::block(inputs, offset), W::block(&upper_inputs, offset)) };
+        let mut words = [Self(lower_words[0], upper_words[0]); BLOCK_WORDS];
         let mut word = 1;
         while word < BLOCK_WORDS {
-            words[word] = Self(first[word], second[word]);
+            words[word] = Self(lower_words[word], upper_words[word]);
             word += 1;
         }
         words
@@ -233,10 +234,10 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        let mut second = *chains;
-        second.rotate_left(W::LANES);
+        let mut upper_chains = *chains;
+        upper_chains.rotate_left(W::LANES);
         // SAFETY: as above.
-        unsafe { Self(W::take(chains, word), W::take(&second, word)) }
+        unsafe { Self(W::take(chains, word), W::take(&upper_chains, word)) }
     }
 
     #[inline(always)]
@@ -270,16 +271,16 @@ macro_rules! four_steps {
 }
 
 /// `round_1_word` to `round_4_word` return the index of the message word that a step uses.
-const fn identity(step: usize) -> usize {
+const fn round_1_word(step: usize) -> usize {
     step % 16
 }
-const fn by_5(step: usize) -> usize {
+const fn round_2_word(step: usize) -> usize {
     (5 * step + 1) % 16
 }
-const fn by_3(step: usize) -> usize {
+const fn round_3_word(step: usize) -> usize {
     (3 * step + 5) % 16
 }
-const fn by_7(step: usize) -> usize {
+const fn round_4_word(step: usize) -> usize {
     (7 * step) % 16
 }
 
@@ -306,10 +307,10 @@ unsafe fn advance<W: Words>(
         while block < blocks {
             let words = W::block(inputs, block * BLOCK_BYTES);
             let previous_chain = chain;
-            four_steps!(add_f, chain, words, 0, identity, 0: 7, 3: 12, 2: 17, 1: 22);
-            four_steps!(add_g, chain, words, 16, by_5, 0: 5, 3: 9, 2: 14, 1: 20);
-            four_steps!(add_h, chain, words, 32, by_3, 0: 4, 3: 11, 2: 16, 1: 23);
-            four_steps!(add_i, chain, words, 48, by_7, 0: 6, 3: 10, 2: 15, 1: 21);
+            four_steps!(add_f, chain, words, 0, round_1_word, 0: 7, 3: 12, 2: 17, 1: 22);
+            four_steps!(add_g, chain, words, 16, round_2_word, 0: 5, 3: 9, 2: 14, 1: 20);
+            four_steps!(add_h, chain, words, 32, round_3_word, 0: 4, 3: 11, 2: 16, 1: 23);
+            four_steps!(add_i, chain, words, 48, round_4_word, 0: 6, 3: 10, 2: 15, 1: 21);
             chain = [
                 chain[0].add(previous_chain[0]),
                 chain[1].add(previous_chain[1]),
@@ -340,13 +341,15 @@ pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: 
 
 /// Validates the lengths and calls `advance`. Unused lanes process the first stream, and their
 /// results are discarded.
-fn with_all_lanes(
+fn advance_padded_lanes(
     lanes: usize,
     chains: &mut [Chain],
     inputs: &[&[u8]],
     advance: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
 ) {
-    let Some(first) = inputs.first() else { return };
+    let Some(first_input) = inputs.first() else {
+        return;
+    };
     assert!(
         inputs.len() <= lanes && lanes <= LANES_MAX,
         "{} streams in {lanes} lanes",
@@ -354,15 +357,15 @@ fn with_all_lanes(
     );
     assert_eq!(inputs.len(), chains.len(), "each input needs one chain");
     assert!(
-        inputs.iter().all(|input| input.len() == first.len()),
+        inputs.iter().all(|input| input.len() == first_input.len()),
         "inputs of unequal length"
     );
     assert!(
-        first.len().is_multiple_of(BLOCK_BYTES),
+        first_input.len().is_multiple_of(BLOCK_BYTES),
         "length is not a multiple of the block size"
     );
     let mut lane_chains = [Chain::default(); LANES_MAX];
-    let mut pointers = [first.as_ptr(); LANES_MAX];
+    let mut pointers = [first_input.as_ptr(); LANES_MAX];
     for ((chain, pointer), (source_chain, input)) in lane_chains
         .iter_mut()
         .zip(&mut pointers)
@@ -371,7 +374,7 @@ fn with_all_lanes(
         *chain = *source_chain;
         *pointer = input.as_ptr();
     }
-    advance(&mut lane_chains, &pointers, first.len() / BLOCK_BYTES);
+    advance(&mut lane_chains, &pointers, first_input.len() / BLOCK_BYTES);
     for (source_chain, chain) in chains.iter_mut().zip(lane_chains) {
         *source_chain = chain;
     }
@@ -417,7 +420,7 @@ macro_rules! kernel {
 
             fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
                 let few = inputs.len() <= <$few as $crate::kernel::md5::Words>::LANES;
-                $crate::kernel::md5::with_all_lanes(self.lanes(), chains, inputs, |chains, inputs, blocks| {
+                $crate::kernel::md5::advance_padded_lanes(self.lanes(), chains, inputs, |chains, inputs, blocks| {
                     // SAFETY: `self` proves CPU support; every pointer comes from a slice of
                     // `64 * blocks` bytes.
                     unsafe {

@@ -8,7 +8,7 @@ use std::arch::x86_64::{
 
 use super::portable::Lanes;
 use super::{BLOCK_BYTES, Chain, LANES_MAX, advance};
-use crate::kernel::x86::crc64::{fold_constants, remainder};
+use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 
 /// Bytes folded per step.
 const FOLD_BYTES: usize = size_of::<__m128i>();
@@ -24,23 +24,26 @@ pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], previous_crc: u64
     let mut chains = [*chain; LANES_MAX];
     let constants = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // The previous CRC is XORed into the first bytes.
-    let (mut folded, mut carry) = (
+    let (mut crc_state, mut carry) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),
     );
     for block in input.chunks_exact(BLOCK_BYTES) {
         // SAFETY: the MD5 code uses only portable instructions, and the block has 64 bytes.
         unsafe { advance::<Lanes<1>>(&mut chains, &[block.as_ptr(); LANES_MAX], 1) };
-        for next in block.chunks_exact(FOLD_BYTES) {
+        for chunk in block.chunks_exact(FOLD_BYTES) {
             // SAFETY: the chunk has 16 bytes, and the load needs no alignment.
-            let next = unsafe { _mm_loadu_si128(next.as_ptr().cast()) };
-            let first = _mm_clmulepi64_si128::<0x00>(folded, constants);
-            let second = _mm_clmulepi64_si128::<0x11>(folded, constants);
-            folded = _mm_xor_si128(_mm_xor_si128(first, second), _mm_xor_si128(next, carry));
+            let data = unsafe { _mm_loadu_si128(chunk.as_ptr().cast()) };
+            let low_product = _mm_clmulepi64_si128::<0x00>(crc_state, constants);
+            let high_product = _mm_clmulepi64_si128::<0x11>(crc_state, constants);
+            crc_state = _mm_xor_si128(
+                _mm_xor_si128(low_product, high_product),
+                _mm_xor_si128(data, carry),
+            );
             carry = _mm_setzero_si128();
         }
     }
     *chain = chains[0];
     // SAFETY: guaranteed by the caller.
-    unsafe { remainder(folded) }
+    unsafe { reduce_to_crc(crc_state) }
 }

@@ -33,7 +33,7 @@ impl<V: Register> Checksum<V> for Folded {
         const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(256);
         Self {
             // SAFETY: the caller guarantees that the CPU supports the instruction set.
-            fold_constants: unsafe { lanes([FOLD_CONSTANTS; 2]) },
+            fold_constants: unsafe { from_lanes([FOLD_CONSTANTS; 2]) },
         }
     }
 
@@ -41,7 +41,7 @@ impl<V: Register> Checksum<V> for Folded {
     unsafe fn start(self) -> __m256i {
         const SEED: i64 = crc64::seed(256);
         // SAFETY: the CPU supports the instruction set.
-        unsafe { lanes([[SEED, 0], [0; 2]]) }
+        unsafe { from_lanes([[SEED, 0], [0; 2]]) }
     }
 
     #[inline(always)]
@@ -56,10 +56,11 @@ impl<V: Register> Checksum<V> for Folded {
             [crc64::fold_constants(128), crc64::fold_constants(0)];
         // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
         unsafe {
-            let folded = fold_step(state, lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
-            crc64::remainder(_mm_xor_si128(
-                _mm256_castsi256_si128(folded),
-                _mm256_extracti128_si256::<1>(folded),
+            let folded_state =
+                fold_step(state, from_lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
+            crc64::reduce_to_crc(_mm_xor_si128(
+                _mm256_castsi256_si128(folded_state),
+                _mm256_extracti128_si256::<1>(folded_state),
             ))
         }
     }
@@ -68,7 +69,7 @@ impl<V: Register> Checksum<V> for Folded {
 /// # Safety
 /// The CPU must support AVX2.
 #[inline(always)]
-unsafe fn lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
+unsafe fn from_lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
     // SAFETY: guaranteed by the caller.
     unsafe { _mm256_set_epi64x(d, c, b, a) }
 }

@@ -28,7 +28,7 @@ impl<V: Register> Checksum<V> for Folded {
         const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(512);
         Self {
             // SAFETY: the caller guarantees that the CPU supports the instruction set.
-            fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) },
+            fold_constants: unsafe { from_lanes([FOLD_CONSTANTS; 4]) },
         }
     }
 
@@ -36,7 +36,7 @@ impl<V: Register> Checksum<V> for Folded {
     unsafe fn start(self) -> __m512i {
         const SEED: i64 = crc64::seed(512);
         // SAFETY: the CPU supports the instruction set.
-        unsafe { lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
+        unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
     }
 
     #[inline(always)]
@@ -55,9 +55,9 @@ impl<V: Register> Checksum<V> for Folded {
         ];
         // SAFETY: the CPU supports the instruction set; PCLMULQDQ and SSE2 come with it.
         unsafe {
-            crc64::remainder(xor_lanes(fold_step(
+            crc64::reduce_to_crc(xor_lanes(fold_step(
                 state,
-                lanes(FINAL_CONSTANTS),
+                from_lanes(FINAL_CONSTANTS),
                 _mm512_setzero_si512(),
             )))
         }
@@ -67,7 +67,9 @@ impl<V: Register> Checksum<V> for Folded {
 /// # Safety
 /// The CPU must support AVX-512F.
 #[inline(always)]
-pub(in crate::kernel) unsafe fn lanes([[a, b], [c, d], [e, f], [g, h]]: [[i64; 2]; 4]) -> __m512i {
+pub(in crate::kernel) unsafe fn from_lanes(
+    [[a, b], [c, d], [e, f], [g, h]]: [[i64; 2]; 4],
+) -> __m512i {
     // SAFETY: guaranteed by the caller.
     unsafe { _mm512_set_epi64(h, g, f, e, d, c, b, a) }
 }

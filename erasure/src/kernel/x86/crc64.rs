@@ -73,13 +73,13 @@ const fn quotient() -> u64 {
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[inline(always)]
-pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
+pub(in crate::kernel) unsafe fn reduce_to_crc(folded: __m128i) -> u64 {
     // SAFETY: guaranteed by the caller; every x86-64 processor has SSE2.
     unsafe {
-        let [first, second] = split_halves(folded);
-        let [carried, low] =
-            carryless_multiply(first, const { multiply_by_x_power(ONE, 2 * 64 - 1) });
-        let high = carried ^ second;
+        let [first_half, second_half] = split_halves(folded);
+        let [carry, low] =
+            carryless_multiply(first_half, const { multiply_by_x_power(ONE, 2 * 64 - 1) });
+        let high = carry ^ second_half;
         let quotient = high ^ (carryless_multiply(high, QUOTIENT)[0] << 1);
         let [product_low, product_high] = carryless_multiply(quotient, POLYNOMIAL);
         !(low ^ (product_high << 1 | product_low >> 63))
@@ -106,10 +106,10 @@ unsafe fn carryless_multiply(a: u64, b: u64) -> [u64; 2] {
 pub(in crate::kernel) unsafe fn split_halves(value: __m128i) -> [u64; 2] {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let second = _mm_cvtsi128_si64(_mm_unpackhi_epi64(value, value));
+        let high_half = _mm_cvtsi128_si64(_mm_unpackhi_epi64(value, value));
         [
             _mm_cvtsi128_si64(value).cast_unsigned(),
-            second.cast_unsigned(),
+            high_half.cast_unsigned(),
         ]
     }
 }

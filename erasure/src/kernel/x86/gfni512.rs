@@ -104,9 +104,9 @@ mod tests {
         let Some(Gfni512 { carryless }) = Gfni512::detect() else {
             return;
         };
-        for lines in [1, 2, 3, 61, 256] {
+        for cache_lines in [1, 2, 3, 61, 256] {
             let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {
-                (0..lines * 64)
+                (0..cache_lines * 64)
                     .map(|i| {
                         ((i + 7_usize)
                             .wrapping_mul(shard + 3)
@@ -117,16 +117,20 @@ mod tests {
             });
             let data = data.each_ref().map(|shard| &shard[..]);
             for carryless in [false, carryless] {
-                let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; lines * 64]);
+                let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_lines * 64]);
                 let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-                let checksums =
-                    Gfni512 { carryless }.encode_block(&data, &mut outputs, 0..lines * 64, true);
+                let checksums = Gfni512 { carryless }.encode_block(
+                    &data,
+                    &mut outputs,
+                    0..cache_lines * 64,
+                    true,
+                );
                 let shards = data
                     .into_iter()
                     .chain(parity.iter().map(|shard| &shard[..]));
                 assert!(
                     shards.map(crc64).eq(checksums),
-                    "{lines} lines, carryless {carryless}"
+                    "{cache_lines} lines, carryless {carryless}"
                 );
             }
         }

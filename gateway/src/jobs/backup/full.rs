@@ -67,24 +67,27 @@ mod tests {
         for is_throttled in [true, false] {
             let drop_probe = Arc::new(());
             let task_probe = Arc::clone(&drop_probe);
-            let mut full = FullBackupTask::start(is_throttled, |number| async move {
+            let mut full_backup = FullBackupTask::start(is_throttled, |number| async move {
                 number.store(7, Ordering::Relaxed);
-                let _held = task_probe;
+                let _probe = task_probe;
                 pending().await
             });
             tokio::task::yield_now().await;
             assert_eq!(
-                full.cancel_if_blocking(true),
+                full_backup.cancel_if_blocking(true),
                 None,
                 "incremental backups continue"
             );
-            assert_eq!(full.cancel_if_blocking(false), is_throttled.then_some(7));
+            assert_eq!(
+                full_backup.cancel_if_blocking(false),
+                is_throttled.then_some(7)
+            );
             tokio::task::yield_now().await;
             assert_eq!(
-                (full.is_running(), Arc::strong_count(&drop_probe)),
+                (full_backup.is_running(), Arc::strong_count(&drop_probe)),
                 (!is_throttled, 1 + usize::from(!is_throttled))
             );
-            assert!(full.try_join().is_none());
+            assert!(full_backup.try_join().is_none());
         }
     }
 }

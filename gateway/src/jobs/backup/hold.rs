@@ -14,7 +14,7 @@
 use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::backup::BACKUP_HOLDER;
-use tenfour_metadata_client::api::cluster::ClusterDone;
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{
     BackupInfo, ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, Watermark,
 };
@@ -33,20 +33,20 @@ impl BackupHold {
     pub(super) async fn advance(
         &mut self,
         gateway: &Gateway,
-        newest: &BackupInfo,
+        newest_backup: &BackupInfo,
     ) -> Result<(), MetadataError> {
         let Some(lease) = self.live_lease(gateway).await? else {
             return Ok(());
         };
-        if self.backup_number != newest.number {
-            let index_groups = newest
+        if self.backup_number != newest_backup.number {
+            let group_positions = newest_backup
                 .applied
                 .iter()
                 .filter(|(group, _)| *group != MetaGroupId(0));
-            for (group, applied) in index_groups {
-                release_before(gateway, lease, *group, *applied).await?;
+            for (group, applied_index) in group_positions {
+                release_before(gateway, lease, *group, *applied_index).await?;
             }
-            self.backup_number = newest.number;
+            self.backup_number = newest_backup.number;
         }
         Ok(())
     }
@@ -59,7 +59,7 @@ impl BackupHold {
         };
         let result = gateway
             .metadata()
-            .cluster(ClusterCommand::EndLease { lease })
+            .cluster_command(ClusterCommand::EndLease { lease })
             .await?;
         *self = Self::default();
         result
@@ -94,8 +94,8 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     let command = ClusterCommand::GrantLease {
         holder: BACKUP_HOLDER.to_owned(),
     };
-    match gateway.metadata().cluster(command).await? {
-        Ok(ClusterDone::Lease(_)) => Ok(()),
+    match gateway.metadata().cluster_command(command).await? {
+        Ok(ClusterSuccess::Lease(_)) => Ok(()),
         other => Err(MetadataError::Rejected(format!(
             "failed to acquire a lease for the backup: {other:?}"
         ))),
@@ -132,7 +132,7 @@ async fn release_before(
     group: MetaGroupId,
     reads_below: u64,
 ) -> Result<(), MetadataError> {
-    let ticket = gateway.lease().command();
+    let ticket = gateway.lease().allocate_command();
     let watermark = Watermark {
         reads_below,
         ..Watermark::default()

@@ -9,7 +9,7 @@
 use super::BackupError;
 use super::full::FullBackupTask;
 use super::hold::BackupHold;
-use super::series::{Series, lost_targets};
+use super::series::{Series, lost_disks_of_cluster};
 use crate::gateway::Gateway;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl Gateway {
             gateway: self.clone(),
             is_enabled,
             retention,
-            observed: ObservedBackups::new(
+            observed_backups: ObservedBackups::new(
                 if is_enabled {
                     interval
                 } else {
@@ -80,7 +80,7 @@ struct SchedulerTask {
     /// Whether automatic backups are enabled.
     is_enabled: bool,
     retention: Duration,
-    observed: ObservedBackups,
+    observed_backups: ObservedBackups,
     backup_hold: BackupHold,
     /// Value of the gateway's disk-full counter when it was last acted on.
     disk_full_rejections: u64,
@@ -96,11 +96,11 @@ struct ObservedBackups {
     /// The most recently allocated backup number, and when it was first observed.
     last_started: (u64, Instant),
     /// The number of the newest complete backup, and when it was first observed.
-    newest: (u64, Instant),
+    newest_complete: (u64, Instant),
     /// The number of the most recently started full backup, and when it was first observed.
     last_full_started: (u64, Instant),
     /// Full backups started since the last one completed.
-    full_attempts: u32,
+    full_backup_attempts: u32,
     /// Number of this gateway's last failed backup.
     last_failed_number: u64,
     /// The current backoff after a failure, and when it ends. Each attempt may leave chunks behind,
@@ -110,7 +110,7 @@ struct ObservedBackups {
 
 impl SchedulerTask {
     async fn run(mut self) {
-        let poll_interval = self.observed.poll_interval();
+        let poll_interval = self.observed_backups.poll_interval();
         let space_check_interval = if self.is_enabled {
             SPACE_CHECK_INTERVAL
         } else {
@@ -129,15 +129,20 @@ impl SchedulerTask {
                     continue;
                 }
             };
-            self.observed.observe(&series.state.backups, Instant::now());
-            self.observed.observe_full(&series.state, Instant::now());
-            self.backup_hold(&series).await;
+            self.observed_backups
+                .observe(&series.state.backups, Instant::now());
+            self.observed_backups
+                .observe_full_backups(&series.state, Instant::now());
+            self.update_backup_hold(&series).await;
             if !self.is_enabled {
                 continue;
             }
-            if series.is_incremental {
+            if series.supports_increments {
                 self.back_up_in_series(&series).await;
-            } else if self.observed.is_due(&series.state.backups, Instant::now()) {
+            } else if self
+                .observed_backups
+                .is_due(&series.state.backups, Instant::now())
+            {
                 let result = self
                     .gateway
                     .back_up_full(&series, None, &AtomicU64::default())
@@ -154,16 +159,16 @@ impl SchedulerTask {
             self.report_result(number, failure);
         }
         let backups = &series.state.backups;
-        let (newest, can_increment) = (
-            backups.newest().map(|newest| newest.number),
+        let (newest_number, can_increment) = (
+            backups.newest().map(|backup| backup.number),
             self.can_increment(series),
         );
-        if can_increment && self.observed.is_due(backups, Instant::now()) {
+        if can_increment && self.observed_backups.is_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
                 // A full backup is needed, unless another gateway has taken a backup in the
                 // meantime.
-                Ok(None) => self.unusable_base = newest,
+                Ok(None) => self.unusable_base = newest_number,
                 Err(error) => self.report_result(backups.last_started + 1, Some(error)),
             }
             return;
@@ -173,20 +178,22 @@ impl SchedulerTask {
                 number,
                 "cancelling the full backup in favour of one that incremental backups can build on"
             );
-            self.observed.last_failed_number = number;
+            self.observed_backups.last_failed_number = number;
         }
         if self.full_backup.is_running()
-            || self
-                .observed
-                .is_full_in_progress(series, can_increment, Instant::now())
+            || self.observed_backups.is_full_backup_in_progress(
+                series,
+                can_increment,
+                Instant::now(),
+            )
         {
             return;
         }
-        let needs_full = match lost_targets(&self.gateway).await {
-            Ok(lost) => !can_increment || series.needs_full(&lost),
+        let needs_full_backup = match lost_disks_of_cluster(&self.gateway).await {
+            Ok(lost_disks) => !can_increment || series.needs_full_backup(&lost_disks),
             Err(_) => false,
         };
-        if needs_full && self.observed.is_backoff_over(Instant::now()) {
+        if needs_full_backup && self.observed_backups.is_backoff_over(Instant::now()) {
             let (gateway, retention) = (self.gateway.clone(), self.retention);
             self.full_backup = FullBackupTask::start(can_increment, |started_number| async move {
                 let series = Series::read(&gateway, retention).await?;
@@ -203,30 +210,34 @@ impl SchedulerTask {
 
     /// Whether the next backup can be incremental, as far as this gateway knows.
     fn can_increment(&self, series: &Series) -> bool {
-        let newest = series.increment_base().map(|(newest, _)| newest.number);
-        newest.is_some() && self.unusable_base != newest
+        let base_number = series.increment_base().map(|(newest, _)| newest.number);
+        base_number.is_some() && self.unusable_base != base_number
     }
 
     fn report_result(&mut self, number: u64, failure: Option<BackupError>) {
         let Some(error) = failure else { return };
         // A rejection means that another gateway won the race, so no backoff is needed.
         if !matches!(error, BackupError::Rejected(_)) {
-            self.observed.record_failure(number, Instant::now());
+            self.observed_backups.record_failure(number, Instant::now());
         }
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
     /// Advances the backup lease, or releases it if the newest backup is too old. Data that is held
     /// for attempts before the first complete backup expires in the same way.
-    async fn backup_hold(&mut self, series: &Series) {
+    async fn update_backup_hold(&mut self, series: &Series) {
         let (now, backups) = (Instant::now(), &series.state.backups);
-        let is_fresh = self.observed.is_fresh(now);
-        let is_in_progress = self.observed.is_in_progress(backups, now)
-            || self
-                .observed
-                .is_full_in_progress(series, self.can_increment(series), now);
+        let is_fresh = self.observed_backups.is_fresh(now);
+        let is_in_progress = self.observed_backups.is_in_progress(backups, now)
+            || self.observed_backups.is_full_backup_in_progress(
+                series,
+                self.can_increment(series),
+                now,
+            );
         let result = match backups.newest() {
-            Some(newest) if is_fresh => self.backup_hold.advance(&self.gateway, newest).await,
+            Some(newest_backup) if is_fresh => {
+                self.backup_hold.advance(&self.gateway, newest_backup).await
+            }
             _ if is_fresh || is_in_progress => Ok(()),
             _ => self.backup_hold.release(&self.gateway).await.map(drop),
         };
@@ -241,18 +252,18 @@ impl SchedulerTask {
 
     /// Releases the data retained for the backup if a disk has reported being full.
     async fn release_held_space(&mut self) {
-        let rejections = self
+        let rejection_count = self
             .gateway
             .shared
             .disk_full_rejections
             .load(Ordering::Relaxed);
-        if self.disk_full_rejections == rejections {
+        if self.disk_full_rejections == rejection_count {
             return;
         }
         match self.backup_hold.release(&self.gateway).await {
-            Ok(released) => {
-                self.disk_full_rejections = rejections;
-                if released {
+            Ok(was_released) => {
+                self.disk_full_rejections = rejection_count;
+                if was_released {
                     tracing::warn!("a disk is full; releasing data deleted since the last backup");
                 }
             }
@@ -269,13 +280,13 @@ impl SchedulerTask {
 
 impl ObservedBackups {
     fn new(interval: Duration, now: Instant) -> Self {
-        let (started, newest, full) = ((0, now), (0, now), (0, now));
+        let (last_started, newest_complete, last_full_started) = ((0, now), (0, now), (0, now));
         Self {
             interval,
-            last_started: started,
-            newest,
-            last_full_started: full,
-            full_attempts: 0,
+            last_started,
+            newest_complete,
+            last_full_started,
+            full_backup_attempts: 0,
             last_failed_number: 0,
             backoff: (Duration::ZERO, now),
         }
@@ -298,20 +309,20 @@ impl ObservedBackups {
         if self.last_started.0 != backups.last_started {
             self.last_started = (backups.last_started, now);
         }
-        let newest = backups.newest().map_or(0, |newest| newest.number);
-        if self.newest.0 != newest {
-            self.newest = (newest, now);
+        let newest_number = backups.newest().map_or(0, |newest| newest.number);
+        if self.newest_complete.0 != newest_number {
+            self.newest_complete = (newest_number, now);
             self.backoff = (Duration::ZERO, now);
         }
     }
 
-    fn observe_full(&mut self, series: &BackupSeries, now: Instant) {
+    fn observe_full_backups(&mut self, series: &BackupSeries, now: Instant) {
         if self.last_full_started.0 != series.full.last_started {
             self.last_full_started = (series.full.last_started, now);
-            self.full_attempts += 1;
+            self.full_backup_attempts += 1;
         }
         if !series.is_full_in_progress() {
-            self.full_attempts = 0;
+            self.full_backup_attempts = 0;
         }
     }
 
@@ -321,10 +332,15 @@ impl ObservedBackups {
     }
 
     /// Whether some gateway appears to be storing a full backup.
-    fn is_full_in_progress(&self, series: &Series, can_increment: bool, now: Instant) -> bool {
+    fn is_full_backup_in_progress(
+        &self,
+        series: &Series,
+        can_increment: bool,
+        now: Instant,
+    ) -> bool {
         let timeout = self.interval + series.full_backup_timeout(can_increment).scaled();
         let is_within_timeout = now - self.last_full_started.1
-            < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
+            < timeout * self.full_backup_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
         series.state.is_full_in_progress()
             && self.last_full_started.0 != self.last_failed_number
             && is_within_timeout
@@ -332,13 +348,13 @@ impl ObservedBackups {
 
     /// Whether the newest complete backup is recent enough for its data to be held.
     fn is_fresh(&self, now: Instant) -> bool {
-        now - self.newest.1 < self.interval * RETENTION_INTERVALS
+        now - self.newest_complete.1 < self.interval * RETENTION_INTERVALS
     }
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
     /// last backup.
     fn is_in_progress(&self, backups: &Backups, now: Instant) -> bool {
-        let bytes = backups.newest().map_or(0, |newest| newest.bytes);
+        let bytes = backups.newest().map_or(0, |backup| backup.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
         // A full backup is slow, and does not block incremental ones.
         let is_unfinished = backups.last_started > backups.highest_number()
@@ -355,7 +371,7 @@ impl ObservedBackups {
         }
         let age_ms = backups
             .newest()
-            .map(|newest| now_ms().abs_diff(newest.taken_ms));
+            .map(|backup| now_ms().abs_diff(backup.taken_ms));
         age_ms.is_none_or(|age_ms| u128::from(age_ms) >= self.interval.as_millis())
     }
 }
@@ -367,16 +383,16 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(600);
 
-    fn known(started: u64, bytes: u64) -> Backups {
-        let newest = BackupInfo {
+    fn backups_with(last_started: u64, bytes: u64) -> Backups {
+        let newest_backup = BackupInfo {
             number: 4,
             taken_ms: 1,
             bytes,
             applied: Vec::new(),
         };
         Backups {
-            last_started: started,
-            kept: vec![newest],
+            last_started,
+            retained: vec![newest_backup],
         }
     }
 
@@ -384,11 +400,14 @@ mod tests {
     fn timeout_for_other_gateways_scales_with_backup_size() {
         let started = Instant::now();
         for (bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
-            let (known, mut observed) = (known(5, bytes), ObservedBackups::new(INTERVAL, started));
-            observed.observe(&known, started);
-            assert!(!observed.is_due(&known, started));
-            assert!(!observed.is_due(&known, started + Duration::from_secs(hours * 3600)));
-            assert!(observed.is_due(&known, started + Duration::from_secs(hours * 7200 + 600)));
+            let (backups, mut observed) = (
+                backups_with(5, bytes),
+                ObservedBackups::new(INTERVAL, started),
+            );
+            observed.observe(&backups, started);
+            assert!(!observed.is_due(&backups, started));
+            assert!(!observed.is_due(&backups, started + Duration::from_secs(hours * 3600)));
+            assert!(observed.is_due(&backups, started + Duration::from_secs(hours * 7200 + 600)));
         }
     }
 
@@ -396,22 +415,25 @@ mod tests {
     fn slow_full_backup_eventually_completes() {
         let started = Instant::now();
         let mut observed = ObservedBackups::new(INTERVAL, started);
-        let mut known = BackupSeries::default();
+        let mut backup_series = BackupSeries::default();
         for attempt in 1..=3 {
-            (known.backups.last_started, known.full.last_started) = (attempt, attempt);
-            observed.observe_full(&known, started);
+            (
+                backup_series.backups.last_started,
+                backup_series.full.last_started,
+            ) = (attempt, attempt);
+            observed.observe_full_backups(&backup_series, started);
             let series = Series {
-                state: known.clone(),
-                is_incremental: true,
+                state: backup_series.clone(),
+                supports_increments: true,
                 retention: Duration::ZERO,
             };
             let timeout = INTERVAL * attempt as u32;
-            assert!(observed.is_full_in_progress(
+            assert!(observed.is_full_backup_in_progress(
                 &series,
                 false,
                 started + timeout - Duration::from_secs(1)
             ));
-            assert!(!observed.is_full_in_progress(&series, false, started + timeout));
+            assert!(!observed.is_full_backup_in_progress(&series, false, started + timeout));
         }
     }
 
@@ -420,21 +442,21 @@ mod tests {
         let mut now = Instant::now();
         let mut observed = ObservedBackups::new(INTERVAL, now);
         for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
-            let known = known(number, 1 << 20);
-            observed.observe(&known, now);
+            let backups = backups_with(number, 1 << 20);
+            observed.observe(&backups, now);
             assert!(
-                !observed.is_due(&known, now),
+                !observed.is_due(&backups, now),
                 "the attempt may be another gateway's"
             );
             observed.record_failure(number, now);
             let backoff = Duration::from_secs(minutes * 60);
-            assert!(!observed.is_due(&known, now + backoff - Duration::from_secs(1)));
+            assert!(!observed.is_due(&backups, now + backoff - Duration::from_secs(1)));
             now += backoff;
-            assert!(observed.is_due(&known, now));
+            assert!(observed.is_due(&backups, now));
         }
-        observed.observe(&known(11, 1 << 20), now);
+        observed.observe(&backups_with(11, 1 << 20), now);
         assert!(
-            !observed.is_due(&known(11, 1 << 20), now),
+            !observed.is_due(&backups_with(11, 1 << 20), now),
             "another gateway is taking a backup"
         );
     }

@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::backup::{BackupInfo, BackupSeries, FullBackup}
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{LogPositions, MetadataError};
 use tenfour_placement::NodeState;
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 use tenfour_types::level::INCREMENTAL_BACKUPS;
 
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
@@ -32,7 +32,7 @@ const URGENT_RATE: u64 = 64 << 20;
 pub(super) struct Series {
     pub(super) state: BackupSeries,
     /// Whether incremental backups are supported (cluster feature level 3 and later).
-    pub(super) is_incremental: bool,
+    pub(super) supports_increments: bool,
     /// How long a backup stays restorable, subject to the limit on the number of backups.
     pub(super) retention: Duration,
 }
@@ -49,7 +49,7 @@ impl Series {
             };
             return Ok(Self {
                 state: backup_series,
-                is_incremental: false,
+                supports_increments: false,
                 retention,
             });
         }
@@ -60,7 +60,7 @@ impl Series {
         {
             ClusterResponse::BackupSeries(backup_series) => Ok(Self {
                 state: backup_series,
-                is_incremental: true,
+                supports_increments: true,
                 retention,
             }),
             _ => Err(MetadataError::Rejected(
@@ -72,44 +72,47 @@ impl Series {
     /// Returns the newest backup and its log position in each metadata group other than group 0, if
     /// an increment can build on it.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
-        let newest = self
+        let newest_backup = self
             .state
             .backups
             .newest()
             .filter(|_| self.state.full.series != 0)?;
-        Some((newest, backup_positions(newest))).filter(|(_, positions)| !positions.is_empty())
+        Some((newest_backup, backup_positions(newest_backup)))
+            .filter(|(_, positions)| !positions.is_empty())
     }
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
     /// because the last full backup has lost shards. Backup shards are not repaired.
-    pub(super) fn needs_full(&self, lost_disks: &[TargetId]) -> bool {
-        let Some(full) = self.newest_full() else {
+    pub(super) fn needs_full_backup(&self, lost_disks: &[DiskId]) -> bool {
+        let Some(full_backup) = self.newest_full_backup() else {
             return true;
         };
         let increments = self
             .state
             .backups
-            .kept
+            .retained
             .iter()
-            .filter(|kept| kept.number > full.number);
-        let (count, bytes) = increments.fold((0, 0), |(count, bytes), kept| {
-            (count + 1, bytes + kept.bytes)
+            .filter(|backup| backup.number > full_backup.number);
+        let (count, bytes) = increments.fold((0, 0), |(count, bytes), backup| {
+            (count + 1, bytes + backup.bytes)
         });
         count >= INCREMENTS_MAX
-            || bytes > (full.bytes / INCREMENTS_SIZE_DIVISOR).max(INCREMENTS_BYTES_MIN)
-            || lost_disks.iter().any(|target| !full.lost.contains(target))
+            || bytes > (full_backup.bytes / INCREMENTS_SIZE_DIVISOR).max(INCREMENTS_BYTES_MIN)
+            || lost_disks
+                .iter()
+                .any(|disk| !full_backup.lost_disks.contains(disk))
     }
 
-    fn newest_full(&self) -> Option<&FullBackup> {
-        self.state.full.kept.last()
+    fn newest_full_backup(&self) -> Option<&FullBackup> {
+        self.state.full.retained.last()
     }
 
     /// Returns the rate limit of a full backup in bytes per second, which depends on whether
     /// increments continue meanwhile.
     pub(super) fn rate_limit(&self, can_increment: bool) -> u64 {
-        match self.newest_full() {
-            Some(full) if can_increment => {
-                (full.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN)
+        match self.newest_full_backup() {
+            Some(full_backup) if can_increment => {
+                (full_backup.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN)
             }
             _ => URGENT_RATE,
         }
@@ -118,29 +121,31 @@ impl Series {
     /// Returns the time allowed for another gateway's full backup. Before the first full backup of
     /// a series, the size is estimated from the largest existing backup.
     pub(super) fn full_backup_timeout(&self, can_increment: bool) -> Duration {
-        let largest = || {
+        let largest_backup_bytes = || {
             self.state
                 .backups
-                .kept
+                .retained
                 .iter()
-                .map(|kept| kept.bytes)
+                .map(|backup| backup.bytes)
                 .max()
                 .unwrap_or(0)
         };
-        let bytes = self.newest_full().map_or_else(largest, |full| full.bytes);
+        let bytes = self
+            .newest_full_backup()
+            .map_or_else(largest_backup_bytes, |full_backup| full_backup.bytes);
         Duration::from_secs(2 * bytes / self.rate_limit(can_increment))
     }
 }
 
 /// Returns the disks that are permanently out of service, including those removed from the map.
 /// Their backup shards are lost.
-pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, MetadataError> {
-    let ClusterResponse::Removed {
-        targets: mut lost_disks,
+pub(super) async fn lost_disks_of_cluster(gateway: &Gateway) -> Result<Vec<DiskId>, MetadataError> {
+    let ClusterResponse::RemovedIds {
+        disks: mut lost_disks,
         ..
     } = gateway
         .metadata()
-        .cluster_query(ClusterQuery::Removed)
+        .cluster_query(ClusterQuery::RemovedIds)
         .await?
     else {
         return Err(MetadataError::Rejected(
@@ -148,11 +153,11 @@ pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, Met
         ));
     };
     let map = gateway.metadata().map();
-    let is_out = |id: &TargetId| {
+    let is_out = |id: &DiskId| {
         let node = map.node_of(*id).and_then(|node| map.nodes.get(&node));
         map.is_lost(*id) || node.is_none_or(|node| node.state == NodeState::Out)
     };
-    lost_disks.extend(map.targets.keys().copied().filter(is_out));
+    lost_disks.extend(map.disks.keys().copied().filter(is_out));
     Ok(lost_disks)
 }
 
@@ -164,64 +169,68 @@ mod tests {
     use tenfour_types::MetaGroupId;
 
     /// Builds a series with one full backup and increments of the given sizes.
-    fn series(full_bytes: u64, increments: &[u64]) -> Series {
+    fn test_series(full_bytes: u64, increment_sizes: &[u64]) -> Series {
         let applied = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
-        let info = |(number, bytes)| BackupInfo {
+        let to_backup_info = |(number, bytes)| BackupInfo {
             number,
             taken_ms: 1,
             bytes,
             applied: applied.clone(),
         };
-        let kept = (1..)
-            .zip([full_bytes].into_iter().chain(increments.iter().copied()))
-            .map(info)
+        let backup_infos = (1..)
+            .zip(
+                [full_bytes]
+                    .into_iter()
+                    .chain(increment_sizes.iter().copied()),
+            )
+            .map(to_backup_info)
             .collect();
-        let full = FullBackup {
+        let full_backup = FullBackup {
             number: 1,
-            after: 0,
+            started_after: 0,
             taken_ms: 1,
             bytes: full_bytes,
-            lost: vec![TargetId(4)],
+            lost_disks: vec![DiskId(4)],
         };
-        let full = FullBackups {
+        let full_backups = FullBackups {
             last_started: 1,
             started_after: 0,
             series: 7,
-            kept: vec![full],
+            retained: vec![full_backup],
         };
         let backup_series = BackupSeries {
             backups: Backups {
                 last_started: 9,
-                kept,
+                retained: backup_infos,
             },
-            full,
+            full: full_backups,
         };
         Series {
             state: backup_series,
-            is_incremental: true,
+            supports_increments: true,
             retention: Duration::ZERO,
         }
     }
 
     #[test]
     fn full_backup_is_due_after_many_increments_or_disk_loss() {
-        let lost_disks = [TargetId(4)];
-        assert!(!series(1 << 40, &[1 << 30; 100]).needs_full(&lost_disks));
+        let lost_disks = [DiskId(4)];
+        assert!(!test_series(1 << 40, &[1 << 30; 100]).needs_full_backup(&lost_disks));
         assert!(
-            !series(1 << 20, &[1 << 20; 20]).needs_full(&lost_disks),
+            !test_series(1 << 20, &[1 << 20; 20]).needs_full_backup(&lost_disks),
             "small increments do not trigger a full backup"
         );
-        assert!(series(1 << 40, &[1; 144]).needs_full(&lost_disks));
-        assert!(series(1 << 30, &[1 << 28; 3]).needs_full(&lost_disks));
-        assert!(series(1 << 40, &[]).needs_full(&[TargetId(4), TargetId(5)]));
+        assert!(test_series(1 << 40, &[1; 144]).needs_full_backup(&lost_disks));
+        assert!(test_series(1 << 30, &[1 << 28; 3]).needs_full_backup(&lost_disks));
+        assert!(test_series(1 << 40, &[]).needs_full_backup(&[DiskId(4), DiskId(5)]));
     }
 
     #[test]
     fn increment_builds_on_newest_backup_of_same_series() {
-        let mut series = series(60 << 30, &[9]);
-        let (newest, positions) = series.increment_base().unwrap();
+        let mut series = test_series(60 << 30, &[9]);
+        let (newest_backup, positions) = series.increment_base().unwrap();
         assert_eq!(
-            (newest.number, positions),
+            (newest_backup.number, positions),
             (2, LogPositions::from([(MetaGroupId(1), 30)]))
         );
         assert_eq!(
@@ -236,7 +245,7 @@ mod tests {
             series.increment_base().is_none() && series.full_backup_timeout(false).as_secs() < 3600
         );
         let timeout = series.full_backup_timeout(false);
-        series.state.full.kept.clear();
+        series.state.full.retained.clear();
         assert_eq!(
             series.full_backup_timeout(false),
             timeout,

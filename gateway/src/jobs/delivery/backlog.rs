@@ -31,7 +31,7 @@ pub(super) struct BacklogState {
     delivered_below: u64,
     last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.
-    is_owner: bool,
+    is_delivering_gateway: bool,
     /// Whether a page is being delivered.
     pub(super) is_running: bool,
     /// Events that were delivered although an earlier one failed.
@@ -46,7 +46,7 @@ impl BacklogState {
         Self {
             delivered_below: backlog.delivered_below,
             last_progress_at: now,
-            is_owner: false,
+            is_delivering_gateway: false,
             is_running: false,
             delivered_ahead: BTreeSet::new(),
             rejections: RejectedEvents::default(),
@@ -58,8 +58,11 @@ impl BacklogState {
     /// Records progress made by another gateway.
     pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
         if !self.is_running && backlog.delivered_below > self.delivered_below {
-            (self.delivered_below, self.last_progress_at, self.is_owner) =
-                (backlog.delivered_below, now, false);
+            (
+                self.delivered_below,
+                self.last_progress_at,
+                self.is_delivering_gateway,
+            ) = (backlog.delivered_below, now, false);
             self.delivered_ahead.clear();
             self.rejections.trim_below(backlog.delivered_below);
         }
@@ -69,8 +72,11 @@ impl BacklogState {
     pub(super) fn record_attempt(&mut self, delivered_below: u64, has_failed: bool, now: Instant) {
         self.is_running = false;
         if delivered_below > self.delivered_below {
-            (self.delivered_below, self.last_progress_at, self.is_owner) =
-                (delivered_below, now, true);
+            (
+                self.delivered_below,
+                self.last_progress_at,
+                self.is_delivering_gateway,
+            ) = (delivered_below, now, true);
             self.backoff = Duration::ZERO;
         }
         self.backoff = if has_failed {
@@ -96,7 +102,10 @@ impl BacklogState {
             } else {
                 BacklogAction::Wait
             }
-        } else if rank == 0 || self.is_owner || stalled_for > TAKEOVER_TIMEOUT.scaled() * rank {
+        } else if rank == 0
+            || self.is_delivering_gateway
+            || stalled_for > TAKEOVER_TIMEOUT.scaled() * rank
+        {
             BacklogAction::Deliver
         } else {
             BacklogAction::Wait
@@ -110,7 +119,7 @@ mod tests {
 
     fn backlog(delivered_below: u64) -> Backlog {
         Backlog {
-            waiting: 9,
+            pending: 9,
             delivered_below,
             ..Backlog::default()
         }

@@ -25,7 +25,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::counters::Counters;
-use tenfour_ops::notification::{DOCUMENT, NotificationRules, Rule, parse_arn};
+use tenfour_ops::notification::{DOCUMENT_NAME, NotificationRules, Rule, parse_arn};
 use tenfour_outbound::events::{EventTargets, SendError};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled as _};
 use tokio::task::{JoinHandle, JoinSet};
@@ -90,9 +90,9 @@ struct PageOutcome {
     delivered_ahead: BTreeSet<u64>,
     rejections: RejectedEvents,
     /// Whether any event remains undelivered because of an error.
-    failed: bool,
+    has_failed: bool,
     /// Whether the page was full.
-    is_full: bool,
+    is_page_full: bool,
 }
 
 impl Delivery {
@@ -110,9 +110,9 @@ impl Delivery {
             }
             while Instant::now() < next_poll_at {
                 tokio::select! {
-                    Some(joined) = self.jobs.join_next() => {
+                    Some(join_result) = self.jobs.join_next() => {
                         // After a full page, poll again immediately.
-                        if self.record_outcome(joined.ok()) { break }
+                        if self.record_outcome(join_result.ok()) { break }
                     }
                     () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next_poll_at - Instant::now())) => {
                         if self.may_have_events() && next_poll_at - Instant::now() > POLL_INTERVAL.scaled() { break }
@@ -126,7 +126,7 @@ impl Delivery {
     /// configuration.
     fn may_have_events(&self) -> bool {
         let config = self.gateway.metadata().config();
-        !self.backlogs.is_empty() || !config.buckets_with_document(DOCUMENT).is_empty()
+        !self.backlogs.is_empty() || !config.buckets_with_document(DOCUMENT_NAME).is_empty()
     }
 
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
@@ -136,9 +136,9 @@ impl Delivery {
             self.backlogs.clear();
             return false;
         };
-        let has_more = outcome.is_full && !outcome.failed;
+        let has_more = outcome.is_page_full && !outcome.has_failed;
         if let Some(state) = self.backlogs.get_mut(&id) {
-            state.record_attempt(outcome.delivered_below, outcome.failed, Instant::now());
+            state.record_attempt(outcome.delivered_below, outcome.has_failed, Instant::now());
             (state.delivered_ahead, state.rejections) =
                 (outcome.delivered_ahead, outcome.rejections);
         }
@@ -148,18 +148,19 @@ impl Delivery {
     async fn poll(&mut self) -> Result<(), MetadataError> {
         let metadata = self.gateway.metadata().clone();
         let polls = metadata.index_groups().into_iter().map(async |group| {
-            let page = page(&metadata, group, "", 0).await?;
+            let page = read_event_page(&metadata, group, "", 0).await?;
             Ok::<_, MetadataError>((group, page.backlogs))
         });
         let (mut pending_backlogs, mut last_error) = (BTreeMap::new(), None);
         for result in join_all(polls).await {
             match result {
                 Ok((group, backlogs)) => {
-                    let non_empty = backlogs
+                    let non_empty_backlogs = backlogs
                         .into_iter()
-                        .filter(|(_, backlog)| backlog.waiting > 0);
-                    pending_backlogs
-                        .extend(non_empty.map(|(target, backlog)| ((group, target), backlog)));
+                        .filter(|(_, backlog)| backlog.pending > 0);
+                    pending_backlogs.extend(
+                        non_empty_backlogs.map(|(target, backlog)| ((group, target), backlog)),
+                    );
                 }
                 Err(error) => last_error = Some(error),
             }
@@ -216,8 +217,8 @@ impl Delivery {
             .entry(id.clone())
             .or_insert_with(|| BacklogState::new(&backlog, now));
         state.observe(&backlog, now);
-        let rank = rank(&self.live_gateways.1, self.gateway.lease().id(), &id);
-        let is_target_configured = self.gateway.shared.events.contains(&id.1);
+        let rank = rendezvous_rank(&self.live_gateways.1, self.gateway.lease().id(), &id);
+        let is_target_configured = self.gateway.shared.event_targets.contains(&id.1);
         let action = state.next_action(rank, is_target_configured, now);
         let is_abandoned = action == BacklogAction::Discard && !has_rule_for(&self.gateway, &id.1);
         if action != BacklogAction::Deliver && !is_abandoned {
@@ -250,8 +251,8 @@ impl Delivery {
                     delivered_below: backlog.delivered_below,
                     delivered_ahead: BTreeSet::new(),
                     rejections: RejectedEvents::default(),
-                    failed: true,
-                    is_full: false,
+                    has_failed: true,
+                    is_page_full: false,
                 }
             });
             (id, outcome)
@@ -261,7 +262,11 @@ impl Delivery {
 
 /// Returns this gateway's rank for a backlog, by rendezvous hashing over the live gateways. Rank 0
 /// is the primary.
-fn rank(live_gateways: &[LeaseId], own_lease: LeaseId, (group, target): &BacklogId) -> u32 {
+fn rendezvous_rank(
+    live_gateways: &[LeaseId],
+    own_lease: LeaseId,
+    (group, target): &BacklogId,
+) -> u32 {
     let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
     let higher_ranked = live_gateways
         .iter()
@@ -273,14 +278,14 @@ fn rank(live_gateways: &[LeaseId], own_lease: LeaseId, (group, target): &Backlog
 fn has_rule_for(gateway: &Gateway, target: &str) -> bool {
     let config = gateway.metadata().config();
     let matches_target = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
-    let buckets = config.buckets_with_document(DOCUMENT);
-    let mut rules = buckets
+    let buckets = config.buckets_with_document(DOCUMENT_NAME);
+    let mut bucket_rules = buckets
         .keys()
         .filter_map(|bucket| NotificationRules::for_bucket(config.settings.get(bucket)?));
-    rules.any(|rules| rules.0.iter().any(matches_target))
+    bucket_rules.any(|rules| rules.0.iter().any(matches_target))
 }
 
-async fn page(
+async fn read_event_page(
     metadata: &Metadata,
     group: MetaGroupId,
     target: &str,
@@ -308,11 +313,11 @@ struct Worker<'a> {
 /// Results for the events of one lane.
 #[derive(Default)]
 struct LaneOutcome {
-    accepted: Vec<u64>,
+    accepted_events: Vec<u64>,
     /// Events that the target rejected.
-    rejected: Vec<u64>,
+    rejected_events: Vec<u64>,
     /// Errors of the rejected events, and of the failure that stopped the lane.
-    failed: Vec<(u64, SendError)>,
+    errors: Vec<(u64, SendError)>,
 }
 
 impl Worker<'_> {
@@ -323,7 +328,7 @@ impl Worker<'_> {
         mut rejections: RejectedEvents,
     ) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
-            page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
+            read_event_page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
         let mut lanes: Vec<Vec<&Event>> = vec![Vec::new(); LANES];
         for event in events
             .iter()
@@ -337,20 +342,22 @@ impl Worker<'_> {
         }
         let lane_outcomes =
             join_all(lanes.into_iter().map(|lane| self.send(lane, &rejections))).await;
-        let any_accepted = lane_outcomes.iter().any(|lane| !lane.accepted.is_empty());
-        let rejected: Vec<u64> = lane_outcomes
+        let any_accepted = lane_outcomes
             .iter()
-            .flat_map(|lane| &lane.rejected)
+            .any(|lane| !lane.accepted_events.is_empty());
+        let rejected_events: Vec<u64> = lane_outcomes
+            .iter()
+            .flat_map(|lane| &lane.rejected_events)
             .copied()
             .collect();
-        let newly_dropped = rejections.record(&rejected, any_accepted, Instant::now());
-        let mut failed = BTreeMap::new();
+        let newly_dropped = rejections.record(&rejected_events, any_accepted, Instant::now());
+        let mut errors = BTreeMap::new();
         for lane in lane_outcomes {
-            delivered_ahead.extend(lane.accepted);
-            failed.extend(lane.failed);
+            delivered_ahead.extend(lane.accepted_events);
+            errors.extend(lane.errors);
         }
         for number in newly_dropped {
-            if let Some(error) = failed.remove(&number) {
+            if let Some(error) = errors.remove(&number) {
                 tracing::warn!(
                     target = self.target,
                     %error,
@@ -359,52 +366,58 @@ impl Worker<'_> {
             }
             delivered_ahead.insert(number);
         }
-        let first_failure = failed.into_iter().next();
+        let first_failure = errors.into_iter().next();
         let page_end = events
             .last()
-            .map_or(backlog.delivered_below, |last| last.number + 1);
-        let below = first_failure
+            .map_or(backlog.delivered_below, |last_event| last_event.number + 1);
+        let delivered_below = first_failure
             .as_ref()
             .map_or(page_end, |(number, _)| *number);
         let reason = first_failure
             .as_ref()
             .map(|(_, error)| error.to_string())
             .unwrap_or_default();
-        if below > backlog.delivered_below || reason != backlog.error {
-            self.trim_backlog(below, reason, rejections.dropped_below(below))
-                .await?;
-            rejections.trim_below(below);
+        if delivered_below > backlog.delivered_below || reason != backlog.error {
+            self.trim_backlog(
+                delivered_below,
+                reason,
+                rejections.dropped_below(delivered_below),
+            )
+            .await?;
+            rejections.trim_below(delivered_below);
         }
         let is_full = events.len() == PAGE_SIZE as usize;
-        let delivered_ahead = delivered_ahead.split_off(&below);
+        let delivered_ahead = delivered_ahead.split_off(&delivered_below);
         Ok(PageOutcome {
-            delivered_below: below,
+            delivered_below,
             delivered_ahead,
             rejections,
-            failed: first_failure.is_some(),
-            is_full,
+            has_failed: first_failure.is_some(),
+            is_page_full: is_full,
         })
     }
 
     /// Sends events in order until one fails. A rejected event that is overdue (see
     /// [`RejectedEvents::is_overdue`]) does not stop the lane.
     async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
-        let (targets, counters): (&EventTargets, &Arc<Counters>) =
-            (&self.gateway.shared.events, &self.gateway.shared.counters);
+        let (targets, counters): (&EventTargets, &Arc<Counters>) = (
+            &self.gateway.shared.event_targets,
+            &self.gateway.shared.counters,
+        );
         let mut outcome = LaneOutcome::default();
         for event in events {
             let key = format!("{}/{}", event.notification.bucket, event.key.as_str());
             let message = record::format_message(event, targets.region());
             let Err(error) = targets.send(self.target, &key, message).await else {
                 counters.events_delivered.fetch_add(1, Ordering::Relaxed);
-                outcome.accepted.push(event.number);
+                outcome.accepted_events.push(event.number);
                 continue;
             };
             counters.events_failed.fetch_add(1, Ordering::Relaxed);
             let is_rejected = error.is_rejection();
-            outcome.failed.push((event.number, error));
+            outcome.errors.push((event.number, error));
             if is_rejected {
-                outcome.rejected.push(event.number);
+                outcome.rejected_events.push(event.number);
             }
             if !is_rejected || !rejections.is_overdue(event.number, Instant::now()) {
                 break;
@@ -416,42 +429,42 @@ impl Worker<'_> {
     /// Drops a page of events whose target no longer exists.
     async fn discard(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
-            page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
-        let below = events
+            read_event_page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
+        let delivered_below = events
             .last()
-            .map_or(backlog.delivered_below, |last| last.number + 1);
+            .map_or(backlog.delivered_below, |last_event| last_event.number + 1);
         tracing::warn!(
             target = self.target,
             events = events.len(),
             "dropping events: their target is no longer configured on this gateway or in any bucket"
         );
         self.trim_backlog(
-            below,
+            delivered_below,
             String::new(),
             events.iter().map(|event| event.number).collect(),
         )
         .await?;
         let (is_full, delivered_ahead) = (events.len() == PAGE_SIZE as usize, BTreeSet::new());
         Ok(PageOutcome {
-            delivered_below: below,
+            delivered_below,
             delivered_ahead,
             rejections: RejectedEvents::default(),
-            failed: false,
-            is_full,
+            has_failed: false,
+            is_page_full: is_full,
         })
     }
 
     async fn trim_backlog(
         &self,
-        below: u64,
+        delivered_below: u64,
         error: String,
-        dropped: Vec<u64>,
+        dropped_events: Vec<u64>,
     ) -> Result<(), MetadataError> {
         let command = IndexCommand::RemoveEvents {
             target: self.target.to_owned(),
-            below,
+            below: delivered_below,
             error,
-            dropped,
+            dropped: dropped_events,
         };
         let id = CommandId {
             lease: LeaseId(0),
@@ -479,7 +492,7 @@ mod tests {
         let mut primaries = BTreeSet::new();
         for group in 1..30 {
             let id = (MetaGroupId(group), "audit".to_owned());
-            let ranks = live_gateways.map(|lease| rank(&live_gateways, lease, &id));
+            let ranks = live_gateways.map(|lease| rendezvous_rank(&live_gateways, lease, &id));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
             primaries.extend(
                 live_gateways

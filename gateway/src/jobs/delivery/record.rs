@@ -11,10 +11,10 @@ use tenfour_ops::notification;
 /// lexicographically greater `sequencer`.
 pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     let details = &event.notification;
-    let name = notification::name(details.kind).trim_start_matches("s3:");
+    let event_name = notification::event_name(details.kind).trim_start_matches("s3:");
     let mut object = Map::new();
     object.insert("key".into(), encode_key(event.key.as_str()).into());
-    if let Some(etag) = event.etag.filter(|_| object_remains(details.kind)) {
+    if let Some(etag) = event.etag.filter(|_| version_remains(details.kind)) {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
     }
@@ -29,14 +29,14 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
         _ => details.address.as_str(),
     };
     let record = json!({
-        "eventVersion": version(details.kind),
+        "eventVersion": event_version(details.kind),
         "eventSource": "aws:s3",
         "awsRegion": region,
-        "eventTime": iso_date(details.at_ms),
-        "eventName": name,
+        "eventTime": iso_date(details.timestamp_ms),
+        "eventName": event_name,
         "userIdentity": { "principalId": details.user },
         "requestParameters": { "sourceIPAddress": address },
-        "responseElements": { "x-amz-request-id": details.request, "x-amz-id-2": details.request },
+        "responseElements": { "x-amz-request-id": details.request_id, "x-amz-id-2": details.request_id },
         "s3": {
             "s3SchemaVersion": "1.0",
             "configurationId": details.rule,
@@ -52,7 +52,7 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
 }
 
 /// Whether the version still exists after the event.
-const fn object_remains(kind: EventKind) -> bool {
+const fn version_remains(kind: EventKind) -> bool {
     matches!(
         kind,
         EventKind::Put
@@ -66,7 +66,7 @@ const fn object_remains(kind: EventKind) -> bool {
 }
 
 /// Returns the `eventVersion`, which is higher for event kinds that S3 added later.
-const fn version(kind: EventKind) -> &'static str {
+const fn event_version(kind: EventKind) -> &'static str {
     match kind {
         EventKind::Expired
         | EventKind::ExpiredMarkerCreated
@@ -95,8 +95,8 @@ mod tests {
             kind,
             user: "AKIA".into(),
             address: "10.0.0.9".into(),
-            request: "00FF".into(),
-            at_ms: 1_700_000_000_123,
+            request_id: "00FF".into(),
+            timestamp_ms: 1_700_000_000_123,
             bucket: "photos".into(),
             owner: "alice".into(),
             rule: "all".into(),
@@ -143,10 +143,10 @@ mod tests {
             record["s3"]["object"].get("size").is_none()
                 && record["s3"]["object"].get("eTag").is_none()
         );
-        let expired = &event_json(EventKind::Expired)["Records"][0];
-        assert_eq!(expired["eventVersion"], "2.3");
+        let expiry_record = &event_json(EventKind::Expired)["Records"][0];
+        assert_eq!(expiry_record["eventVersion"], "2.3");
         assert_eq!(
-            expired["requestParameters"]["sourceIPAddress"],
+            expiry_record["requestParameters"]["sourceIPAddress"],
             "s3.amazonaws.com"
         );
     }

@@ -20,9 +20,9 @@ const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct RejectedEvents {
     /// Keyed by event number.
-    waiting: BTreeMap<u64, Rejection>,
+    pending_rejections: BTreeMap<u64, Rejection>,
     /// Dropped events that have not yet been removed from the backlog.
-    dropped: BTreeSet<u64>,
+    dropped_events: BTreeSet<u64>,
 }
 
 struct Rejection {
@@ -41,60 +41,60 @@ impl RejectedEvents {
                 && now.duration_since(rejection.first_rejected_at)
                     >= REJECTED_DURATION_BEFORE_DROP.scaled()
         };
-        self.waiting.get(&number).is_some_and(is_overdue)
+        self.pending_rejections.get(&number).is_some_and(is_overdue)
     }
 
     /// Records which events were rejected, and whether any others were accepted. Returns the events
     /// to drop.
     pub(super) fn record(
         &mut self,
-        rejected: &[u64],
+        rejected_events: &[u64],
         any_accepted: bool,
         now: Instant,
     ) -> Vec<u64> {
-        let overdue: Vec<u64> = rejected
+        let overdue_events: Vec<u64> = rejected_events
             .iter()
             .copied()
             .filter(|number| self.is_overdue(*number, now))
             .collect();
         // Update only earlier rejections: a first rejection may have come after the last accepted
         // event.
-        self.waiting
+        self.pending_rejections
             .values_mut()
             .for_each(|rejection| rejection.target_accepts_others |= any_accepted);
-        for number in rejected {
+        for number in rejected_events {
             let first_rejection = Rejection {
                 attempts: 0,
                 first_rejected_at: now,
                 target_accepts_others: false,
             };
-            self.waiting
+            self.pending_rejections
                 .entry(*number)
                 .or_insert(first_rejection)
                 .attempts += 1;
         }
         let accepts_others = |number: &u64| {
-            self.waiting
+            self.pending_rejections
                 .get(number)
-                .is_some_and(|known| known.target_accepts_others)
+                .is_some_and(|rejection| rejection.target_accepts_others)
         };
-        let to_drop: Vec<u64> = overdue.into_iter().filter(accepts_others).collect();
-        for number in &to_drop {
-            self.waiting.remove(number);
+        let events_to_drop: Vec<u64> = overdue_events.into_iter().filter(accepts_others).collect();
+        for number in &events_to_drop {
+            self.pending_rejections.remove(number);
         }
-        self.dropped.extend(&to_drop);
-        to_drop
+        self.dropped_events.extend(&events_to_drop);
+        events_to_drop
     }
 
     /// Returns the dropped events with numbers below `limit`.
-    pub(super) fn dropped_below(&self, below: u64) -> Vec<u64> {
-        self.dropped.range(..below).copied().collect()
+    pub(super) fn dropped_below(&self, limit: u64) -> Vec<u64> {
+        self.dropped_events.range(..limit).copied().collect()
     }
 
     /// Forgets all events with numbers below `limit`.
-    pub(super) fn trim_below(&mut self, below: u64) {
-        self.waiting = self.waiting.split_off(&below);
-        self.dropped = self.dropped.split_off(&below);
+    pub(super) fn trim_below(&mut self, limit: u64) {
+        self.pending_rejections = self.pending_rejections.split_off(&limit);
+        self.dropped_events = self.dropped_events.split_off(&limit);
     }
 }
 
@@ -144,7 +144,11 @@ mod tests {
         }
         let now = started + Duration::from_secs(3600 * 30);
         assert!(rejections.is_overdue(7, now), "later events are tried");
-        assert_eq!(rejections.record(&[7], true, now), [7], "the event is dropped once a later one is accepted");
+        assert_eq!(
+            rejections.record(&[7], true, now),
+            [7],
+            "the event is dropped once a later one is accepted"
+        );
     }
 
     #[test]

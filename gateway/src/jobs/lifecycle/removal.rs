@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::{
-    Conditions, EventKind, EventNotification, IndexDone, NewVersion,
+    DeleteConditions, EventKind, EventNotification, IndexDone, NewVersion,
 };
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_ops::counters::Counters;
-use tenfour_ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
+use tenfour_ops::lifecycle::{DOCUMENT_NAME, ExpiredEntry, Lifecycle};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
@@ -30,9 +30,10 @@ impl Authorize for BucketWithRules {
             .get(&self.bucket.name)
             .filter(|bucket| bucket.id == self.bucket.id);
         let bucket = bucket.ok_or(AccessError::NoSuchBucket)?;
-        let current = config.settings.get(&bucket.id).ok_or(AccessError::Denied)?;
-        let rules_unchanged = Arc::ptr_eq(current, &self.settings)
-            || current.documents.get(DOCUMENT) == self.settings.documents.get(DOCUMENT);
+        let current_settings = config.settings.get(&bucket.id).ok_or(AccessError::Denied)?;
+        let rules_unchanged = Arc::ptr_eq(current_settings, &self.settings)
+            || current_settings.documents.get(DOCUMENT_NAME)
+                == self.settings.documents.get(DOCUMENT_NAME);
         if rules_unchanged {
             Ok(bucket.clone())
         } else {
@@ -43,7 +44,7 @@ impl Authorize for BucketWithRules {
 
 /// An expired version or upload.
 pub(super) enum Removal {
-    Version(Expired),
+    Version(ExpiredEntry),
     Upload(UploadView),
 }
 
@@ -51,7 +52,9 @@ impl Removal {
     fn key(&self) -> &str {
         match self {
             Self::Version(
-                Expired::Object(entry) | Expired::Version(entry) | Expired::Marker(entry),
+                ExpiredEntry::Object(entry)
+                | ExpiredEntry::Version(entry)
+                | ExpiredEntry::Marker(entry),
             ) => &entry.key,
             Self::Upload(upload) => &upload.key,
         }
@@ -60,21 +63,21 @@ impl Removal {
     /// Returns the counter for this kind of removal.
     fn counter<'a>(&self, counters: &'a Counters) -> &'a AtomicU64 {
         match self {
-            Self::Version(Expired::Object(_)) => &counters.lifecycle_objects,
-            Self::Version(Expired::Version(_)) => &counters.lifecycle_versions,
-            Self::Version(Expired::Marker(_)) => &counters.lifecycle_markers,
+            Self::Version(ExpiredEntry::Object(_)) => &counters.lifecycle_objects,
+            Self::Version(ExpiredEntry::Version(_)) => &counters.lifecycle_versions,
+            Self::Version(ExpiredEntry::Marker(_)) => &counters.lifecycle_markers,
             Self::Upload(_) => &counters.lifecycle_uploads,
         }
     }
 
-    fn command(
+    fn to_command(
         &self,
         rules: &Lifecycle,
         bucket: &AuthorizedBucket,
         key: ObjectKey,
         now_ms: u64,
     ) -> IndexCommand {
-        let (entry, is_object, conditions) = match self {
+        let (entry, is_current_version, conditions) = match self {
             Self::Upload(UploadView { upload, .. }) => {
                 return IndexCommand::AbortUpload {
                     bucket: bucket.id,
@@ -82,26 +85,28 @@ impl Removal {
                     upload: *upload,
                 };
             }
-            Self::Version(Expired::Object(entry)) => (entry, true, Conditions::default()),
-            Self::Version(Expired::Version(entry)) => (
+            Self::Version(ExpiredEntry::Object(entry)) => {
+                (entry, true, DeleteConditions::default())
+            }
+            Self::Version(ExpiredEntry::Version(entry)) => (
                 entry,
                 false,
-                Conditions {
+                DeleteConditions {
                     is_noncurrent: true,
-                    ..Conditions::default()
+                    ..DeleteConditions::default()
                 },
             ),
-            Self::Version(Expired::Marker(entry)) => (
+            Self::Version(ExpiredEntry::Marker(entry)) => (
                 entry,
                 false,
-                Conditions {
+                DeleteConditions {
                     is_only_version: true,
-                    ..Conditions::default()
+                    ..DeleteConditions::default()
                 },
             ),
         };
-        let is_unconditional = is_object && is_planted(Bug::ExpireByName);
-        let object = if is_unconditional {
+        let is_unconditional = is_current_version && is_planted(Bug::ExpireByName);
+        let precondition = if is_unconditional {
             Precondition::None
         } else {
             Precondition::Version(entry.version)
@@ -110,13 +115,13 @@ impl Removal {
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
         // The metadata group decides whether a delete marker is created, but the event kind must be
         // predicted here, because notification rules distinguish the two kinds.
-        let leaves_marker = is_object && bucket.has_versions();
-        let kind = if leaves_marker {
+        let leaves_marker = is_current_version && bucket.has_versions();
+        let event_kind = if leaves_marker {
             EventKind::ExpiredMarkerCreated
         } else {
             EventKind::Expired
         };
-        let notification = bucket.notification(kind, &key, now_ms);
+        let notification = bucket.notification(event_kind, &key, now_ms);
         let marker = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
@@ -130,9 +135,9 @@ impl Removal {
         IndexCommand::DeleteVersion {
             bucket: bucket.id,
             key,
-            version: (!is_object).then_some(VersionRef::Id(entry.attributes.id)),
-            conditions: Conditions {
-                object,
+            version: (!is_current_version).then_some(VersionRef::Id(entry.attributes.id)),
+            conditions: DeleteConditions {
+                object: precondition,
                 tags,
                 ..conditions
             },
@@ -154,13 +159,13 @@ impl LifecycleScanner {
         let Ok(key) = ObjectKey::new(removal.key()) else {
             return Ok(false);
         };
-        let command = |bucket: &AuthorizedBucket, _| {
-            removal.command(&bucket_rules.rules, bucket, key.clone(), now_ms)
+        let make_command = |bucket: &AuthorizedBucket, _| {
+            removal.to_command(&bucket_rules.rules, bucket, key.clone(), now_ms)
         };
-        match self.gateway.commit(bucket_rules, &key, command).await {
+        match self.gateway.commit(bucket_rules, &key, make_command).await {
             Ok(IndexDone::VersionDeleted { id: None, .. }) => Ok(false),
             Ok(_) => {
-                tenfour_ops::counters::count(removal.counter(self.gateway.counters()));
+                tenfour_ops::counters::increment(removal.counter(self.gateway.counters()));
                 Ok(true)
             }
             // The entry was replaced or is locked, or its bucket is being deleted.

@@ -96,12 +96,12 @@ impl<'a> Round<'a> {
         }
         for prefix in bucket_rules.rules.prefixes(Rule::affects_versions) {
             match self.progress.after.as_ref().map(ObjectKey::as_str) {
-                Some(after) if after.starts_with(&prefix) => {
-                    let after = (after.to_owned(), None);
-                    self.scan_versions(bucket_rules, &prefix, Some(after))
+                Some(resume_key) if resume_key.starts_with(&prefix) => {
+                    let marker = (resume_key.to_owned(), None);
+                    self.scan_versions(bucket_rules, &prefix, Some(marker))
                         .await?;
                 }
-                Some(after) if after > prefix.as_str() => {}
+                Some(resume_key) if resume_key > prefix.as_str() => {}
                 _ => self.scan_versions(bucket_rules, &prefix, None).await?,
             }
         }
@@ -112,7 +112,7 @@ impl<'a> Round<'a> {
         &mut self,
         bucket_rules: &BucketWithRules,
         prefix: &str,
-        mut after: Option<(String, Option<VersionRef>)>,
+        mut marker: Option<(String, Option<VersionRef>)>,
     ) -> Result<(), RoundError> {
         let mut scan = ExpiryScan::default();
         loop {
@@ -120,7 +120,7 @@ impl<'a> Round<'a> {
                 bucket: bucket_rules.bucket.id,
                 prefix: prefix.to_owned(),
                 delimiter: None,
-                after: after.take(),
+                after: marker.take(),
                 limit: LIST_KEYS_MAX as u32,
                 with_tags: true,
             };
@@ -136,33 +136,35 @@ impl<'a> Round<'a> {
                 VersionListEntry::Version(entry) => Some(entry),
                 VersionListEntry::CommonPrefix(_) => None,
             });
-            let (mut rows, mut expired, mut last_complete_key) = (0, Vec::new(), None);
+            let (mut row_count, mut expired_versions, mut last_complete_key) =
+                (0, Vec::new(), None);
             for entry in entries {
-                if let Some((key, _)) = after.take().filter(|(key, _)| *key != entry.key) {
+                if let Some((key, _)) = marker.take().filter(|(key, _)| *key != entry.key) {
                     last_complete_key = Some(key);
                 }
-                after = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
-                expired.extend(scan.next(
+                marker = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
+                expired_versions.extend(scan.process_entry(
                     entry,
                     &bucket_rules.rules,
-                    (self.now_ms, self.scanner.day),
+                    (self.now_ms, self.scanner.day_length),
                 ));
-                rows += 1;
+                row_count += 1;
             }
             if !is_truncated {
-                expired.push(scan.finish());
+                expired_versions.push(scan.finish());
             }
-            let removals = expired
+            let removals = expired_versions
                 .into_iter()
                 .flatten()
                 .map(Removal::Version)
                 .collect();
-            self.remove(bucket_rules, removals, rows, elapsed).await?;
+            self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
+                .await?;
             // Record only completed keys, since the last key may have more versions.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
-            if !is_truncated || after.is_none() {
+            if !is_truncated || marker.is_none() {
                 return Ok(());
             }
             self.checkpoint_if_due().await?;
@@ -174,7 +176,7 @@ impl<'a> Round<'a> {
         bucket_rules: &BucketWithRules,
         prefix: &str,
     ) -> Result<(), RoundError> {
-        let mut after: Option<(String, Option<UploadId>)> = None;
+        let mut marker: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
             let (bucket, prefix) = (bucket_rules.bucket.id, prefix.to_owned());
@@ -182,7 +184,7 @@ impl<'a> Round<'a> {
                 .timed_query(IndexQuery::Uploads {
                     bucket,
                     prefix,
-                    after,
+                    after: marker,
                     limit,
                 })
                 .await?;
@@ -190,10 +192,11 @@ impl<'a> Round<'a> {
                 return Err(unexpected_response().into());
             };
             let is_page_full = uploads.len() == LIST_KEYS_MAX;
-            after = uploads
+            marker = uploads
                 .last()
-                .map(|last| (last.key.clone(), Some(last.upload)));
-            let (rows, day, now_ms) = (uploads.len() as u64, self.scanner.day, self.now_ms);
+                .map(|last_upload| (last_upload.key.clone(), Some(last_upload.upload)));
+            let (row_count, day, now_ms) =
+                (uploads.len() as u64, self.scanner.day_length, self.now_ms);
             let is_due = |upload: &UploadView| {
                 let expiry = bucket_rules
                     .rules
@@ -205,7 +208,8 @@ impl<'a> Round<'a> {
                 .filter(is_due)
                 .map(Removal::Upload)
                 .collect();
-            self.remove(bucket_rules, removals, rows, elapsed).await?;
+            self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
+                .await?;
             if !is_page_full {
                 return Ok(());
             }
@@ -229,35 +233,37 @@ impl<'a> Round<'a> {
     }
 
     /// Commits the removals from a page of `row_count` rows, and then pauses.
-    async fn remove(
+    async fn remove_and_pause(
         &mut self,
         bucket_rules: &BucketWithRules,
         removals: Vec<Removal>,
-        rows: u64,
-        elapsed: Duration,
+        row_count: u64,
+        query_time: Duration,
     ) -> Result<(), RoundError> {
         let (started, scanner, now_ms) = (Instant::now(), self.scanner, self.now_ms);
         let has_removals = !removals.is_empty();
-        let removed = futures::stream::iter(removals)
+        let removed_count = futures::stream::iter(removals)
             .map(|removal| scanner.remove(bucket_rules, removal, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
             .try_fold(0, async |count, was_removed| {
                 Ok(count + u64::from(was_removed))
             });
-        self.progress.removed += removed.await?;
-        self.progress.rows += rows;
+        self.progress.removed += removed_count.await?;
+        self.progress.rows += row_count;
         scanner
             .gateway
             .counters()
             .lifecycle_rows
-            .fetch_add(rows, Ordering::Relaxed);
+            .fetch_add(row_count, Ordering::Relaxed);
         let removal_time = if has_removals {
             started.elapsed()
         } else {
             Duration::ZERO
         };
-        sleep((elapsed * PAGE_PAUSE_FACTOR + removal_time * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX))
-            .await;
+        sleep(
+            (query_time * PAGE_PAUSE_FACTOR + removal_time * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX),
+        )
+        .await;
         Ok(())
     }
 
@@ -267,7 +273,7 @@ impl<'a> Round<'a> {
         if self.last_checkpoint.elapsed()
             < CHECKPOINT_INTERVAL
                 .scaled()
-                .min(self.scanner.day / CHECKPOINTS_PER_DAY)
+                .min(self.scanner.day_length / CHECKPOINTS_PER_DAY)
         {
             return Ok(());
         }

@@ -24,7 +24,7 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
         "data replaced after the backup should be retained"
     );
 
-    let backups = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
+    let scheduler = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
     let started = Instant::now();
     while cluster.stripes().await.len() > 3 {
         assert!(
@@ -33,7 +33,7 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
         );
         sleep(Duration::from_millis(100)).await;
     }
-    drop(backups);
+    drop(scheduler);
     gateway.shutdown().await;
 }
 
@@ -42,11 +42,11 @@ async fn manual_backup_succeeds_without_change_log() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "a", pattern(1, 2000)).await.unwrap();
-    let first = gateway.back_up_metadata().await.unwrap();
+    let first_backup = gateway.back_up_metadata().await.unwrap();
     cluster.delete_change_logs();
     put(&gateway, "a", pattern(2, 2000)).await.unwrap();
-    let second = gateway.back_up_metadata().await.unwrap();
-    assert!(second.number > first.number);
+    let second_backup = gateway.back_up_metadata().await.unwrap();
+    assert!(second_backup.number > first_backup.number);
     assert_eq!(
         gateway
             .backups()
@@ -54,7 +54,7 @@ async fn manual_backup_succeeds_without_change_log() {
             .unwrap()
             .newest()
             .map(|newest| newest.number),
-        Some(second.number)
+        Some(second_backup.number)
     );
     gateway.shutdown().await;
 }

@@ -1,7 +1,7 @@
 //! Tests reads from nodes that are connected but busy or silent, using mock nodes that count
 //! fetches.
 
-use crate::support::harness::{Cluster, assert_reads_back, key, pattern, put};
+use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pattern, put};
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,9 +31,14 @@ struct MockNode {
 
 impl MockNode {
     async fn start(cluster: &Cluster, id: u32, behaviour: Behaviour) -> Self {
-        let domain =
-            Domain::open(DomainConfig::new(Provider::Shm, "stand-in", key(), 1 << 20)).unwrap();
-        let socket = cluster.socket(id);
+        let domain = Domain::open(DomainConfig::new(
+            Provider::Shm,
+            "stand-in",
+            cluster_key(),
+            1 << 20,
+        ))
+        .unwrap();
+        let socket = cluster.socket_path(id);
         // The previous listener may not have removed its socket yet.
         let _ = std::fs::remove_file(&socket);
         let mut listener = domain.listen(&Endpoint::Shm(socket.clone())).await.unwrap();
@@ -98,7 +103,7 @@ async fn serve(connection: Connection, behaviour: Behaviour, fetch_count: Arc<At
                     &connection,
                     FromNode::Status {
                         request,
-                        targets: Vec::new(),
+                        disks: Vec::new(),
                     },
                 )
                 .await;
@@ -123,41 +128,41 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // Long enough that the read outlasts the silent nodes on any machine.
-    config.read_deadline = Duration::from_secs(300);
+    config.read_timeout = Duration::from_secs(300);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 10 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let (mut busy, mut silent) = (Vec::new(), Vec::new());
+    let (mut busy_nodes, mut silent_nodes) = (Vec::new(), Vec::new());
     for id in 0..8 {
         cluster.stop_node(id).await;
         let (behaviour, mocks) = if id < 4 {
-            (Behaviour::Busy, &mut busy)
+            (Behaviour::Busy, &mut busy_nodes)
         } else {
-            (Behaviour::Silent, &mut silent)
+            (Behaviour::Silent, &mut silent_nodes)
         };
         mocks.push(MockNode::start(&cluster, id, behaviour).await);
     }
-    while gateway.connected_nodes() < 14 {
+    while gateway.responsive_node_count() < 14 {
         sleep(Duration::from_millis(20)).await;
     }
     let started = Instant::now();
     let read_task = tokio::spawn(async move { assert_reads_back(&gateway, "object", &body).await });
     // Only six nodes can supply shards, so the read needs either the busy or the silent ones.
-    while busy.iter().any(|node| node.fetch_count() < 6) {
+    while busy_nodes.iter().any(|node| node.fetch_count() < 6) {
         assert!(
             !read_task.is_finished() && started.elapsed() < Duration::from_secs(120),
             "the busy nodes were not retried"
         );
         sleep(Duration::from_millis(10)).await;
     }
-    let max_fetches = busy.iter().map(MockNode::fetch_count).max().unwrap();
+    let max_fetches = busy_nodes.iter().map(MockNode::fetch_count).max().unwrap();
     let backoff_intervals = started.elapsed().as_millis() / backoff.as_millis();
     assert!(
         max_fetches as u128 <= backoff_intervals + 5,
         "{max_fetches} fetches in {backoff_intervals} backoff intervals"
     );
     // Replace the busy mocks with the real nodes; the silent ones never respond.
-    for (id, node) in (0..).zip(busy) {
+    for (id, node) in (0..).zip(busy_nodes) {
         node.stop().await;
         cluster.start_node(id).await;
     }

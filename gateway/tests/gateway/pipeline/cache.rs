@@ -1,6 +1,8 @@
 //! Tests of the gateway's read cache, which is keyed by version and never by object key.
 
-use crate::support::harness::{Cluster, Root, assert_reads_back, object, pattern, put, read};
+use crate::support::harness::{
+    Cluster, Root, assert_reads_back, object_destination, pattern, put, read,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -18,47 +20,55 @@ async fn caching_gateway(cluster: &Cluster) -> Gateway {
         .await
 }
 
-fn hits(gateway: &Gateway) -> u64 {
+fn cache_hits(gateway: &Gateway) -> u64 {
     gateway.counters().cache_hits.load(Ordering::Relaxed)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_version_is_never_served_from_cache() {
     let cluster = Cluster::start(14, 1).await;
-    let (first, second) = (
+    let (first_gateway, second_gateway) = (
         caching_gateway(&cluster).await,
         caching_gateway(&cluster).await,
     );
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
         // Keep the length constant, and alternate the gateway through which the object is replaced.
-        let writer = if seed % 2 == 0 { &first } else { &second };
+        let writer = if seed % 2 == 0 {
+            &first_gateway
+        } else {
+            &second_gateway
+        };
         let body = pattern(seed, 5000);
         put(writer, "hot", body.clone()).await.unwrap();
-        let hits_before = (hits(&first), hits(&second));
+        let hits_before = (cache_hits(&first_gateway), cache_hits(&second_gateway));
         for _ in 0..4 {
-            assert_reads_back(&first, "hot", &body).await;
-            assert_reads_back(&second, "hot", &body).await;
+            assert_reads_back(&first_gateway, "hot", &body).await;
+            assert_reads_back(&second_gateway, "hot", &body).await;
             assert!(
-                read(&first, "hot", ReadRange::From(4000, Some(4100)))
+                read(&first_gateway, "hot", ReadRange::From(4000, Some(4100)))
                     .await
                     .unwrap()
                     == body[4000..4100]
             );
         }
         assert!(
-            hits(&first) >= hits_before.0 + 2 + 2 && hits(&second) == hits_before.1 + 2,
+            cache_hits(&first_gateway) >= hits_before.0 + 2 + 2
+                && cache_hits(&second_gateway) == hits_before.1 + 2,
             "each version should be served from the cache"
         );
     }
-    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    second.commit(&Root, &key, delete).await.unwrap();
+    second_gateway
+        .commit(&Root, &key, make_delete_command)
+        .await
+        .unwrap();
     assert!(matches!(
-        read(&first, "hot", ReadRange::All).await,
+        read(&first_gateway, "hot", ReadRange::All).await,
         Err(ReadError::NoSuchKey)
     ));
 }
@@ -73,41 +83,43 @@ async fn cache_hit_needs_no_node_and_is_reported() {
             .await
             .unwrap();
     }
-    let large = pattern(9, 12 << 20);
+    let large_body = pattern(9, 12 << 20);
     gateway
         .put(
             &Root,
-            object("large"),
-            &mut crate::support::harness::Body::new(large.clone()),
+            object_destination("large"),
+            &mut crate::support::harness::Body::new(large_body.clone()),
         )
         .await
         .unwrap();
     // A range across the boundary of its two stripes.
     let boundary = (10 << 20) - 5000..(10 << 20) + 7000;
-    let requested = ReadRange::From(boundary.start as u64, Some(boundary.end as u64));
+    let requested_range = ReadRange::From(boundary.start as u64, Some(boundary.end as u64));
     for _ in 0..2 {
         for bytes in sizes {
             assert_reads_back(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
         }
-        assert!(read(&gateway, "large", requested).await.unwrap() == large[boundary.clone()]);
+        assert!(
+            read(&gateway, "large", requested_range).await.unwrap() == large_body[boundary.clone()]
+        );
     }
-    assert_eq!(hits(&gateway), 0);
+    assert_eq!(cache_hits(&gateway), 0);
     for id in 0..14 {
         cluster.stop_node(id).await;
     }
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
         assert_reads_back(&gateway, &key, &body).await;
-        let last = read(&gateway, &key, ReadRange::Last(1000)).await.unwrap();
-        assert!(last == body[bytes.saturating_sub(1000)..]);
-        let reading = gateway
+        let tail = read(&gateway, &key, ReadRange::Suffix(1000)).await.unwrap();
+        assert!(tail == body[bytes.saturating_sub(1000)..]);
+        let open_object = gateway
             .get(&Root, &ObjectKey::new(&key).unwrap(), ReadRange::All)
             .await
             .unwrap();
-        assert_eq!(reading.transports.to_string(), "cache");
+        assert_eq!(open_object.transports.to_string(), "cache");
     }
-    assert!(read(&gateway, "large", requested).await.unwrap() == large[boundary]);
-    assert_eq!(hits(&gateway), 4 * 3 + 2);
+    assert!(read(&gateway, "large", requested_range).await.unwrap() == large_body[boundary]);
+    assert_eq!(cache_hits(&gateway), 4 * 3 + 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,12 +129,12 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
     let gateway = cluster.gateway().await;
     let initial_free_bytes = gateway.free_bytes();
     put(&gateway, "hot", pattern(0, 40_000)).await.unwrap();
-    let acknowledged = Arc::new(AtomicU64::new(0));
+    let acknowledged_version = Arc::new(AtomicU64::new(0));
     let readers = (0..READERS).map(|_| {
-        let (gateway, acknowledged) = (gateway.clone(), acknowledged.clone());
+        let (gateway, acknowledged_version) = (gateway.clone(), acknowledged_version.clone());
         tokio::spawn(async move {
             for _ in 0..10 {
-                let min_version = acknowledged.load(Ordering::SeqCst);
+                let min_version = acknowledged_version.load(Ordering::SeqCst);
                 let data = read(&gateway, "hot", ReadRange::All).await.unwrap();
                 let version = (min_version..100).find(|version| data == pattern(*version, 40_000));
                 assert!(
@@ -137,17 +149,17 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         put(&gateway, "hot", pattern(version, 40_000))
             .await
             .unwrap();
-        acknowledged.store(version, Ordering::SeqCst);
+        acknowledged_version.store(version, Ordering::SeqCst);
     }
     for reader in readers {
         reader.await.unwrap();
     }
     let counters = gateway.counters();
-    let shared = [&counters.shared_lookups, &counters.shared_reads]
+    let shared_counts = [&counters.shared_lookups, &counters.shared_reads]
         .map(|count| count.load(Ordering::Relaxed));
     assert!(
-        shared.iter().all(|count| *count > 0),
-        "{shared:?} of {} were shared",
+        shared_counts.iter().all(|count| *count > 0),
+        "{shared_counts:?} of {} were shared",
         10 * READERS
     );
     // Outstanding fetches hold their memory until the nodes respond.

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
+use tenfour_encryption::{DataKey, PACKAGE_PLAINTEXT_BYTES, stored_bytes};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
@@ -22,7 +22,7 @@ use tenfour_types::{
 
 const MIB: usize = 1 << 20;
 /// Plaintext bytes in a full stripe.
-const STRIPE_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PLAIN_BYTES;
+const STRIPE_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKAGE_PLAINTEXT_BYTES;
 
 /// A body to encrypt, its data key, and the address range of the memory that nodes can access.
 struct EncryptedBody(Body, DataKey, Range<usize>);
@@ -65,9 +65,9 @@ struct Upload {
 impl Upload {
     async fn create(gateway: &Gateway, key: &str, data_key: &DataKey) -> Self {
         let key = ObjectKey::new(key).unwrap();
-        let created = Mutex::new(None);
-        let create = |bucket: &AuthorizedBucket, id: CommandId| {
-            *created.lock().unwrap() = Some(UploadId(id));
+        let upload_id = Mutex::new(None);
+        let make_create_command = |bucket: &AuthorizedBucket, id: CommandId| {
+            *upload_id.lock().unwrap() = Some(UploadId(id));
             let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
             IndexCommand::CreateUpload {
                 bucket,
@@ -77,8 +77,11 @@ impl Upload {
                 created_ms: 1,
             }
         };
-        gateway.commit(&Root, &key, create).await.unwrap();
-        let id = created.lock().unwrap().take().unwrap();
+        gateway
+            .commit(&Root, &key, make_create_command)
+            .await
+            .unwrap();
+        let id = upload_id.lock().unwrap().take().unwrap();
         Self {
             gateway: gateway.clone(),
             key,
@@ -93,12 +96,12 @@ impl Upload {
             upload: self.id,
             number,
         };
-        let pool = self.gateway.pool().addresses();
+        let pool_addresses = self.gateway.pool().address_range();
         self.gateway
             .put(
                 &Root,
                 destination,
-                &mut EncryptedBody(body, self.data_key.clone(), pool),
+                &mut EncryptedBody(body, self.data_key.clone(), pool_addresses),
             )
             .await
     }
@@ -116,7 +119,7 @@ impl Upload {
             ..Attributes::default()
         };
         let upload = self.id;
-        let complete = |bucket: &AuthorizedBucket, id: CommandId| {
+        let make_complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
             let manifest = Manifest {
                 version: id,
                 size: parts.iter().map(|part| part.bytes).sum(),
@@ -132,7 +135,7 @@ impl Upload {
                     parts: parts.clone(),
                 },
             };
-            let new = bucket
+            let new_version = bucket
                 .new_version(&self.key, attributes.clone(), 1)
                 .unwrap();
             let (bucket, key, precondition) = (bucket.id, self.key.clone(), Precondition::None);
@@ -142,11 +145,11 @@ impl Upload {
                 upload,
                 precondition,
                 manifest,
-                new,
+                new_version,
             }
         };
         self.gateway
-            .commit(&Root, &self.key, complete)
+            .commit(&Root, &self.key, make_complete_command)
             .await
             .unwrap();
     }
@@ -157,18 +160,18 @@ async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u
     let upload = Upload::create(gateway, key, data_key).await;
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(bodies) {
-        let stored = upload
+        let put_result = upload
             .upload_part(number, Body::new(body.clone()))
             .await
             .unwrap();
         assert_eq!(
-            stored.summary.etag.md5[..],
+            put_result.summary.etag.md5[..],
             <md5::Md5 as md5::Digest>::digest(body)[..],
             "{key}"
         );
         parts.push(PartRef {
             number,
-            version: stored.version,
+            version: put_result.version,
             bytes: body.len() as u64,
         });
     }
@@ -214,8 +217,8 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     let sizes_around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
     let sizes = [
         [1, 2, 64 << 10],
-        sizes_around(PLAIN_BYTES),
-        sizes_around(2 * PLAIN_BYTES),
+        sizes_around(PACKAGE_PLAINTEXT_BYTES),
+        sizes_around(2 * PACKAGE_PLAINTEXT_BYTES),
         sizes_around(STRIPE_BYTES),
     ];
     let sizes: Vec<usize> = sizes
@@ -233,9 +236,9 @@ async fn all_sizes_and_boundary_ranges_read_back() {
         .await;
     }
     let rows = cluster.stripes().await;
-    let live: usize = rows.iter().map(|row| row.live_bytes as usize).sum();
+    let live_bytes: usize = rows.iter().map(|row| row.live_bytes as usize).sum();
     assert_eq!(
-        live,
+        live_bytes,
         sizes.iter().sum::<usize>(),
         "extents should count plaintext bytes"
     );
@@ -255,25 +258,25 @@ async fn all_sizes_and_boundary_ranges_read_back() {
             let boundaries = [
                 0,
                 1,
-                PLAIN_BYTES,
-                2 * PLAIN_BYTES,
+                PACKAGE_PLAINTEXT_BYTES,
+                2 * PACKAGE_PLAINTEXT_BYTES,
                 STRIPE_BYTES,
                 2 * STRIPE_BYTES,
                 *bytes,
             ];
             for boundary in boundaries.into_iter().filter(|boundary| boundary <= bytes) {
-                for (first, end) in [
+                for (start, end) in [
                     (boundary.saturating_sub(1), boundary),
                     (boundary, boundary + 1),
                     (boundary / 2, boundary + 9),
                 ] {
-                    let (first, end) = (
-                        first.min(bytes - 1),
-                        end.clamp(first.min(bytes - 1) + 1, *bytes),
+                    let (start, end) = (
+                        start.min(bytes - 1),
+                        end.clamp(start.min(bytes - 1) + 1, *bytes),
                     );
-                    let range = ReadRange::From(first as u64, Some(end as u64));
+                    let range = ReadRange::From(start as u64, Some(end as u64));
                     let actual = read(&gateway, &key, Some(&data_key), range).await.unwrap();
-                    assert!(actual == body[first..end], "{first}..{end} of {bytes}");
+                    assert!(actual == body[start..end], "{start}..{end} of {bytes}");
                 }
             }
         }
@@ -303,19 +306,19 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
         .unwrap();
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
-        let stored = upload
+        let put_result = upload
             .upload_part(number, Body::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
             number,
-            version: stored.version,
+            version: put_result.version,
             bytes: body.len() as u64,
         });
     }
     upload.complete(parts).await;
-    let whole = bodies.concat();
-    assert_reads_back(&gateway, "object", &data_key, &whole).await;
+    let object_data = bodies.concat();
+    assert_reads_back(&gateway, "object", &data_key, &object_data).await;
     for (number, body) in (1..).zip(&bodies) {
         let part = read(&gateway, "object", Some(&data_key), ReadRange::Part(number))
             .await
@@ -327,7 +330,7 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
         let actual = read(&gateway, "object", Some(&data_key), range)
             .await
             .unwrap();
-        assert!(actual == whole[boundary - 3..boundary + 3]);
+        assert!(actual == object_data[boundary - 3..boundary + 3]);
     }
 }
 
@@ -346,14 +349,20 @@ async fn read_fails_with_missing_wrong_or_unneeded_key() {
         )
         .await;
         for key in [None, Some(&DataKey::random())] {
-            for range in [ReadRange::All, ReadRange::Last(1)] {
+            for range in [ReadRange::All, ReadRange::Suffix(1)] {
                 let result = read(&gateway, &bytes.to_string(), key, range).await;
-                assert!(matches!(result, Err(ReadError::Encrypted(_))), "{result:?}");
+                assert!(
+                    matches!(result, Err(ReadError::Undecryptable(_))),
+                    "{result:?}"
+                );
             }
         }
     }
     assert_eq!(
-        gateway.counters().damaged_packages.load(Ordering::Relaxed),
+        gateway
+            .counters()
+            .decryption_failures
+            .load(Ordering::Relaxed),
         8
     );
     assert!(
@@ -382,7 +391,7 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
         4096,
         5000,
         20_000,
-        PLAIN_BYTES,
+        PACKAGE_PLAINTEXT_BYTES,
         65_536,
         100_000,
         262_144,
@@ -425,18 +434,18 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
 
 /// Counts the occurrences of `text` on the nodes' disks.
 fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
-    let mut actual = 0;
+    let mut occurrences = 0;
     for disk in cluster.disks.values() {
-        for name in disk.names() {
-            disk.damage(&name, |bytes| {
-                actual += bytes
+        for name in disk.file_names() {
+            disk.corrupt(&name, |bytes| {
+                occurrences += bytes
                     .windows(text.len())
                     .filter(|chunk| *chunk == text)
                     .count();
             });
         }
     }
-    actual
+    occurrences
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -468,8 +477,8 @@ async fn node_disks_hold_no_plaintext() {
     while secret_body.len() < 2 * MIB {
         secret_body.extend_from_slice(secret);
     }
-    let incomplete = Upload::create(&gateway, "never completed", &data_key).await;
-    incomplete
+    let incomplete_upload = Upload::create(&gateway, "never completed", &data_key).await;
+    incomplete_upload
         .upload_part(1, Body::new(secret_body))
         .await
         .unwrap();
@@ -488,29 +497,33 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
     let data_key = DataKey::random();
-    let slow = (0..2).map(|number| {
+    let slow_uploads = (0..2).map(|number| {
         let (gateway, data_key) = (gateway.clone(), data_key.clone());
         tokio::spawn(async move {
             let upload = Upload::create(&gateway, &format!("slow-{number}"), &data_key).await;
             let mut body = Body::new(pattern(number, 11 * MIB));
-            body.pause = Some(Duration::from_millis(60));
-            let stored = upload.upload_part(1, body).await.unwrap();
+            body.delay_per_read = Some(Duration::from_millis(60));
+            let put_result = upload.upload_part(1, body).await.unwrap();
             upload
                 .complete(vec![PartRef {
                     number: 1,
-                    version: stored.version,
+                    version: put_result.version,
                     bytes: 11 * MIB as u64,
                 }])
                 .await;
         })
     });
-    let slow: Vec<_> = slow.collect();
-    while gateway.free_bytes() > 8 * MIB && !slow.iter().all(tokio::task::JoinHandle::is_finished) {
+    let slow_uploads: Vec<_> = slow_uploads.collect();
+    while gateway.free_bytes() > 8 * MIB
+        && !slow_uploads
+            .iter()
+            .all(tokio::task::JoinHandle::is_finished)
+    {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
-    for (number, slow) in (0..).zip(slow) {
-        slow.await.unwrap();
+    for (number, slow_upload) in (0..).zip(slow_uploads) {
+        slow_upload.await.unwrap();
         assert_reads_back(
             &gateway,
             &format!("slow-{number}"),
@@ -543,15 +556,15 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
             .unwrap()
             .body;
         reader.unlock(data_key.clone());
-        let first = reader.next().await.unwrap().unwrap();
-        paused_readers.push((reader, vec![first]));
+        let first_chunk = reader.next().await.unwrap().unwrap();
+        paused_readers.push((reader, vec![first_chunk]));
     }
     round_trip(&gateway, "other", 2, 12 * MIB).await;
-    for (mut reader, mut received) in paused_readers {
+    for (mut reader, mut chunks) in paused_readers {
         while let Some(bytes) = reader.next().await {
-            received.push(bytes.unwrap());
+            chunks.push(bytes.unwrap());
         }
-        assert!(received.concat() == body[5..]);
+        assert!(chunks.concat() == body[5..]);
     }
 }
 
@@ -590,13 +603,13 @@ async fn cache_holds_ciphertext() {
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
         assert_reads_back(&gateway, &key, &data_key, &body).await;
-        let last = read(&gateway, &key, Some(&data_key), ReadRange::Last(1000))
+        let tail = read(&gateway, &key, Some(&data_key), ReadRange::Suffix(1000))
             .await
             .unwrap();
-        assert!(last == body[bytes.saturating_sub(1000)..]);
+        assert!(tail == body[bytes.saturating_sub(1000)..]);
         let result = read(&gateway, &key, None, ReadRange::All).await;
         assert!(
-            matches!(result, Err(ReadError::Encrypted(_))),
+            matches!(result, Err(ReadError::Undecryptable(_))),
             "a cache hit should still need the key: {result:?}"
         );
     }

@@ -11,9 +11,9 @@ use tenfour_types::ObjectKey;
 const BODY_BYTES: usize = 3 << 20;
 
 /// Returns the transports that carried the shards of a PUT and of a GET.
-async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
+async fn put_and_get_transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
-    let stored = put(gateway, key, body.clone()).await.unwrap();
+    let put_result = put(gateway, key, body.clone()).await.unwrap();
     let object = gateway
         .get(&Root, &ObjectKey::new(key).unwrap(), ReadRange::All)
         .await
@@ -21,10 +21,10 @@ async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
     let read_transports = object.transports.to_string();
     drop(object);
     assert_reads_back(gateway, key, &body).await;
-    (stored.transports.to_string(), read_transports)
+    (put_result.transports.to_string(), read_transports)
 }
 
-async fn start(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, StartError> {
+async fn start_gateway(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, StartError> {
     let mut config = cluster.gateway_config();
     config.fabric = fabric;
     config.fabric_upgrade_interval = Duration::from_millis(200);
@@ -45,11 +45,11 @@ async fn each_node_uses_best_available_transport() {
         endpoints
     })
     .await;
-    let auto = start(&cluster, Fabric::Auto).await.unwrap();
-    assert_eq!(auto.connected_nodes(), 14);
-    let (stored, _) = transports(&auto, "auto").await;
-    assert_eq!(stored, "shm,tcp");
-    let counters = auto.counters();
+    let auto_gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
+    assert_eq!(auto_gateway.responsive_node_count(), 14);
+    let (write_transports, _) = put_and_get_transports(&auto_gateway, "auto").await;
+    assert_eq!(write_transports, "shm,tcp");
+    let counters = auto_gateway.counters();
     let stored_shards = |provider| {
         counters
             .traffic
@@ -67,16 +67,20 @@ async fn each_node_uses_best_available_transport() {
         "{counter_values:?}"
     );
 
-    let tcp = start(&cluster, Fabric::Only(Provider::Tcp)).await.unwrap();
+    let tcp_gateway = start_gateway(&cluster, Fabric::Only(Provider::Tcp))
+        .await
+        .unwrap();
     assert_eq!(
-        transports(&tcp, "tcp").await,
+        put_and_get_transports(&tcp_gateway, "tcp").await,
         ("tcp".to_owned(), "tcp".to_owned())
     );
     // Two nodes are unreachable over shared memory. With an explicit transport they count as down,
     // with no fallback.
-    let shm = start(&cluster, Fabric::Only(Provider::Shm)).await.unwrap();
-    assert_eq!(shm.connected_nodes(), 12);
-    for gateway in [auto, tcp, shm] {
+    let shm_gateway = start_gateway(&cluster, Fabric::Only(Provider::Shm))
+        .await
+        .unwrap();
+    assert_eq!(shm_gateway.responsive_node_count(), 12);
+    for gateway in [auto_gateway, tcp_gateway, shm_gateway] {
         gateway.shutdown().await;
     }
 }
@@ -84,33 +88,36 @@ async fn each_node_uses_best_available_transport() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovered_better_transport_is_used_again() {
     let cluster = Cluster::start_hybrid(14, |_, endpoints| endpoints).await;
-    let hidden_socket = cluster.socket(5).with_extension("hidden");
-    std::fs::rename(cluster.socket(5), &hidden_socket).unwrap();
-    let gateway = start(&cluster, Fabric::Auto).await.unwrap();
-    assert_eq!(gateway.connected_nodes(), 14);
-    assert_eq!(transports(&gateway, "fallen-back").await.0, "shm,tcp");
+    let hidden_socket = cluster.socket_path(5).with_extension("hidden");
+    std::fs::rename(cluster.socket_path(5), &hidden_socket).unwrap();
+    let gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
+    assert_eq!(gateway.responsive_node_count(), 14);
+    assert_eq!(
+        put_and_get_transports(&gateway, "fallen-back").await.0,
+        "shm,tcp"
+    );
 
-    std::fs::rename(&hidden_socket, cluster.socket(5)).unwrap();
+    std::fs::rename(&hidden_socket, cluster.socket_path(5)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
-    let mut number = 0;
+    let mut attempt = 0;
     // No request fails while the connection is replaced.
-    while transports(&gateway, &format!("meanwhile-{number}")).await
+    while put_and_get_transports(&gateway, &format!("meanwhile-{attempt}")).await
         != ("shm".to_owned(), "shm".to_owned())
     {
         assert!(
             Instant::now() < deadline,
             "the node is still reached over TCP"
         );
-        number += 1;
+        attempt += 1;
     }
-    assert_eq!(gateway.connected_nodes(), 14);
+    assert_eq!(gateway.responsive_node_count(), 14);
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_configured_transport_is_an_error() {
     let cluster = Cluster::start(1, 1).await;
-    let error = start(&cluster, Fabric::Only(Provider::Tcp))
+    let error = start_gateway(&cluster, Fabric::Only(Provider::Tcp))
         .await
         .err()
         .unwrap();
@@ -125,8 +132,8 @@ async fn unavailable_configured_transport_is_an_error() {
         "{error}"
     );
     assert!(error.to_string().contains("registered: shm"), "{error}");
-    if Provider::Verbs.available().is_err() {
-        let error = start(&cluster, Fabric::Only(Provider::Verbs))
+    if Provider::Verbs.check_available().is_err() {
+        let error = start_gateway(&cluster, Fabric::Only(Provider::Verbs))
             .await
             .err()
             .unwrap();

@@ -1,7 +1,7 @@
 //! Tests of the pipelines while nodes are dead, slow, full or return corrupt data.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_reads_back, object, pattern, put, read, round_trip,
+    Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read, round_trip,
 };
 use futures::FutureExt as _;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use tenfour_placement::NodeState;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::limits::SLOTS_PER_PEER;
 use tenfour_types::{
-    BucketName, CommandId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, ShardIndex,
-    StripeId, StripeRow, TargetId,
+    BucketName, CommandId, DiskId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, ShardIndex,
+    StripeId, StripeRow,
 };
 
 const MIB: usize = 1 << 20;
@@ -44,7 +44,7 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     for (key, body) in &bodies {
         assert_reads_back(&gateway, key, body).await;
         let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
-        let part = read(
+        let range_bytes = read(
             &gateway,
             key,
             ReadRange::From(middle, Some(size.min(middle + 70_000))),
@@ -52,7 +52,7 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
         .await
         .unwrap();
         assert!(
-            part == body[middle as usize..(size.min(middle + 70_000)) as usize],
+            range_bytes == body[middle as usize..(size.min(middle + 70_000)) as usize],
             "{key}"
         );
     }
@@ -66,10 +66,10 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     );
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
-    let intact = gateway.verify(&rows).await;
+    let intact_shards = gateway.count_intact_shards(&rows).await;
     let new_rows: Vec<_> = rows
         .iter()
-        .zip(&intact)
+        .zip(&intact_shards)
         .filter(|(row, _)| !row.overrides.is_empty())
         .collect();
     assert_eq!(new_rows.len(), 1 + 1 + 2);
@@ -77,29 +77,32 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
         new_rows
             .iter()
             .all(|(row, intact)| row.overrides.len() == 4 && **intact == 14),
-        "{intact:?}"
+        "{intact_shards:?}"
     );
     // With a fifth node down, the object is unreadable, and the read fails cleanly.
     cluster.stop_node(5).await;
-    let rejected = read(&gateway, "object-1048576", ReadRange::All).await;
+    let result = read(&gateway, "object-1048576", ReadRange::All).await;
     assert!(
-        matches!(rejected, Err(ReadError::Unavailable(_))),
+        matches!(result, Err(ReadError::Unavailable(_))),
         "{:?}",
-        rejected.map(|bytes| bytes.len())
+        result.map(|bytes| bytes.len())
     );
     // Restart the nodes.
     for id in [0, 3, 5, 7, 13] {
         cluster.start_node(id).await;
     }
-    let connected = async {
-        while gateway.connected_nodes() < 14 {
+    let wait_for_reconnect = async {
+        while gateway.responsive_node_count() < 14 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(3), connected)
+    tokio::time::timeout(Duration::from_secs(3), wait_for_reconnect)
         .await
         .expect("failed to reconnect");
-    assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
+    assert_eq!(
+        gateway.count_intact_shards(&rows).await,
+        vec![14; rows.len()]
+    );
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_reads_back(&gateway, &bodies[3].0, &bodies[3].1).await;
     assert_eq!(
@@ -119,11 +122,9 @@ async fn poisoned_disks_are_read_when_too_many_to_avoid() {
             .await
             .unwrap();
     }
-    for target in 0..5 {
+    for disk in 0..5 {
         cluster
-            .command(ClusterCommand::PoisonTarget {
-                target: TargetId(target),
-            })
+            .run_command(ClusterCommand::PoisonDisk { disk: DiskId(disk) })
             .await;
     }
     cluster.sync_nodes_to_map().await;
@@ -138,7 +139,7 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
     let gateway = cluster.gateway_that_never_hedges().await;
     for state in [NodeState::Out, NodeState::Up] {
         cluster
-            .command(ClusterCommand::SetNodeState {
+            .run_command(ClusterCommand::SetNodeState {
                 node: NodeId(14),
                 state,
             })
@@ -155,8 +156,8 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
     }
     let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
     let has_shard_to_move = |row: &StripeRow| {
-        let mut data = ShardIndex::all().take(10);
-        data.any(|index| map.home(row, index) == Some(TargetId(14)))
+        let mut data_shards = ShardIndex::all().take(10);
+        data_shards.any(|index| map.home(row, index) == Some(DiskId(14)))
     };
     assert!(
         rows.iter().any(has_shard_to_move),
@@ -177,23 +178,21 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
 async fn node_dying_during_write_gets_a_substitute() {
     let mut cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
-    cluster.slow_disk(4, Duration::from_secs(30));
+    cluster.set_flush_delay(4, Duration::from_secs(30));
     let put_task = tokio::spawn({
         let gateway = gateway.clone();
         async move { put(&gateway, "object", pattern(1, 31 * MIB)).await }
     });
     tokio::time::sleep(Duration::from_millis(30)).await;
-    cluster.slow_disk(4, Duration::ZERO);
+    cluster.set_flush_delay(4, Duration::ZERO);
     cluster.stop_node(4).await;
     put_task.await.unwrap().unwrap();
     assert_reads_back(&gateway, "object", &pattern(1, 31 * MIB)).await;
     let rows = cluster.stripes().await;
-    let on_dead_node = rows.iter().any(|row| {
-        row.overrides
-            .iter()
-            .any(|entry| entry.target == TargetId(4))
-    });
-    assert!(!on_dead_node);
+    let has_shard_on_dead_node = rows
+        .iter()
+        .any(|row| row.overrides.iter().any(|entry| entry.disk == DiskId(4)));
+    assert!(!has_shard_on_dead_node);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,7 +205,7 @@ async fn slow_node_costs_one_hedge_delay() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Much longer than a 25 MiB PUT takes on a busy machine, so that waiting for the disk even once
     // fails the test.
-    cluster.slow_disk(6, Duration::from_secs(6));
+    cluster.set_flush_delay(6, Duration::from_secs(6));
     let started = Instant::now();
     put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
     let elapsed = started.elapsed();
@@ -214,18 +213,21 @@ async fn slow_node_costs_one_hedge_delay() {
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
     assert_reads_back(&gateway, "object", &pattern(2, 25 * MIB)).await;
     let rows = cluster.stripes().await;
-    let mut moved = rows.iter().filter(|row| row.data_bytes as usize > MIB);
-    assert!(moved.clone().count() == 3 && moved.all(|row| !row.overrides.is_empty()));
-    assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
+    let mut large_rows = rows.iter().filter(|row| row.data_bytes as usize > MIB);
+    assert!(large_rows.clone().count() == 3 && large_rows.all(|row| !row.overrides.is_empty()));
+    assert_eq!(
+        gateway.count_intact_shards(&rows).await,
+        vec![14; rows.len()]
+    );
     // Once the node responds again, its staging slots are returned and it receives shards as
     // before.
-    cluster.slow_disk(6, Duration::ZERO);
-    let slots_returned = async {
+    cluster.set_flush_delay(6, Duration::ZERO);
+    let wait_for_slots = async {
         while gateway.free_credits() < 14 * 16 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), slots_returned)
+    tokio::time::timeout(Duration::from_secs(30), wait_for_slots)
         .await
         .expect("the staging slots were not returned");
     put(&gateway, "later", pattern(3, 1000)).await.unwrap();
@@ -245,7 +247,7 @@ async fn single_slot_gateway_uses_both_disks_of_a_node() {
     // Prevent hedging, however slow the machine is.
     (config.hedge_min, config.hedge_max) = (Duration::from_secs(20), Duration::from_secs(20));
     // The first two gateways take all slots except the one that each gateway is guaranteed.
-    let _others = [cluster.gateway().await, cluster.gateway().await];
+    let _other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
         put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000))
@@ -262,22 +264,22 @@ async fn single_slot_gateway_uses_both_disks_of_a_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_gets_more_slots_after_others_leave() {
     let cluster = Cluster::start(14, 1).await;
-    let others = [cluster.gateway().await, cluster.gateway().await];
+    let other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let mut config = cluster.gateway_config();
     config.fabric_upgrade_interval = Duration::from_millis(200);
     let gateway = cluster.gateway_with(config).await;
     assert_eq!(gateway.free_credits(), 14);
-    for other in others {
+    for other in other_gateways {
         other.shutdown().await;
     }
     // The gateway switches connections only if the new one has more slots.
-    let slots_granted = async {
+    let wait_for_slots = async {
         while gateway.free_credits() < 14 * usize::from(SLOTS_PER_PEER) / 2 {
             // No request fails while connections are replaced.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), slots_granted)
+    tokio::time::timeout(Duration::from_secs(60), wait_for_slots)
         .await
         .expect("the gateway did not get more slots");
 }
@@ -290,13 +292,12 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    cluster.slow_disk(4, Duration::from_secs(12));
+    cluster.set_flush_delay(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
     // Whether the shard assigned to `disk` is stored there; `None` if the stripe has no shard on
     // that disk.
-    let is_at_home = |row: &StripeRow, target| {
-        let index =
-            ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
+    let is_at_home = |row: &StripeRow, disk| {
+        let index = ShardIndex::all().find(|index| map.home(row, *index) == Some(DiskId(disk)))?;
         Some(row.override_for(index).is_none())
     };
     let mut seed = 2;
@@ -337,12 +338,12 @@ async fn four_hung_nodes_do_not_block_requests() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Much longer than all requests take on a busy machine, so that waiting for a hung node even
     // once fails the test.
-    let hang = Duration::from_secs(12);
+    let hang_duration = Duration::from_secs(12);
     for id in [1, 4, 6, 12] {
-        cluster.slow_disk(id, hang);
+        cluster.set_flush_delay(id, hang_duration);
     }
     let started = Instant::now();
-    let put_task: Vec<_> = (0..32_u64)
+    let put_tasks: Vec<_> = (0..32_u64)
         .map(|number| {
             let gateway = gateway.clone();
             let bytes = if number % 8 == 0 { 12 * MIB } else { 5000 };
@@ -351,11 +352,11 @@ async fn four_hung_nodes_do_not_block_requests() {
             })
         })
         .collect();
-    for put in put_task {
-        put.await.unwrap();
+    for put_task in put_tasks {
+        put_task.await.unwrap();
     }
     assert!(
-        started.elapsed() < hang,
+        started.elapsed() < hang_duration,
         "{:?}, {:?}",
         started.elapsed(),
         gateway.counters()
@@ -374,11 +375,11 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let full = Faults {
-        space_bytes: Some(0),
+    let full_faults = Faults {
+        capacity_bytes: Some(0),
         ..Faults::default()
     };
-    cluster.disks[&2].set_faults(full);
+    cluster.disks[&2].set_faults(full_faults);
     let mut seed = 10;
     // Preallocated space must be used up first.
     while cluster
@@ -392,9 +393,12 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
         assert!(seed < 60, "the disk never filled up");
     }
     let rows = cluster.stripes().await;
-    assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
+    assert_eq!(
+        gateway.count_intact_shards(&rows).await,
+        vec![14; rows.len()]
+    );
     for disk in cluster.disks.values() {
-        disk.set_faults(full);
+        disk.set_faults(full_faults);
     }
     let rejected = loop {
         match put(&gateway, "too much", pattern(seed, 10 * MIB)).await {
@@ -424,26 +428,29 @@ async fn failed_flush_does_not_count_as_durable() {
     let rows = cluster.stripes().await;
     let substituted_rows: Vec<_> = rows
         .iter()
-        .filter(|row| {
-            row.overrides
-                .iter()
-                .any(|entry| entry.target != TargetId(9))
-        })
+        .filter(|row| row.overrides.iter().any(|entry| entry.disk != DiskId(9)))
         .collect();
     assert!(
         !substituted_rows.is_empty(),
         "no shard was written to a substitute"
     );
-    let intact = gateway.verify(&rows).await;
-    assert!(intact.iter().all(|intact| *intact >= 13), "{intact:?}");
+    let intact_shards = gateway.count_intact_shards(&rows).await;
+    assert!(
+        intact_shards.iter().all(|intact| *intact >= 13),
+        "{intact_shards:?}"
+    );
 }
 
 fn damage_four_disks(cluster: &Cluster) {
     for id in [1, 5, 8, 11] {
         let disk = &cluster.disks[&id];
-        for name in disk.names().into_iter().filter(|name| name.contains("seg")) {
+        for name in disk
+            .file_names()
+            .into_iter()
+            .filter(|name| name.contains("seg"))
+        {
             // Corrupt one byte in every 100,000, after the segment header.
-            disk.damage(&name, |bytes| {
+            disk.corrupt(&name, |bytes| {
                 bytes
                     .iter_mut()
                     .skip(8192)
@@ -466,7 +473,7 @@ async fn damaged_shards_are_read_around_and_counted() {
     let rows = cluster.stripes().await;
     assert!(
         gateway
-            .verify(&rows)
+            .count_intact_shards(&rows)
             .await
             .iter()
             .all(|intact| *intact == 10)
@@ -484,11 +491,11 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     let damaged_count = || -> usize {
-        let targets = cluster
+        let disks = cluster
             .nodes
             .iter()
-            .filter_map(|(id, node)| node.target(TargetId(*id)));
-        targets.map(|target| target.damaged().len()).sum()
+            .filter_map(|(id, node)| node.disk(DiskId(*id)));
+        disks.map(|disk| disk.damaged_keys().len()).sum()
     };
     let eventually = async |description: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
@@ -513,17 +520,20 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     let repairs: Vec<_> = cluster
         .nodes
         .values()
-        .map(|node| node.repair(gateway.metadata().clone()))
+        .map(|node| node.start_repair(gateway.metadata().clone()))
         .collect();
     eventually("all damaged shards are rebuilt", &|| damaged_count() == 0).await;
     // A rebuilt shard is counted when it is stored.
-    let rebuilt = || -> u64 {
+    let rebuilt_count = || -> u64 {
         repairs
             .iter()
             .map(|repair| repair.progress().shards_rebuilt)
             .sum()
     };
-    eventually("all rebuilt shards are counted", &|| rebuilt() >= bad_shards).await;
+    eventually("all rebuilt shards are counted", &|| {
+        rebuilt_count() >= bad_shards
+    })
+    .await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_reads_back(&gateway, "object", &body).await;
     assert_eq!(
@@ -536,7 +546,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
 async fn damaged_shards_are_read_around_for_slow_client() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    config.read_deadline = Duration::from_secs(4);
+    config.read_timeout = Duration::from_secs(4);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 20 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
@@ -555,32 +565,32 @@ async fn damaged_shards_are_read_around_for_slow_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_reader_does_not_consume_shared_read_deadline() {
+async fn cancelled_reader_does_not_consume_shared_read_timeout() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    config.read_deadline = Duration::from_secs(4);
+    config.read_timeout = Duration::from_secs(4);
     let gateway = cluster.gateway_with(config).await;
     let (key, body) = (ObjectKey::new("object").unwrap(), pattern(1, 20 * MIB));
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     // Delay the fetches of the second stripe, and of the shards that replace its damaged ones.
-    let slow = Faults {
+    let slow_faults = Faults {
         read_delay: Duration::from_millis(300),
         ..Faults::default()
     };
     cluster
         .disks
         .values()
-        .for_each(|disk| disk.set_faults(slow));
-    let mut other = gateway
+        .for_each(|disk| disk.set_faults(slow_faults));
+    let mut cancelled_reader = gateway
         .get(&Root, &key, ReadRange::From(10 * MIB as u64, None))
         .await
         .unwrap();
     let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
-    assert!(other.body.next().now_or_never().is_none());
+    assert!(cancelled_reader.body.next().now_or_never().is_none());
     assert_eq!(gateway.counters().shared_reads.load(Ordering::Relaxed), 1);
-    drop(other);
+    drop(cancelled_reader);
     tokio::time::sleep(Duration::from_secs(4)).await;
     while let Some(bytes) = object.body.next().await {
         actual.extend_from_slice(&bytes.unwrap());
@@ -593,7 +603,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     const BYTES: usize = 100;
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    config.metadata_deadline = Duration::from_secs(2);
+    config.metadata_timeout = Duration::from_secs(2);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
@@ -606,7 +616,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     };
     let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(extent).collect();
     let key = ObjectKey::new("object").unwrap();
-    let replace = |bucket: &AuthorizedBucket, id: CommandId| {
+    let replace_command = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: (extents.len() * BYTES) as u64,
@@ -628,7 +638,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
             stripes: vec![row.clone()],
         }
     };
-    gateway.commit(&Root, &key, replace).await.unwrap();
+    gateway.commit(&Root, &key, replace_command).await.unwrap();
     let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     cluster.stop_metadata().await;
     let mut actual = Vec::new();
@@ -650,20 +660,20 @@ async fn two_shard_range_is_reconstructed_when_second_is_late() {
     let body = pattern(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let group = cluster.stripes().await[0].group;
-    let second = gateway
+    let second_disk = gateway
         .metadata()
         .map()
-        .row(group)
+        .placement_group(group)
         .unwrap()
         .slot(ShardIndex::new(1).unwrap())
-        .target;
-    let slow = Faults {
+        .disk;
+    let slow_faults = Faults {
         read_delay: Duration::from_secs(6),
         ..Faults::default()
     };
-    cluster.disks[&second.0].set_faults(slow);
-    let boundary = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
-    assert!(read(&gateway, "object", boundary).await.unwrap() == body[MIB - 10..MIB + 10]);
+    cluster.disks[&second_disk.0].set_faults(slow_faults);
+    let boundary_range = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
+    assert!(read(&gateway, "object", boundary_range).await.unwrap() == body[MIB - 10..MIB + 10]);
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
         1,
@@ -677,7 +687,7 @@ async fn late_shards_are_awaited_when_required() {
     let gateway = cluster.gateway().await;
     let body = pattern(1, 3 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let slow = Faults {
+    let slow_faults = Faults {
         read_delay: Duration::from_secs(4),
         ..Faults::default()
     };
@@ -685,7 +695,7 @@ async fn late_shards_are_awaited_when_required() {
         .disks
         .values()
         .take(5)
-        .for_each(|disk| disk.set_faults(slow));
+        .for_each(|disk| disk.set_faults(slow_faults));
     assert_reads_back(&gateway, "object", &body).await;
 }
 
@@ -694,30 +704,30 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "object", pattern(1, 100_000)).await.unwrap();
-    let first = cluster.stripes().await[0].id;
+    let first_stripe = cluster.stripes().await[0].id;
     let commits = || gateway.counters().commit.count.load(Ordering::Relaxed);
-    let before = commits();
+    let commits_before = commits();
     let mut body = Body::new(pattern(2, 100_000));
-    body.pause = Some(Duration::from_millis(1));
-    let mut put_task = Box::pin(gateway.put(&Root, object("object"), &mut body));
+    body.delay_per_read = Some(Duration::from_millis(1));
+    let mut put_task = Box::pin(gateway.put(&Root, object_destination("object"), &mut body));
     assert!((&mut put_task).now_or_never().is_none());
     // The PUT was authorized before this configuration change, so its commit is rejected.
     let name = BucketName::new("another").unwrap();
     cluster
-        .command(ClusterCommand::CreateBucket {
+        .run_command(ClusterCommand::CreateBucket {
             name,
             owner: "root".to_owned(),
             created_ms: 1,
         })
         .await;
-    while commits() == before {
+    while commits() == commits_before {
         assert!((&mut put_task).now_or_never().is_none());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     drop(put_task);
     let stripe = StripeId {
-        counter: first.counter + 1,
-        ..first
+        counter: first_stripe.counter + 1,
+        ..first_stripe
     };
     let is_garbage = async || {
         let query = IndexQuery::StripeStates {
@@ -731,12 +741,12 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
             .response;
         response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
-    let collected = async {
+    let wait_for_garbage = async {
         while !is_garbage().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), collected)
+    tokio::time::timeout(Duration::from_secs(120), wait_for_garbage)
         .await
         .expect("the stripe was not marked as garbage");
 }
@@ -746,7 +756,7 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
 #[derive(Default, Debug)]
 struct FaultyCodec {
     bad_parity_index: usize,
-    corrupts_rebuilt: AtomicBool,
+    corrupt_reconstruction: AtomicBool,
 }
 
 impl Codec for FaultyCodec {
@@ -779,7 +789,7 @@ impl Codec for FaultyCodec {
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
         best().reconstruct(present, rebuild)?;
-        rebuild[0].1[7] ^= u8::from(self.corrupts_rebuilt.load(Ordering::Relaxed));
+        rebuild[0].1[7] ^= u8::from(self.corrupt_reconstruction.load(Ordering::Relaxed));
         Ok(())
     }
 
@@ -797,12 +807,12 @@ impl Codec for FaultyCodec {
 /// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost_shards`
 /// data shards.
 async fn store_with_faulty_codec(
-    parity: usize,
-    lost: usize,
+    bad_parity_index: usize,
+    lost_shards: usize,
 ) -> (Cluster, Gateway, Arc<FaultyCodec>, Vec<u8>) {
     let mut cluster = Cluster::start(14, 1).await;
     let codec = Arc::new(FaultyCodec {
-        bad_parity_index: parity,
+        bad_parity_index,
         ..FaultyCodec::default()
     });
     let mut config = cluster.gateway_config();
@@ -812,9 +822,9 @@ async fn store_with_faulty_codec(
     put(&gateway, "object", body.clone()).await.unwrap();
     let group = cluster.stripes().await[0].group;
     let map = gateway.metadata().map();
-    for index in ShardIndex::all().take(lost) {
+    for index in ShardIndex::all().take(lost_shards) {
         cluster
-            .stop_node(map.row(group).unwrap().slot(index).target.0)
+            .stop_node(map.placement_group(group).unwrap().slot(index).disk.0)
             .await;
     }
     (cluster, gateway, codec, body)
@@ -825,19 +835,19 @@ async fn wrong_reconstruction_is_never_sent() {
     let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
     // The read succeeds by using another parity shard.
     assert_reads_back(&gateway, "object", &body).await;
-    codec.corrupts_rebuilt.store(true, Ordering::Relaxed);
-    let rejected = read(&gateway, "object", ReadRange::All).await;
+    codec.corrupt_reconstruction.store(true, Ordering::Relaxed);
+    let result = read(&gateway, "object", ReadRange::All).await;
     assert!(
-        matches!(rejected, Err(ReadError::Unavailable(_))),
+        matches!(result, Err(ReadError::Unavailable(_))),
         "{:?}",
-        rejected.map(|bytes| bytes.len())
+        result.map(|bytes| bytes.len())
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_succeeds_with_any_one_bad_parity_shard() {
-    for parity in 0..4 {
-        let (_cluster, gateway, _codec, body) = store_with_faulty_codec(parity, 3).await;
+    for bad_parity_index in 0..4 {
+        let (_cluster, gateway, _codec, body) = store_with_faulty_codec(bad_parity_index, 3).await;
         assert_reads_back(&gateway, "object", &body).await;
     }
 }

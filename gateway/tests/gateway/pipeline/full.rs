@@ -10,32 +10,32 @@ const MIB: usize = 1 << 20;
 
 /// Makes these disks full, apart from their preallocated space.
 fn fill_disks(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
-    let full = Faults {
-        space_bytes: Some(0),
+    let full_faults = Faults {
+        capacity_bytes: Some(0),
         ..Faults::default()
     };
-    disks.for_each(|id| cluster.disks[&id].set_faults(full));
+    disks.for_each(|id| cluster.disks[&id].set_faults(full_faults));
 }
 
 /// Stores objects until some stripe has `displaced_shards` shards on substitutes, or a PUT is
 /// rejected. Returns the rejection, if any.
-async fn store_until(
+async fn store_until_displaced(
     cluster: &Cluster,
     gateway: &Gateway,
-    stored: &mut Vec<String>,
-    displaced: usize,
+    stored_keys: &mut Vec<String>,
+    displaced_shards: usize,
 ) -> Option<WriteError> {
     for _ in 0..80 {
-        let key = format!("object-{}", stored.len());
-        match put(gateway, &key, pattern(stored.len() as u64, 10 * MIB)).await {
-            Ok(_) => stored.push(key),
+        let key = format!("object-{}", stored_keys.len());
+        match put(gateway, &key, pattern(stored_keys.len() as u64, 10 * MIB)).await {
+            Ok(_) => stored_keys.push(key),
             Err(error) => return Some(error),
         }
         if cluster
             .stripes()
             .await
             .iter()
-            .any(|row| row.overrides.len() >= displaced)
+            .any(|row| row.overrides.len() >= displaced_shards)
         {
             return None;
         }
@@ -44,13 +44,13 @@ async fn store_until(
 }
 
 /// Returns the number of node losses that the weakest stripe survives.
-async fn min_node_tolerance(cluster: &Cluster) -> Option<usize> {
+async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
     let map = cluster.sync_nodes_to_map().await;
     cluster
         .stripes()
         .await
         .iter()
-        .map(|row| map.redundancy(row).survives)
+        .map(|row| map.redundancy(row).node_tolerance)
         .min()
         .flatten()
 }
@@ -59,18 +59,18 @@ async fn min_node_tolerance(cluster: &Cluster) -> Option<usize> {
 async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
-    let mut stored = Vec::new();
+    let mut stored_keys = Vec::new();
     // Disks 0 to 6 are full, so seven nodes have free space.
     fill_disks(&cluster, 0..=6);
     assert!(
-        store_until(&cluster, &gateway, &mut stored, 7)
+        store_until_displaced(&cluster, &gateway, &mut stored_keys, 7)
             .await
             .is_none()
     );
-    assert_eq!(min_node_tolerance(&cluster).await, Some(2));
+    assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
 
     fill_disks(&cluster, 7..=7);
-    let error = store_until(&cluster, &gateway, &mut stored, 15)
+    let error = store_until_displaced(&cluster, &gateway, &mut stored_keys, 15)
         .await
         .expect("a PUT should be rejected with only six nodes free");
     let text = error.to_string();
@@ -82,11 +82,11 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     assert!(!text.contains("t9 of n9"), "{text}");
     // Small objects and multi-stripe objects are rejected too.
     for bytes in [5000, 25 * MIB] {
-        let error = put(&gateway, "another", pattern(1, bytes)).await;
-        assert!(matches!(error, Err(WriteError::Full(_))), "{error:?}");
+        let result = put(&gateway, "another", pattern(1, bytes)).await;
+        assert!(matches!(result, Err(WriteError::Full(_))), "{result:?}");
     }
-    assert_eq!(min_node_tolerance(&cluster).await, Some(2));
-    for (number, key) in (0..).zip(&stored) {
+    assert_eq!(min_node_loss_tolerance(&cluster).await, Some(2));
+    for (number, key) in (0..).zip(&stored_keys) {
         assert_reads_back(&gateway, key, &pattern(number, 10 * MIB)).await;
     }
 }
@@ -101,18 +101,18 @@ async fn down_nodes_do_not_cause_rejection() {
     put(&gateway, "on five nodes", pattern(1, MIB))
         .await
         .unwrap();
-    assert_eq!(min_node_tolerance(&cluster).await, Some(1));
+    assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));
     // A stripe survives one node loss whether it spans five nodes or four.
     fill_disks(&cluster, 0..=0);
-    let mut stored = Vec::new();
+    let mut stored_keys = Vec::new();
     assert!(
-        store_until(&cluster, &gateway, &mut stored, 10)
+        store_until_displaced(&cluster, &gateway, &mut stored_keys, 10)
             .await
             .is_none()
     );
-    assert_eq!(min_node_tolerance(&cluster).await, Some(1));
+    assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));
     fill_disks(&cluster, 1..=1);
-    let error = store_until(&cluster, &gateway, &mut stored, 15)
+    let error = store_until_displaced(&cluster, &gateway, &mut stored_keys, 15)
         .await
         .expect("a PUT should be rejected with only three nodes free");
     assert!(error.to_string().contains("the loss of a node"), "{error}");

@@ -26,7 +26,7 @@ async fn fill_and_store(
     };
     let expects_rejection = substituted_stripe_count().await > 0;
     cluster.disks[&disk].set_faults(Faults {
-        space_bytes: Some(0),
+        capacity_bytes: Some(0),
         ..Faults::default()
     });
     for _ in 0..40 {
@@ -49,13 +49,20 @@ async fn fill_and_store(
 
 /// With the first disk full, stripes must keep the `expected` tolerance. With the second disk also
 /// full, that is impossible, so PUTs must be rejected.
-async fn assert_tolerance_kept_or_rejected(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
+async fn assert_tolerance_kept_or_rejected(
+    cluster: Cluster,
+    full_disks: [u32; 2],
+    expected: Tolerance,
+) {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored_count = 0;
-    let first = fill_and_store(&cluster, &gateway, full[0], &mut stored_count).await;
-    assert!(first.is_none(), "{first:?}");
-    let second = fill_and_store(&cluster, &gateway, full[1], &mut stored_count).await;
-    assert!(matches!(second, Some(WriteError::Full(_))), "{second:?}");
+    let first_error = fill_and_store(&cluster, &gateway, full_disks[0], &mut stored_count).await;
+    assert!(first_error.is_none(), "{first_error:?}");
+    let second_error = fill_and_store(&cluster, &gateway, full_disks[1], &mut stored_count).await;
+    assert!(
+        matches!(second_error, Some(WriteError::Full(_))),
+        "{second_error:?}"
+    );
     let map = cluster.sync_nodes_to_map().await;
     for row in cluster.stripes().await {
         assert_eq!(
@@ -65,11 +72,11 @@ async fn assert_tolerance_kept_or_rejected(cluster: Cluster, full: [u32; 2], exp
             row.overrides
         );
     }
-    let last = stored_count - 1;
+    let last_seed = stored_count - 1;
     assert_reads_back(
         &gateway,
-        &format!("object-{last}"),
-        &pattern(last, OBJECT_BYTES),
+        &format!("object-{last_seed}"),
+        &pattern(last_seed, OBJECT_BYTES),
     )
     .await;
 }

@@ -2,7 +2,7 @@
 //! requests.
 
 use crate::support::harness::{
-    Body, Cluster, Root, assert_reads_back, object, pattern, put, read, round_trip,
+    Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read, round_trip,
 };
 use md5::{Digest as _, Md5};
 use std::sync::atomic::Ordering;
@@ -41,8 +41,11 @@ async fn objects_of_every_size_read_back_and_are_on_fourteen_disks() {
     let rows = cluster.stripes().await;
     assert_eq!(rows.len(), 12);
     assert!(rows.iter().all(|row| row.overrides.is_empty()));
-    assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
-    assert_eq!(cluster.shards(), 14 * rows.len() as u64);
+    assert_eq!(
+        gateway.count_intact_shards(&rows).await,
+        vec![14; rows.len()]
+    );
+    assert_eq!(cluster.shard_count(), 14 * rows.len() as u64);
     gateway.shutdown().await;
 }
 
@@ -71,21 +74,21 @@ async fn etag_is_md5_under_concurrency() {
                 md5: md5(&body),
                 parts: None,
             };
-            let stored = put(&gateway, &format!("object-{seed}"), body)
+            let put_output = put(&gateway, &format!("object-{seed}"), body)
                 .await
                 .unwrap();
-            assert_eq!(stored.summary.etag, expected);
+            assert_eq!(put_output.summary.etag, expected);
         })
     });
     for put in puts.collect::<Vec<_>>() {
         put.await.unwrap();
     }
-    let hashed = gateway.counters().hash_bytes.load(Ordering::Relaxed);
+    let hashed_bytes = gateway.counters().hash_bytes.load(Ordering::Relaxed);
     let batched_bytes = sizes
         .iter()
         .filter(|bytes| **bytes > 256 << 10)
         .sum::<usize>();
-    assert_eq!(hashed, 2 * batched_bytes as u64);
+    assert_eq!(hashed_bytes, 2 * batched_bytes as u64);
     gateway.shutdown().await;
 }
 
@@ -101,7 +104,7 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
     let mut seen_etags = std::collections::BTreeSet::new();
     for bytes in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
         let body = pattern(3, bytes);
-        let first = put(&gateway, "object", body.clone())
+        let first_etag = put(&gateway, "object", body.clone())
             .await
             .unwrap()
             .summary
@@ -112,38 +115,50 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
                 .unwrap()
                 .summary
                 .etag,
-            first,
+            first_etag,
             "the same data should give the same ETag"
         );
         assert!(
-            first.to_string().ends_with("-1") && first.md5 != md5(&body),
-            "{first}"
+            first_etag.to_string().ends_with("-1") && first_etag.md5 != md5(&body),
+            "{first_etag}"
         );
-        assert!(seen_etags.insert(first.to_string()), "{bytes} bytes");
-        if let Some(last) = bytes.checked_sub(1) {
-            let mut other = body.clone();
-            other[last] ^= 1;
-            let other = put(&gateway, "object", other).await.unwrap().summary.etag;
+        assert!(seen_etags.insert(first_etag.to_string()), "{bytes} bytes");
+        if let Some(last_index) = bytes.checked_sub(1) {
+            let mut changed_body = body.clone();
+            changed_body[last_index] ^= 1;
+            let changed_etag = put(&gateway, "object", changed_body)
+                .await
+                .unwrap()
+                .summary
+                .etag;
             assert!(
-                seen_etags.insert(other.to_string()),
+                seen_etags.insert(changed_etag.to_string()),
                 "changing the last of {bytes} bytes should change the ETag"
             );
         }
-        let with_md5 = |md5| {
+        let body_with_md5 = |md5| {
             let mut source = Body::new(body.clone());
             source.md5 = Some(md5);
             source
         };
         gateway
-            .put(&Root, object("object"), &mut with_md5(md5(&body)))
+            .put(
+                &Root,
+                object_destination("object"),
+                &mut body_with_md5(md5(&body)),
+            )
             .await
             .unwrap();
-        let wrong = gateway
-            .put(&Root, object("object"), &mut with_md5([0; 16]))
+        let result = gateway
+            .put(
+                &Root,
+                object_destination("object"),
+                &mut body_with_md5([0; 16]),
+            )
             .await;
         assert!(
-            matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
-            "{wrong:?}"
+            matches!(result, Err(WriteError::Source(SourceError::Md5Mismatch))),
+            "{result:?}"
         );
     }
     gateway.shutdown().await;
@@ -156,7 +171,7 @@ async fn ranges_return_the_right_bytes() {
     let body = pattern(1, 21 * MIB + 12_345);
     let size = body.len() as u64;
     put(&gateway, "object", body.clone()).await.unwrap();
-    let edges = [
+    let offsets = [
         0,
         1,
         MIB as u64,
@@ -166,19 +181,22 @@ async fn ranges_return_the_right_bytes() {
         size - 1,
         size,
     ];
-    for (number, first) in edges.iter().enumerate() {
-        for end in edges.iter().skip(number + 1) {
-            let actual = read(&gateway, "object", ReadRange::From(*first, Some(*end)))
+    for (number, start) in offsets.iter().enumerate() {
+        for end in offsets.iter().skip(number + 1) {
+            let actual = read(&gateway, "object", ReadRange::From(*start, Some(*end)))
                 .await
                 .unwrap();
             assert!(
-                actual == body[*first as usize..*end as usize],
-                "{first}..{end}"
+                actual == body[*start as usize..*end as usize],
+                "{start}..{end}"
             );
         }
     }
     assert!(
-        read(&gateway, "object", ReadRange::Last(10)).await.unwrap() == body[body.len() - 10..]
+        read(&gateway, "object", ReadRange::Suffix(10))
+            .await
+            .unwrap()
+            == body[body.len() - 10..]
     );
     assert!(
         read(&gateway, "object", ReadRange::From(size - 5, None))
@@ -186,10 +204,10 @@ async fn ranges_return_the_right_bytes() {
             .unwrap()
             == body[body.len() - 5..]
     );
-    let rejected = read(&gateway, "object", ReadRange::From(size, None)).await;
+    let result = read(&gateway, "object", ReadRange::From(size, None)).await;
     assert!(
-        matches!(rejected, Err(ReadError::Range { size: reported }) if reported == size),
-        "{rejected:?}"
+        matches!(result, Err(ReadError::InvalidRange { size: reported_size }) if reported_size == size),
+        "{result:?}"
     );
     assert!(
         read(&gateway, "object", ReadRange::Head)
@@ -206,12 +224,12 @@ async fn ranges_return_the_right_bytes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_are_immediately_visible_through_other_gateway() {
     let cluster = Cluster::start(14, 3).await;
-    let (first_gateway, other) = (cluster.gateway().await, cluster.gateway().await);
+    let (first_gateway, second_gateway) = (cluster.gateway().await, cluster.gateway().await);
     for seed in 0..20 {
         let (writer, reader) = if seed % 2 == 0 {
-            (&first_gateway, &other)
+            (&first_gateway, &second_gateway)
         } else {
-            (&other, &first_gateway)
+            (&second_gateway, &first_gateway)
         };
         let body = pattern(seed, 5000 + seed as usize);
         put(writer, "shared", body.clone()).await.unwrap();
@@ -223,8 +241,8 @@ async fn writes_are_immediately_visible_through_other_gateway() {
 async fn reader_finishes_the_version_it_opened() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let old = pattern(1, 25 * MIB);
-    put(&gateway, "object", old.clone()).await.unwrap();
+    let old_body = pattern(1, 25 * MIB);
+    put(&gateway, "object", old_body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
     let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     put(&gateway, "object", pattern(2, 100)).await.unwrap();
@@ -232,7 +250,7 @@ async fn reader_finishes_the_version_it_opened() {
     while let Some(bytes) = object_reader.body.next().await {
         actual.extend_from_slice(&bytes.unwrap());
     }
-    assert!(actual == old);
+    assert!(actual == old_body);
     assert_reads_back(&gateway, "object", &pattern(2, 100)).await;
 }
 
@@ -241,7 +259,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let cluster = Cluster::start(14, 1).await;
     let config = GatewayConfig {
         read_renewal_interval: Duration::from_millis(100),
-        replaced_read_max: Duration::from_millis(100),
+        replaced_read_timeout: Duration::from_millis(100),
         ..cluster.gateway_config()
     };
     let gateway = cluster.gateway_with(config).await;
@@ -255,7 +273,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let limit = Duration::from_secs(60);
+    let max_wait = Duration::from_secs(60);
 
     // Use enough keys to cover every metadata group.
     for seed in 0..8 {
@@ -268,7 +286,7 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
         delete(&gateway, &format!("other-{seed}")).await;
     }
     delete(&gateway, "other").await;
-    timeout(limit, wait_for_rows(3))
+    timeout(max_wait, wait_for_rows(3))
         .await
         .expect("deleted data should be released while another object is being read");
     while let Some(bytes) = object_reader.body.next().await {
@@ -279,51 +297,62 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     object_reader.body.next().await.unwrap().unwrap();
     delete(&gateway, "read").await;
-    timeout(limit, wait_for_rows(0))
+    timeout(max_wait, wait_for_rows(0))
         .await
         .expect("a deleted object should be released once its read exceeds the time limit");
 }
 
 async fn delete(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
-    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    gateway.commit(&Root, &key, delete).await.unwrap();
+    gateway.commit(&Root, &key, delete_command).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_uploads_are_not_visible() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let truncated = gateway
+    let truncated_result = gateway
         .put(
             &Root,
-            object("cut"),
+            object_destination("cut"),
             &mut Body::new(pattern(1, 11 * MIB)).truncated(1),
         )
         .await;
     assert!(
-        matches!(truncated, Err(WriteError::Source(SourceError::Truncated))),
-        "{truncated:?}"
+        matches!(
+            truncated_result,
+            Err(WriteError::Source(SourceError::Truncated))
+        ),
+        "{truncated_result:?}"
     );
-    let mut wrong = Body::new(pattern(1, 5000));
-    wrong.finish_result = Err(SourceError::Md5Mismatch);
-    let wrong = gateway.put(&Root, object("wrong"), &mut wrong).await;
+    let mut corrupt_body = Body::new(pattern(1, 5000));
+    corrupt_body.finish_result = Err(SourceError::Md5Mismatch);
+    let mismatch_result = gateway
+        .put(&Root, object_destination("wrong"), &mut corrupt_body)
+        .await;
     assert!(
-        matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
-        "{wrong:?}"
+        matches!(
+            mismatch_result,
+            Err(WriteError::Source(SourceError::Md5Mismatch))
+        ),
+        "{mismatch_result:?}"
     );
-    let large = gateway
+    let oversized_result = gateway
         .put(
             &Root,
-            object("large"),
+            object_destination("large"),
             &mut Body::new(Vec::new()).truncated(6 << 30),
         )
         .await;
-    assert!(matches!(large, Err(WriteError::TooLarge)), "{large:?}");
+    assert!(
+        matches!(oversized_result, Err(WriteError::TooLarge)),
+        "{oversized_result:?}"
+    );
     let if_absent = Destination::Object {
         key: ObjectKey::new("once").unwrap(),
         headers: Headers::default(),
@@ -364,9 +393,9 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let key = ObjectKey::new("object").unwrap();
-    let created = std::sync::Mutex::new(None);
-    let create = |bucket: &AuthorizedBucket, id: CommandId| {
-        *created.lock().unwrap() = Some(UploadId(id));
+    let upload_id = std::sync::Mutex::new(None);
+    let create_command = |bucket: &AuthorizedBucket, id: CommandId| {
+        *upload_id.lock().unwrap() = Some(UploadId(id));
         let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
         IndexCommand::CreateUpload {
             bucket,
@@ -376,8 +405,8 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             created_ms: 1,
         }
     };
-    gateway.commit(&Root, &key, create).await.unwrap();
-    let upload = created.lock().unwrap().take().unwrap();
+    gateway.commit(&Root, &key, create_command).await.unwrap();
+    let upload = upload_id.lock().unwrap().take().unwrap();
     let bodies = [
         pattern(1, 6 * MIB),
         pattern(2, 5 * MIB + 1),
@@ -390,13 +419,13 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             upload,
             number,
         };
-        let stored = gateway
+        let put_output = gateway
             .put(&Root, destination, &mut Body::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
             number,
-            version: stored.version,
+            version: put_output.version,
             bytes: body.len() as u64,
         });
     }
@@ -405,18 +434,18 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         upload: UploadId(parts[0].version),
         number: 1,
     };
-    let rejected = gateway
+    let result = gateway
         .put(&Root, unknown_upload, &mut Body::new(pattern(1, 10)))
         .await;
     assert!(
-        matches!(rejected, Err(WriteError::NoSuchUpload)),
-        "{rejected:?}"
+        matches!(result, Err(WriteError::NoSuchUpload)),
+        "{result:?}"
     );
-    let whole = bodies.concat();
-    let complete = |bucket: &AuthorizedBucket, id: CommandId| {
+    let whole_body = bodies.concat();
+    let complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
-            size: whole.len() as u64,
+            size: whole_body.len() as u64,
             etag: ETag {
                 md5: [2; 16],
                 parts: Some(3),
@@ -438,8 +467,8 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             manifest,
         }
     };
-    gateway.commit(&Root, &key, complete).await.unwrap();
-    assert_reads_back(&gateway, "object", &whole).await;
+    gateway.commit(&Root, &key, complete_command).await.unwrap();
+    assert_reads_back(&gateway, "object", &whole_body).await;
     for (number, body) in (1..).zip(&bodies) {
         assert!(
             read(&gateway, "object", ReadRange::Part(number))
@@ -453,8 +482,11 @@ async fn parts_become_one_object_and_can_be_read_alone() {
         read(&gateway, "object", ReadRange::Part(4)).await,
         Err(ReadError::NoSuchPart)
     ));
-    let boundary = ReadRange::From(6 * MIB as u64 - 3, Some(6 * MIB as u64 + 3));
-    assert!(read(&gateway, "object", boundary).await.unwrap() == whole[6 * MIB - 3..6 * MIB + 3]);
+    let boundary_range = ReadRange::From(6 * MIB as u64 - 3, Some(6 * MIB as u64 + 3));
+    assert!(
+        read(&gateway, "object", boundary_range).await.unwrap()
+            == whole_body[6 * MIB - 3..6 * MIB + 3]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -483,23 +515,27 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
-    let slow = (0..2).map(|number| {
+    let slow_puts = (0..2).map(|number| {
         let gateway = gateway.clone();
         tokio::spawn(async move {
             let mut body = Body::new(pattern(number, 11 * MIB));
-            body.pause = Some(Duration::from_millis(100));
+            body.delay_per_read = Some(Duration::from_millis(100));
             gateway
-                .put(&Root, object(&format!("slow-{number}")), &mut body)
+                .put(
+                    &Root,
+                    object_destination(&format!("slow-{number}")),
+                    &mut body,
+                )
                 .await
         })
     });
-    let slow: Vec<_> = slow.collect();
-    while gateway.free_bytes() > 8 * MIB && !slow.iter().all(JoinHandle::is_finished) {
+    let slow_puts: Vec<_> = slow_puts.collect();
+    while gateway.free_bytes() > 8 * MIB && !slow_puts.iter().all(JoinHandle::is_finished) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
-    for (number, slow) in (0..).zip(slow) {
-        slow.await.unwrap().unwrap();
+    for (number, slow_put) in (0..).zip(slow_puts) {
+        slow_put.await.unwrap().unwrap();
         assert_reads_back(
             &gateway,
             &format!("slow-{number}"),
@@ -528,11 +564,11 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     for _ in 0..5 {
         let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
         // Hold the chunk, as the connection of a stalled client would.
-        let first = object_reader.body.next().await.unwrap().unwrap();
-        paused_readers.push((object_reader.body, first));
+        let first_chunk = object_reader.body.next().await.unwrap().unwrap();
+        paused_readers.push((object_reader.body, first_chunk));
     }
     round_trip(&gateway, "other", 2, 12 * MIB).await;
-    let fetched = || {
+    let fetched_bytes = || {
         gateway
             .counters()
             .traffic
@@ -540,18 +576,18 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
             .fetched_bytes
             .load(Ordering::Relaxed)
     };
-    let before = fetched();
-    let (reader, first) = &mut paused_readers[0];
-    *first = [&first[..], &reader.next().await.unwrap().unwrap()]
+    let fetched_before = fetched_bytes();
+    let (reader, first_chunk) = &mut paused_readers[0];
+    *first_chunk = [&first_chunk[..], &reader.next().await.unwrap().unwrap()]
         .concat()
         .into();
-    let refetched = fetched() - before;
+    let refetched_bytes = fetched_bytes() - fetched_before;
     assert!(
-        refetched > 0 && refetched < MIB as u64,
-        "refetched {refetched} bytes for a client that may pause again at once"
+        refetched_bytes > 0 && refetched_bytes < MIB as u64,
+        "refetched {refetched_bytes} bytes for a client that may pause again at once"
     );
-    for (mut reader, first) in paused_readers {
-        let mut received = vec![first];
+    for (mut reader, first_chunk) in paused_readers {
+        let mut received = vec![first_chunk];
         while let Some(bytes) = reader.next().await {
             received.push(bytes.unwrap());
         }
@@ -579,24 +615,24 @@ async fn slow_steady_readers_leave_memory_for_others() {
     while let Some(bytes) = object_reader.body.next().await {
         held_chunks.push(bytes.unwrap());
     }
-    let mut slow = Vec::new();
+    let mut slow_readers = Vec::new();
     for _ in 0..2 {
         let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
-        let first = reader.next().await.unwrap().unwrap();
-        slow.push((reader, vec![first]));
+        let first_chunk = reader.next().await.unwrap().unwrap();
+        slow_readers.push((reader, vec![first_chunk]));
     }
-    let other = tokio::spawn({
+    let other_task = tokio::spawn({
         let gateway = gateway.clone();
         async move { round_trip(&gateway, "other", 2, 12 * MIB).await }
     });
-    while !other.is_finished() {
-        for (reader, received) in &mut slow {
+    while !other_task.is_finished() {
+        for (reader, received) in &mut slow_readers {
             received.push(reader.next().await.unwrap().unwrap());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    other.await.unwrap();
-    for (mut reader, mut received) in slow {
+    other_task.await.unwrap();
+    for (mut reader, mut received) in slow_readers {
         while let Some(bytes) = reader.next().await {
             received.push(bytes.unwrap());
         }
@@ -609,7 +645,7 @@ async fn nothing_leaks_over_many_operations() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     round_trip(&gateway, "first", 0, 20_000).await;
-    let free = gateway.free_bytes();
+    let free_bytes = gateway.free_bytes();
     let credits = gateway.free_credits();
     assert_eq!(credits, 14 * 16);
     for seed in 0..200_u64 {
@@ -621,15 +657,15 @@ async fn nothing_leaks_over_many_operations() {
         )
         .await;
     }
-    let resources_returned = async {
-        while gateway.free_bytes() != free || gateway.free_credits() != credits {
+    let wait_for_resources = async {
+        while gateway.free_bytes() != free_bytes || gateway.free_credits() != credits {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let wait_result = tokio::time::timeout(Duration::from_secs(3), resources_returned).await;
+    let wait_result = tokio::time::timeout(Duration::from_secs(3), wait_for_resources).await;
     assert!(
         wait_result.is_ok(),
-        "{} of {free} bytes, {} of {credits} credits",
+        "{} of {free_bytes} bytes, {} of {credits} credits",
         gateway.free_bytes(),
         gateway.free_credits()
     );
@@ -644,23 +680,26 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
     // Wait until the nodes have preallocated their segments.
     tokio::time::sleep(Duration::from_millis(300)).await;
     for id in 0..14 {
-        cluster.slow_disk(id, Duration::from_millis(50));
+        cluster.set_flush_delay(id, Duration::from_millis(50));
     }
-    let mut shortest = Duration::MAX;
+    let mut min_fanout_time = Duration::MAX;
     // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so one fast PUT is
     // enough.
     let started = Instant::now();
-    while shortest >= Duration::from_millis(350) {
-        assert!(started.elapsed() < Duration::from_secs(60), "{shortest:?}");
-        let before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
+    while min_fanout_time >= Duration::from_millis(350) {
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "{min_fanout_time:?}"
+        );
+        let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
         put(&gateway, "object", pattern(2, 100_000)).await.unwrap();
-        let fanout = Duration::from_nanos(
-            gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - before,
+        let fanout_time = Duration::from_nanos(
+            gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - nanos_before,
         );
         assert!(
-            fanout >= Duration::from_millis(50),
-            "{fanout:?}: the fan-out did not wait for the flushes"
+            fanout_time >= Duration::from_millis(50),
+            "{fanout_time:?}: the fan-out did not wait for the flushes"
         );
-        shortest = shortest.min(fanout);
+        min_fanout_time = min_fanout_time.min(fanout_time);
     }
 }

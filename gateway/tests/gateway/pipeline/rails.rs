@@ -95,7 +95,7 @@ async fn eventually(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
-async fn run_requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
+async fn run_requests(gateway: &Gateway, client: u64, served_count: &AtomicUsize) {
     for round in 0_u64.. {
         round_trip(
             gateway,
@@ -104,7 +104,7 @@ async fn run_requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
             BODY_BYTES,
         )
         .await;
-        served.fetch_add(1, Ordering::Relaxed);
+        served_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -127,18 +127,21 @@ async fn assert_failover(failure: LinkState) {
     let connections = || rails.each_ref().map(Rail::connections);
     assert_eq!(connections(), [7, 7]);
 
-    let served = AtomicUsize::new(0);
+    let served_count = AtomicUsize::new(0);
     let scenario = async {
         let wait_for_requests = async |count: usize| {
-            let before = served.load(Ordering::Relaxed);
+            let served_before = served_count.load(Ordering::Relaxed);
             eventually("requests are served", || {
-                served.load(Ordering::Relaxed) >= before + count
+                served_count.load(Ordering::Relaxed) >= served_before + count
             })
             .await;
         };
         wait_for_requests(2).await;
         rails[0].state.send_replace(failure);
-        eventually("the other link carries all connections", || connections()[1] >= 14).await;
+        eventually("the other link carries all connections", || {
+            connections()[1] >= 14
+        })
+        .await;
         wait_for_requests(4).await;
         rails[0].state.send_replace(LinkState::Up);
         eventually("both links are used again", || connections() == [7, 7]).await;
@@ -146,8 +149,8 @@ async fn assert_failover(failure: LinkState) {
     };
     tokio::select! {
         () = scenario => {}
-        () = run_requests(&gateway, 1, &served) => {}
-        () = run_requests(&gateway, 2, &served) => {}
+        () = run_requests(&gateway, 1, &served_count) => {}
+        () = run_requests(&gateway, 2, &served_count) => {}
     }
     gateway.shutdown().await;
 }

@@ -20,11 +20,11 @@ const IMAGE_BYTES: usize = 100 << 10;
 
 /// Runs one repack round over all metadata groups, and returns the number of objects moved.
 async fn repack(gateway: &Gateway) -> usize {
-    let mut moved = 0;
+    let mut moved_count = 0;
     for group in gateway.metadata().index_groups() {
-        moved += gateway.repack(group).await.unwrap();
+        moved_count += gateway.repack(group).await.unwrap();
     }
-    moved
+    moved_count
 }
 
 async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
@@ -40,7 +40,7 @@ async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
 
 /// Reads all `images`, and returns the number of shards fetched.
 async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
-    let fetched = || {
+    let fetched_shards = || {
         gateway
             .counters()
             .traffic
@@ -48,11 +48,11 @@ async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 
             .fetched_shards
             .load(Ordering::Relaxed)
     };
-    let before = fetched();
+    let fetched_before = fetched_shards();
     for (key, image) in images {
         assert_reads_back(gateway, key, image).await;
     }
-    fetched() - before
+    fetched_shards() - fetched_before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,15 +72,15 @@ async fn repacked_lone_objects_are_read_from_one_node() {
         .unwrap()
         .manifest;
 
-    let moved = repack(&gateway).await;
+    let moved_count = repack(&gateway).await;
     assert!(
-        moved >= 20 && moved.is_multiple_of(10),
-        "moved {moved} of 36; expected ten per stripe, per metadata group"
+        moved_count >= 20 && moved_count.is_multiple_of(10),
+        "moved {moved_count} of 36; expected ten per stripe, per metadata group"
     );
-    wait_for_stripe_count(&cluster, 36 - moved + moved / 10).await;
+    wait_for_stripe_count(&cluster, 36 - moved_count + moved_count / 10).await;
     assert_eq!(
         shards_fetched(&gateway, &images).await as usize,
-        moved + 10 * (36 - moved)
+        moved_count + 10 * (36 - moved_count)
     );
     let manifest_after = gateway
         .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
@@ -123,12 +123,12 @@ async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: b
 }
 
 async fn delete(gateway: &Gateway, key: &ObjectKey) {
-    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    gateway.commit(&Root, key, delete).await.unwrap();
+    gateway.commit(&Root, key, delete_command).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,7 +137,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
     let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
-            masters: master_keys,
+            master_keys,
             ..KeysConfig::default()
         },
         ..cluster.gateway_config()
@@ -162,9 +162,9 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
         )
         .await;
     }
-    let (survivors, deleted): (Vec<_>, Vec<_>) =
+    let (survivors, deleted_objects): (Vec<_>, Vec<_>) =
         objects.into_iter().partition(|(number, _)| number % 10 < 2);
-    for (_, (key, _)) in deleted {
+    for (_, (key, _)) in deleted_objects {
         delete(&gateway, key).await;
     }
     let live_bytes = async || -> usize {
@@ -175,12 +175,12 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
             .map(|row| row.live_bytes as usize)
             .sum()
     };
-    let reclaimed = async {
+    let wait_for_release = async {
         while live_bytes().await != survivors.len() * IMAGE_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), reclaimed)
+    timeout(Duration::from_secs(60), wait_for_release)
         .await
         .expect("the deleted objects were not released");
 
@@ -215,7 +215,7 @@ async fn unreadable_object_does_not_block_repacking() {
     let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
-            masters: master_keys,
+            master_keys,
             ..KeysConfig::default()
         },
         ..cluster.gateway_config()
@@ -234,8 +234,8 @@ async fn unreadable_object_does_not_block_repacking() {
         store(&gateway, key, image, number == 3).await;
     }
     // This gateway has no master key.
-    let without_key = cluster.gateway_with(cluster.gateway_config()).await;
-    assert_eq!(repack(&without_key).await, 10);
+    let keyless_gateway = cluster.gateway_with(cluster.gateway_config()).await;
+    assert_eq!(repack(&keyless_gateway).await, 10);
     for (key, image) in keys.iter().zip(&images) {
         let mut object = gateway
             .get(&Root, key, ReadRange::All)

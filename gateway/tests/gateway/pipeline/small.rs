@@ -1,6 +1,8 @@
 //! Tests of small objects that share stripes.
 
-use crate::support::harness::{Body, Cluster, Root, assert_reads_back, object, pattern, put, read};
+use crate::support::harness::{
+    Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read,
+};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::atomic::Ordering;
@@ -25,7 +27,7 @@ async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
         tokio::spawn(async move {
             gateway
-                .put(&Root, object(&key), &mut Body::new(body))
+                .put(&Root, object_destination(&key), &mut Body::new(body))
                 .await
                 .unwrap()
         })
@@ -49,13 +51,13 @@ fn used_bytes(cluster: &Cluster) -> usize {
     cluster
         .nodes
         .values()
-        .flat_map(Node::targets)
-        .map(|target| target.used_bytes as usize)
+        .flat_map(Node::disk_statuses)
+        .map(|disk| disk.used_bytes as usize)
         .sum()
 }
 
 /// Returns the number of shards fetched from nodes, and their bytes.
-fn fetched(gateway: &Gateway) -> (u64, u64) {
+fn fetch_totals(gateway: &Gateway) -> (u64, u64) {
     let traffic = gateway.counters().traffic.get(Provider::Shm);
     (
         traffic.fetched_shards.load(Ordering::Relaxed),
@@ -65,18 +67,18 @@ fn fetched(gateway: &Gateway) -> (u64, u64) {
 
 async fn delete(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
-    let delete = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    gateway.commit(&Root, &key, delete).await.unwrap();
+    gateway.commit(&Root, &key, delete_command).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_objects_share_stripes_and_stay_independent() {
     let mut cluster = Cluster::start(14, 1).await;
-    let (gateway, other) = (cluster.gateway().await, cluster.gateway().await);
+    let (gateway, other_gateway) = (cluster.gateway().await, cluster.gateway().await);
     let objects: Vec<(String, Vec<u8>)> = (0..96)
         .map(|number| {
             (
@@ -86,11 +88,11 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         })
         .collect();
     put_all(&gateway, &objects).await;
-    let (stripes, shared) = (
+    let (stripes, shared_stripes) = (
         &gateway.counters().stripes,
         &gateway.counters().shared_stripes,
     );
-    assert!(shared.load(Ordering::Relaxed) > 0);
+    assert!(shared_stripes.load(Ordering::Relaxed) > 0);
     assert!(
         stripes.load(Ordering::Relaxed) < 48,
         "{stripes:?} stripes for 96 objects"
@@ -104,7 +106,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         objects.iter().map(|(_, body)| body.len()).sum::<usize>()
     );
     for (key, body) in &objects {
-        assert_reads_back(&other, key, body).await;
+        assert_reads_back(&other_gateway, key, body).await;
         let (start, end) = (body.len() / 3, body.len() / 2 + 1);
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(
@@ -117,7 +119,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         cluster.stop_node(id).await;
     }
     for (key, body) in objects.iter().take(32) {
-        assert_reads_back(&other, key, body).await;
+        assert_reads_back(&other_gateway, key, body).await;
     }
 }
 
@@ -125,12 +127,14 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
 async fn failing_or_slow_clients_do_not_block_others() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let slow = tokio::spawn({
+    let slow_put = tokio::spawn({
         let gateway = gateway.clone();
         async move {
             let mut body = Body::new(pattern(1, 4096));
-            body.pause = Some(Duration::from_secs(20));
-            gateway.put(&Root, object("slow"), &mut body).await
+            body.delay_per_read = Some(Duration::from_secs(20));
+            gateway
+                .put(&Root, object_destination("slow"), &mut body)
+                .await
         }
     });
     let started = Instant::now();
@@ -142,42 +146,48 @@ async fn failing_or_slow_clients_do_not_block_others() {
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
     };
-    let (mut rejected, mut truncated) = (
+    let (mut rejected_body, mut truncated_body) = (
         Body::new(pattern(2, 4096)),
         Body::new(pattern(3, 4096)).truncated(1),
     );
-    let mut wrong = Body::new(pattern(4, 4096));
-    wrong.md5 = Some([0; 16]);
-    let mut disconnected = Body::new(pattern(5, 4096));
-    let ((), rejected, truncated, wrong, _) = tokio::join!(
+    let mut bad_md5_body = Body::new(pattern(4, 4096));
+    bad_md5_body.md5 = Some([0; 16]);
+    let mut cancelled_body = Body::new(pattern(5, 4096));
+    let ((), rejected_result, truncated_result, bad_md5_result, _) = tokio::join!(
         put_all(&gateway, &objects),
-        gateway.put(&Root, if_exists, &mut rejected),
-        gateway.put(&Root, object("cut"), &mut truncated),
-        gateway.put(&Root, object("wrong"), &mut wrong),
+        gateway.put(&Root, if_exists, &mut rejected_body),
+        gateway.put(&Root, object_destination("cut"), &mut truncated_body),
+        gateway.put(&Root, object_destination("wrong"), &mut bad_md5_body),
         timeout(
             Duration::from_micros(300),
-            gateway.put(&Root, object("gone"), &mut disconnected)
+            gateway.put(&Root, object_destination("gone"), &mut cancelled_body)
         ),
     );
     assert!(
-        matches!(rejected, Err(WriteError::NoSuchKey)),
-        "{rejected:?}"
+        matches!(rejected_result, Err(WriteError::NoSuchKey)),
+        "{rejected_result:?}"
     );
     assert!(
-        matches!(truncated, Err(WriteError::Source(SourceError::Truncated))),
-        "{truncated:?}"
+        matches!(
+            truncated_result,
+            Err(WriteError::Source(SourceError::Truncated))
+        ),
+        "{truncated_result:?}"
     );
     assert!(
-        matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
-        "{wrong:?}"
+        matches!(
+            bad_md5_result,
+            Err(WriteError::Source(SourceError::Md5Mismatch))
+        ),
+        "{bad_md5_result:?}"
     );
     assert!(
         started.elapsed() < Duration::from_secs(15),
         "{:?}",
         started.elapsed()
     );
-    assert!(!slow.is_finished());
-    slow.abort();
+    assert!(!slow_put.is_finished());
+    slow_put.abort();
     for (key, body) in &objects {
         assert_reads_back(&gateway, key, body).await;
     }
@@ -191,10 +201,10 @@ async fn failing_or_slow_clients_do_not_block_others() {
         );
     }
     // The cancelled PUT may already have been committed.
-    let disconnected = read(&gateway, "gone", ReadRange::All)
+    let cancelled_bytes = read(&gateway, "gone", ReadRange::All)
         .await
         .map_or(0, |bytes| bytes.len());
-    assert_eq!(live_bytes(&cluster).await, 40 * 4096 + disconnected);
+    assert_eq!(live_bytes(&cluster).await, 40 * 4096 + cancelled_bytes);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,36 +215,36 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
         .collect();
     put_all(&gateway, &images).await;
-    let used = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
+    let usage_ratio = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
     assert!(
-        used < 1.6,
-        "disk usage is {used} times the object size; {:?}",
+        usage_ratio < 1.6,
+        "disk usage is {usage_ratio} times the object size; {:?}",
         gateway.counters()
     );
 
-    let before = fetched(&gateway);
+    let totals_before = fetch_totals(&gateway);
     for (key, image) in &images {
         assert_reads_back(&gateway, key, image).await;
     }
-    let fetches = fetched(&gateway).0 - before.0;
+    let fetches = fetch_totals(&gateway).0 - totals_before.0;
     assert!(
         fetches < 4 * images.len() as u64,
         "{fetches} shards for {} images",
         images.len()
     );
 
-    let (before, (key, image)) = (fetched(&gateway), &images[40]);
-    let byte = ReadRange::From(50_000, Some(50_001));
-    assert!(read(&gateway, key, byte).await.unwrap() == image[50_000..50_001]);
-    let after = fetched(&gateway);
+    let (totals_before, (key, image)) = (fetch_totals(&gateway), &images[40]);
+    let one_byte_range = ReadRange::From(50_000, Some(50_001));
+    assert!(read(&gateway, key, one_byte_range).await.unwrap() == image[50_000..50_001]);
+    let totals_after = fetch_totals(&gateway);
     assert!(
-        after.0 - before.0 == 1 && after.1 - before.1 <= 16 << 10,
-        "expected one block to be fetched: {before:?} {after:?}"
+        totals_after.0 - totals_before.0 == 1 && totals_after.1 - totals_before.1 <= 16 << 10,
+        "expected one block to be fetched: {totals_before:?} {totals_after:?}"
     );
 
     // A stripe's space is freed when its last object is deleted.
-    let (last, others) = images.split_last().unwrap();
-    for (key, _) in others {
+    let (last_image, other_images) = images.split_last().unwrap();
+    for (key, _) in other_images {
         delete(&gateway, key).await;
     }
     let wait_for_rows = async |count: usize| {
@@ -242,14 +252,14 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let limit = Duration::from_secs(60);
-    timeout(limit, wait_for_rows(1))
+    let max_wait = Duration::from_secs(60);
+    timeout(max_wait, wait_for_rows(1))
         .await
         .expect("one stripe should remain");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
-    assert_reads_back(&gateway, &last.0, &last.1).await;
-    delete(&gateway, &last.0).await;
-    timeout(limit, wait_for_rows(0))
+    assert_reads_back(&gateway, &last_image.0, &last_image.1).await;
+    delete(&gateway, &last_image.0).await;
+    timeout(max_wait, wait_for_rows(0))
         .await
         .expect("no stripe should remain");
 }
@@ -259,14 +269,14 @@ async fn lone_object_is_split_over_ten_nodes() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for bytes in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
-        let before = used_bytes(&cluster);
+        let used_before = used_bytes(&cluster);
         put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes))
             .await
             .unwrap();
-        let used = used_bytes(&cluster) - before;
+        let disk_bytes = used_bytes(&cluster) - used_before;
         assert!(
-            used < 2 * bytes,
-            "an object of {bytes} bytes uses {used} on disk"
+            disk_bytes < 2 * bytes,
+            "an object of {bytes} bytes uses {disk_bytes} on disk"
         );
         assert!(
             cluster
@@ -286,27 +296,31 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
     let gateway = cluster.gateway().await;
     let body = Bytes::from(pattern(1, 262_144));
     // Together these exceed the memory budget for small objects.
-    let slow: Vec<_> = (0..300)
+    let slow_puts: Vec<_> = (0..300)
         .map(|number| {
             let (gateway, mut body) = (gateway.clone(), Body::new(body.clone()));
-            body.pause = Some(Duration::from_secs(600));
+            body.delay_per_read = Some(Duration::from_secs(600));
             tokio::spawn(async move {
                 gateway
-                    .put(&Root, object(&format!("slow-{number}")), &mut body)
+                    .put(
+                        &Root,
+                        object_destination(&format!("slow-{number}")),
+                        &mut body,
+                    )
                     .await
             })
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Shorter than the memory timeout.
-    let limit = Duration::from_secs(10);
+    let max_wait = Duration::from_secs(10);
     for bytes in [4096, 65_536, 262_144] {
         let small_put = put(&gateway, "quick", pattern(2, bytes));
-        timeout(limit, small_put)
+        timeout(max_wait, small_put)
             .await
             .unwrap_or_else(|_| panic!("a PUT of {bytes} bytes was blocked"))
             .unwrap();
     }
-    assert!(slow.iter().all(|slow| !slow.is_finished()));
-    slow.iter().for_each(tokio::task::JoinHandle::abort);
+    assert!(slow_puts.iter().all(|slow| !slow.is_finished()));
+    slow_puts.iter().for_each(tokio::task::JoinHandle::abort);
 }

@@ -11,21 +11,21 @@ use tenfour_types::{Epoch, NodeId};
 /// Takes a node out and brings it back, which moves slots, until `gateway` has missed the latest
 /// map.
 async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
-    let mut newest = Epoch(0);
+    let mut latest_epoch = Epoch(0);
     for _ in 0..20 {
         for state in [NodeState::Out, NodeState::Up] {
             cluster
-                .command(ClusterCommand::SetNodeState {
+                .run_command(ClusterCommand::SetNodeState {
                     node: NodeId(14),
                     state,
                 })
                 .await;
             // Sync after each step; otherwise a slot that left and came back would appear not to
             // have moved.
-            newest = cluster.sync_nodes_to_map().await.epoch;
+            latest_epoch = cluster.sync_nodes_to_map().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
-        if gateway.metadata().map().epoch < newest {
+        if gateway.metadata().map().epoch < latest_epoch {
             return;
         }
     }
@@ -44,15 +44,20 @@ async fn stale_map_is_refreshed_transparently() {
         .push(silent_replica.local_addr().unwrap().into());
     let (fresh_gateway, stale_gateway) =
         (cluster.gateway().await, cluster.gateway_with(config).await);
-    let stale_rejections = || stale_gateway.counters().stale_views.load(Ordering::Relaxed);
+    let stale_rejections = || {
+        stale_gateway
+            .counters()
+            .stale_map_rejections
+            .load(Ordering::Relaxed)
+    };
 
     let mut latencies = Vec::new();
     for round in 0..20 {
         make_map_stale(&cluster, &stale_gateway).await;
-        let before = stale_rejections();
+        let rejections_before = stale_rejections();
         let started = std::time::Instant::now();
         round_trip(&stale_gateway, &format!("put-{round}"), round, 3 << 20).await;
-        if stale_rejections() > before {
+        if stale_rejections() > rejections_before {
             latencies.push(started.elapsed());
         }
         if latencies.len() == 3 {
@@ -66,5 +71,8 @@ async fn stale_map_is_refreshed_transparently() {
     );
     fresh_gateway.metadata().refresh_map().await.unwrap();
     let rows = cluster.stripes().await;
-    assert_eq!(fresh_gateway.verify(&rows).await, vec![14; rows.len()]);
+    assert_eq!(
+        fresh_gateway.count_intact_shards(&rows).await,
+        vec![14; rows.len()]
+    );
 }

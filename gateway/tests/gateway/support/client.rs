@@ -21,10 +21,10 @@ pub struct TestRequest {
     pub path: String,
     pub headers: Vec<(String, String)>,
     /// Headers that are sent but not signed.
-    pub unsigned: Vec<(String, String)>,
+    pub unsigned_headers: Vec<(String, String)>,
     pub body: Bytes,
-    pub payload: String,
-    pub user: (String, String),
+    pub payload_hash: String,
+    pub credentials: (String, String),
     pub region: String,
     /// The service name in the signature's scope.
     pub service: &'static str,
@@ -59,10 +59,10 @@ impl TestRequest {
             method,
             path: path.to_owned(),
             headers: Vec::new(),
-            unsigned: Vec::new(),
+            unsigned_headers: Vec::new(),
             body: Bytes::new(),
-            payload: "UNSIGNED-PAYLOAD".to_owned(),
-            user: (user.0.to_owned(), user.1.to_owned()),
+            payload_hash: "UNSIGNED-PAYLOAD".to_owned(),
+            credentials: (user.0.to_owned(), user.1.to_owned()),
             region: "us-east-1".to_owned(),
             service: "s3",
             date_header: "x-amz-date",
@@ -79,13 +79,14 @@ impl TestRequest {
         self
     }
 
-    pub fn unsigned(mut self, name: &str, value: &str) -> Self {
-        self.unsigned.push((name.to_owned(), value.to_owned()));
+    pub fn unsigned_header(mut self, name: &str, value: &str) -> Self {
+        self.unsigned_headers
+            .push((name.to_owned(), value.to_owned()));
         self
     }
 
-    pub fn payload(mut self, payload: &str) -> Self {
-        self.payload = payload.to_owned();
+    pub fn payload_hash(mut self, payload: &str) -> Self {
+        self.payload_hash = payload.to_owned();
         self
     }
 
@@ -97,7 +98,7 @@ impl TestRequest {
 
     /// Signs for a service other than S3, which also requires signing the body.
     pub fn service(mut self, service: &'static str) -> Self {
-        self.payload = hex::encode(digest(&SHA256, &self.body));
+        self.payload_hash = hex::encode(digest(&SHA256, &self.body));
         Self { service, ..self }
     }
 
@@ -108,7 +109,7 @@ impl TestRequest {
     }
 
     /// Builds the signed request.
-    pub fn request(&self, address: SocketAddr) -> Request<Full<Bytes>> {
+    pub fn build(&self, address: SocketAddr) -> Request<Full<Bytes>> {
         let (timestamp, scope) = timestamp_and_scope(OffsetDateTime::now_utc());
         let scope = scope.replace("us-east-1/s3", &format!("{}/{}", self.region, self.service));
         let mut headers = self.headers.clone();
@@ -117,12 +118,12 @@ impl TestRequest {
             headers.push(("host".into(), address.to_string()));
         }
         headers.push((self.date_header.into(), timestamp.clone()));
-        headers.push(("x-amz-content-sha256".into(), self.payload.clone()));
+        headers.push(("x-amz-content-sha256".into(), self.payload_hash.clone()));
         headers.sort();
         let signed_headers: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
         let signed_headers = signed_headers.join(";");
         let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
-        let mut pairs: Vec<String> = query
+        let mut query_pairs: Vec<String> = query
             .split('&')
             .filter(|pair| !pair.is_empty())
             .map(|pair| {
@@ -133,39 +134,39 @@ impl TestRequest {
                 }
             })
             .collect();
-        pairs.sort();
+        query_pairs.sort();
         let canonical_headers: String = headers
             .iter()
             .map(|(name, value)| format!("{name}:{value}\n"))
             .collect();
-        let canonical = format!(
+        let canonical_request = format!(
             "{}\n{path}\n{}\n{canonical_headers}\n{signed_headers}\n{}",
             self.method,
-            pairs.join("&"),
-            self.payload
+            query_pairs.join("&"),
+            self.payload_hash
         );
         let string_to_sign = format!(
             "AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}",
-            hex::encode(digest(&SHA256, canonical.as_bytes()))
+            hex::encode(digest(&SHA256, canonical_request.as_bytes()))
         );
-        let signature = sign(&self.user.1, &scope, &string_to_sign);
+        let signature = sign(&self.credentials.1, &scope, &string_to_sign);
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={signed_headers}, Signature={signature}",
-            self.user.0
+            self.credentials.0
         );
         let mut request = Request::builder()
             .method(self.method)
             .uri(&self.path)
             .header("authorization", authorization);
-        for (name, value) in headers.iter().chain(&self.unsigned) {
+        for (name, value) in headers.iter().chain(&self.unsigned_headers) {
             request = request.header(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         request.body(Full::new(self.body.clone())).unwrap()
     }
 
     /// Returns the request line and headers as text.
-    pub fn head(&self, address: SocketAddr) -> String {
-        let request = self.request(address);
+    pub fn head_text(&self, address: SocketAddr) -> String {
+        let request = self.build(address);
         let mut text = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri());
         for (name, value) in request.headers() {
             text.push_str(&format!("{name}: {}\r\n", value.to_str().unwrap()));
@@ -174,18 +175,18 @@ impl TestRequest {
     }
 
     pub async fn send(&self, address: SocketAddr) -> TestResponse {
-        send(address, self.request(address)).await
+        send(address, self.build(address)).await
     }
 }
 
 /// Builds a POST form upload for the key `k`, with the given signing and expiration times.
-pub fn form(
+pub fn post_form_request(
     path: &str,
     user: (&str, &str),
-    signed: OffsetDateTime,
+    signed_at: OffsetDateTime,
     expires_at: OffsetDateTime,
 ) -> Request<Full<Bytes>> {
-    let (timestamp, scope) = timestamp_and_scope(signed);
+    let (timestamp, scope) = timestamp_and_scope(signed_at);
     let credential = format!("{}/{scope}", user.0);
     let fields = [
         ("key", "k"),
@@ -201,9 +202,9 @@ pub fn form(
         "{{\"expiration\":\"{expires_at}\",\"conditions\":[{conditions}]}}"
     ));
     let signature = sign(user.1, &scope, &policy);
-    let signed = [("policy", policy.as_str()), ("x-amz-signature", &signature)];
+    let signature_fields = [("policy", policy.as_str()), ("x-amz-signature", &signature)];
     let mut body = String::new();
-    for (name, value) in fields.into_iter().chain(signed) {
+    for (name, value) in fields.into_iter().chain(signature_fields) {
         body +=
             &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
@@ -230,16 +231,16 @@ fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
     (timestamp, format!("{day}/us-east-1/s3/aws4_request"))
 }
 
-fn sign(secret_key: &str, scope: &str, text: &str) -> String {
+fn sign(secret_key: &str, scope: &str, string_to_sign: &str) -> String {
     let secret = format!("AWS4{secret_key}").into_bytes();
     let key = scope
         .split('/')
-        .fold(secret, |key, part| mac(&key, part.as_bytes()));
-    hex::encode(mac(&key, text.as_bytes()))
+        .fold(secret, |key, part| hmac_sha256(&key, part.as_bytes()));
+    hex::encode(hmac_sha256(&key, string_to_sign.as_bytes()))
 }
 
-fn mac(key: &[u8], text: &[u8]) -> Vec<u8> {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text)
+fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message)
         .as_ref()
         .to_vec()
 }
@@ -253,7 +254,7 @@ pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestRes
         .handshake(TokioIo::new(stream))
         .await
         .unwrap();
-    let driver = tokio::spawn(connection);
+    let connection_task = tokio::spawn(connection);
     let response = sender.send_request(request).await.unwrap();
     let (parts, body) = response.into_parts();
     let body = body
@@ -261,7 +262,7 @@ pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestRes
         .await
         .map(Collected::to_bytes)
         .map_err(|error| error.to_string());
-    driver.abort();
+    connection_task.abort();
     TestResponse {
         status: parts.status,
         headers: parts.headers,

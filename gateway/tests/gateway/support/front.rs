@@ -8,7 +8,7 @@ use tenfour_s3::{HttpConfig, ServeError, Server};
 use tokio::task::JoinHandle;
 
 /// Binds an HTTP server that serves S3 and the admin routes for a gateway.
-pub async fn open_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServeError> {
+pub async fn bind_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServeError> {
     let config = config.with_counters(gateway.counters());
     Server::bind(Arc::new(gateway), config, &AdminConfig::default()).await
 }
@@ -19,7 +19,7 @@ pub async fn serve(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
     };
-    let server = open_http(gateway.clone(), config).await.unwrap();
+    let server = bind_http(gateway.clone(), config).await.unwrap();
     (
         server.local_addr(),
         tokio::spawn(server.run(std::future::pending())),

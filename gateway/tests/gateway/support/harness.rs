@@ -15,14 +15,14 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
-use tenfour_node::{Node, NodeConfig, TargetConfig};
+use tenfour_node::{DiskConfig, Node, NodeConfig};
 use tenfour_ops::transfer::{
     AccessError, Authorize, BodyStream, BodySummary, ComputedDigests, Destination, PutResult,
     ReadError, ReadRange, Source, SourceError, WriteError,
 };
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
-use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};
+use tenfour_types::{BucketName, ClusterId, DiskId, Headers, NodeId, ObjectKey, StripeRow};
 
 const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
 /// Longer than any test. Nodes send no heartbeats here, so the metadata service must not mark them
@@ -30,7 +30,7 @@ const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
 /// Returns the cluster key.
-pub fn key() -> ClusterKey {
+pub fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([5; 32])
 }
 
@@ -46,35 +46,41 @@ pub struct Cluster {
     peers: Vec<SocketAddr>,
     metadata: Metadata,
     servers: Vec<MetadataServer>,
-    hybrid: bool,
+    listens_on_tcp: bool,
     pub nodes: BTreeMap<u32, Node>,
     pub disks: BTreeMap<u32, FaultyDisk>,
 }
 
 impl Cluster {
     /// Starts a cluster whose nodes are reached over shared memory.
-    pub async fn start(nodes: u32, replicas: u64) -> Self {
-        Self::start_with_options(nodes, replicas, 1, false, |_, endpoints| endpoints).await
+    pub async fn start(node_count: u32, replica_count: u64) -> Self {
+        Self::start_with_options(node_count, replica_count, 1, false, |_, endpoints| {
+            endpoints
+        })
+        .await
     }
 
     /// Starts nodes with two disks each: node 7 has disks 7 and 107.
-    pub async fn start_with_two_disks_each(nodes: u32) -> Self {
-        Self::start_with_options(nodes, 1, 2, false, |_, endpoints| endpoints).await
+    pub async fn start_with_two_disks_each(node_count: u32) -> Self {
+        Self::start_with_options(node_count, 1, 2, false, |_, endpoints| endpoints).await
     }
 
     /// Starts nodes with several disks each: node 7 has disks 7, 107, 207 and so on.
-    pub async fn start_with_disks_each(nodes: u32, disks: usize) -> Self {
-        Self::start_with_options(nodes, 1, disks, false, |_, endpoints| endpoints).await
+    pub async fn start_with_disks_each(node_count: u32, disks_per_node: usize) -> Self {
+        Self::start_with_options(node_count, 1, disks_per_node, false, |_, endpoints| {
+            endpoints
+        })
+        .await
     }
 
     /// Sends each node's heartbeat until the task is aborted or the runtime ends.
     pub fn send_heartbeats(&self) -> tokio::task::JoinHandle<()> {
-        let heartbeat = |(id, node): (&u32, &Node)| Heartbeat {
+        let heartbeat_of = |(id, node): (&u32, &Node)| Heartbeat {
             node: NodeId(*id),
-            targets: node.targets(),
+            disks: node.disk_statuses(),
             ..Heartbeat::default()
         };
-        let heartbeats: Vec<Heartbeat> = self.nodes.iter().map(heartbeat).collect();
+        let heartbeats: Vec<Heartbeat> = self.nodes.iter().map(heartbeat_of).collect();
         let metadata = self.metadata.clone();
         tokio::spawn(async move {
             loop {
@@ -89,28 +95,28 @@ impl Cluster {
     /// Starts nodes that listen on shared memory and TCP. `alter_endpoints` can change the
     /// endpoints that a node registers in the map.
     pub async fn start_hybrid(
-        nodes: u32,
-        register: impl Fn(u32, Vec<String>) -> Vec<String>,
+        node_count: u32,
+        alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
-        Self::start_with_options(nodes, 1, 1, true, register).await
+        Self::start_with_options(node_count, 1, 1, true, alter_endpoints).await
     }
 
     async fn start_with_options(
-        nodes: u32,
-        replicas: u64,
-        disks_each: usize,
-        hybrid: bool,
-        register: impl Fn(u32, Vec<String>) -> Vec<String>,
+        node_count: u32,
+        replica_count: u64,
+        disks_per_node: usize,
+        listens_on_tcp: bool,
+        alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> =
-            (1..=replicas).map(|id| (id, free_address())).collect();
-        let servers = futures::future::join_all((1..=replicas).map(|id| {
+            (1..=replica_count).map(|id| (id, free_address())).collect();
+        let servers = futures::future::join_all((1..=replica_count).map(|id| {
             let replica_dir = dir.path().join(format!("meta-{id}"));
             let mut config = MetadataServerConfig::new(
                 id,
                 CLUSTER,
-                key(),
+                cluster_key(),
                 peers.clone(),
                 peers[&id],
                 replica_dir,
@@ -129,7 +135,9 @@ impl Cluster {
         .await;
         let peers: Vec<SocketAddr> = peers.into_values().collect();
         let metadata = loop {
-            match Metadata::connect(MetadataConfig::new(CLUSTER, key(), peers.clone())).await {
+            match Metadata::connect(MetadataConfig::new(CLUSTER, cluster_key(), peers.clone()))
+                .await
+            {
                 Ok(metadata) if !metadata.index_groups().is_empty() => break metadata,
                 _ => tokio::time::sleep(Duration::from_millis(20)).await,
             }
@@ -139,34 +147,37 @@ impl Cluster {
             peers,
             metadata,
             servers,
-            hybrid,
+            listens_on_tcp,
             nodes: BTreeMap::new(),
             disks: BTreeMap::new(),
         };
-        for id in 0..nodes {
-            for target in (id..).step_by(100).take(disks_each) {
-                let index = cluster.dir.path().join(format!("index-{target}"));
-                cluster.disks.insert(target, FaultyDisk::new(&index));
+        for id in 0..node_count {
+            for disk_id in (id..).step_by(100).take(disks_per_node) {
+                let index_path = cluster.dir.path().join(format!("index-{disk_id}"));
+                cluster.disks.insert(disk_id, FaultyDisk::new(&index_path));
             }
             cluster.start_node(id).await;
             let endpoints = cluster.nodes[&id].endpoints().iter();
             let endpoints = endpoints
-                .map(|replica_dir| AdvertisedEndpoint::local(replica_dir.clone()).to_string())
+                .map(|endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string())
                 .collect();
             let command = ClusterCommand::RegisterNode {
                 node: NodeId(id),
-                endpoints: register(id, endpoints),
+                endpoints: alter_endpoints(id, endpoints),
                 rack: format!("rack-{}", id % 3),
-                targets: cluster.targets_of(id).map(|target| (target, 1)).collect(),
+                disks: cluster
+                    .disk_ids_of(id)
+                    .map(|disk_id| (disk_id, 1))
+                    .collect(),
             };
-            cluster.command(command).await;
+            cluster.run_command(command).await;
         }
         cluster
-            .command(ClusterCommand::BuildGroups { count: Some(32) })
+            .run_command(ClusterCommand::BuildGroups { count: Some(32) })
             .await;
         let name = BucketName::new("bucket").unwrap();
         cluster
-            .command(ClusterCommand::CreateBucket {
+            .run_command(ClusterCommand::CreateBucket {
                 name,
                 owner: "root".to_owned(),
                 created_ms: 1,
@@ -181,8 +192,12 @@ impl Cluster {
         }
     }
 
-    pub async fn command(&self, command: ClusterCommand) {
-        self.metadata.cluster(command).await.unwrap().unwrap();
+    pub async fn run_command(&self, command: ClusterCommand) {
+        self.metadata
+            .cluster_command(command)
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     /// Gives every node the latest map, and returns it.
@@ -193,37 +208,37 @@ impl Cluster {
     }
 
     /// Returns the path of a node's shm socket.
-    pub fn socket(&self, id: u32) -> PathBuf {
+    pub fn socket_path(&self, id: u32) -> PathBuf {
         self.dir.path().join(format!("node-{id}.sock"))
     }
 
-    fn targets_of(&self, node: u32) -> impl Iterator<Item = TargetId> {
+    fn disk_ids_of(&self, node: u32) -> impl Iterator<Item = DiskId> {
         self.disks
             .keys()
-            .filter(move |target| *target % 100 == node)
+            .filter(move |disk_id| *disk_id % 100 == node)
             .copied()
-            .map(TargetId)
+            .map(DiskId)
     }
 
     pub async fn start_node(&mut self, id: u32) {
-        let mut config = NodeConfig::new(CLUSTER, key(), NodeId(id));
-        config.fabric = vec![Endpoint::Shm(self.socket(id)).into()];
-        if self.hybrid {
+        let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(id));
+        config.fabric = vec![Endpoint::Shm(self.socket_path(id)).into()];
+        if self.listens_on_tcp {
             config
                 .fabric
                 .push(Endpoint::Tcp("127.0.0.1:0".parse().unwrap()).into());
         }
-        let target = |id| TargetConfig {
+        let disk_config = |id| DiskConfig {
             id,
             dir: self.dir.path().to_owned(),
             capacity_bytes: 256 << 20,
-            create: true,
+            may_create: true,
         };
-        config.targets = self.targets_of(id).map(target).collect();
+        config.disks = self.disk_ids_of(id).map(disk_config).collect();
         config.staging_bytes = 48 << 20;
         config.segment_bytes = 8 << 20;
         let disks = self.disks.clone();
-        let node = Node::start_on(config, move |target| Ok(disks[&target.id.0].clone()))
+        let node = Node::start_with_disks(config, move |disk| Ok(disks[&disk.id.0].clone()))
             .await
             .unwrap();
         self.nodes.insert(id, node);
@@ -233,7 +248,7 @@ impl Cluster {
         self.nodes.remove(&id).unwrap().shutdown().await;
     }
 
-    pub fn slow_disk(&self, id: u32, flush_delay: Duration) {
+    pub fn set_flush_delay(&self, id: u32, flush_delay: Duration) {
         self.disks[&id].set_faults(Faults {
             flush_delay,
             ..Faults::default()
@@ -241,7 +256,7 @@ impl Cluster {
     }
 
     pub fn gateway_config(&self) -> GatewayConfig {
-        let mut config = GatewayConfig::new(CLUSTER, key(), self.peers.clone());
+        let mut config = GatewayConfig::new(CLUSTER, cluster_key(), self.peers.clone());
         config.fabric = Fabric::Only(Provider::Shm);
         // Test machines are sometimes slow. Tests of hedging set their own delay.
         config.hedge_min = Duration::from_secs(1);
@@ -264,7 +279,7 @@ impl Cluster {
     pub async fn gateway_with(&self, config: GatewayConfig) -> Gateway {
         let gateway = Gateway::start(config).await.unwrap();
         assert_eq!(
-            gateway.connected_nodes(),
+            gateway.responsive_node_count(),
             self.nodes.len(),
             "not all nodes are connected"
         );
@@ -290,7 +305,7 @@ impl Cluster {
                 limit: 4096,
             };
             match self.metadata.query(group, query).await.unwrap().response {
-                IndexResponse::Stripes(actual) => rows.extend(actual),
+                IndexResponse::Stripes(group_rows) => rows.extend(group_rows),
                 other => panic!("{other:?}"),
             }
         }
@@ -298,10 +313,10 @@ impl Cluster {
     }
 
     /// Returns the number of shards on all disks.
-    pub fn shards(&self) -> u64 {
+    pub fn shard_count(&self) -> u64 {
         self.nodes
             .values()
-            .flat_map(Node::targets)
+            .flat_map(Node::disk_statuses)
             .map(|status| status.shards)
             .sum()
     }
@@ -336,7 +351,7 @@ pub struct Body {
     remaining: Bytes,
     size: u64,
     chunk_size: usize,
-    pub pause: Option<Duration>,
+    pub delay_per_read: Option<Duration>,
     pub finish_result: Result<(), SourceError>,
     pub md5: Option<[u8; 16]>,
 }
@@ -348,15 +363,15 @@ impl Body {
             size: remaining.len() as u64,
             remaining,
             chunk_size: 100_000,
-            pause: None,
+            delay_per_read: None,
             finish_result: Ok(()),
             md5: None,
         }
     }
 
     /// Declares a size that is `missing_bytes` larger than the body.
-    pub fn truncated(mut self, missing: u64) -> Self {
-        self.size += missing;
+    pub fn truncated(mut self, missing_bytes: u64) -> Self {
+        self.size += missing_bytes;
         self
     }
 }
@@ -368,7 +383,7 @@ impl Source for Body {
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        if let Some(pause) = self.pause {
+        if let Some(pause) = self.delay_per_read {
             tokio::time::sleep(pause).await;
         }
         let chunk = self
@@ -394,7 +409,7 @@ impl Source for Body {
     }
 }
 
-pub fn object(key: &str) -> Destination {
+pub fn object_destination(key: &str) -> Destination {
     Destination::Object {
         key: ObjectKey::new(key).unwrap(),
         headers: Headers::default(),
@@ -403,7 +418,9 @@ pub fn object(key: &str) -> Destination {
 }
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<PutResult, WriteError> {
-    gateway.put(&Root, object(key), &mut Body::new(bytes)).await
+    gateway
+        .put(&Root, object_destination(key), &mut Body::new(bytes))
+        .await
 }
 
 pub async fn read(gateway: &Gateway, key: &str, range: ReadRange) -> Result<Vec<u8>, ReadError> {

@@ -27,7 +27,7 @@ pub struct ModelServer {
     pub address: SocketAddr,
     pub tokens: Arc<TokenService>,
     pub shortage: Shortage,
-    stop: oneshot::Sender<()>,
+    stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
 
@@ -56,22 +56,22 @@ impl ModelServer {
             server.token_service(),
             server.shortage(),
         );
-        let (stop, stopped) = oneshot::channel::<()>();
+        let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move {
-            let _ = stopped.await;
+            let _ = stop_rx.await;
         }));
         Self {
             model,
             address,
             tokens,
             shortage,
-            stop,
+            stop_tx,
             server_task,
         }
     }
 
     pub async fn stop(self) {
-        let _ = self.stop.send(());
+        let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
     }
 }

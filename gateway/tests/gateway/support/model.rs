@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_kms::KeyManager;
-use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone};
+use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess};
 use tenfour_metadata_client::api::index::{
     AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery,
-    IndexResponse, ListEntry, ListPage, ListRequest, Part, PartView, Precondition, UploadView,
-    User,
+    IndexResponse, ListEntry, ListPage, ListRequest, Part, Precondition, UploadPartsPage,
+    UploadView, User,
 };
 use tenfour_ops::attributes::split;
 use tenfour_ops::encryption::EncryptionSettings;
@@ -50,9 +50,9 @@ pub struct Model {
     /// Makes configuration refreshes fail after a short delay.
     pub metadata_down: Arc<AtomicBool>,
     /// Number of configuration refreshes.
-    pub refreshes: Arc<AtomicUsize>,
+    pub refresh_count: Arc<AtomicUsize>,
     /// Number of successful PUTs.
-    pub puts: Arc<AtomicUsize>,
+    pub put_count: Arc<AtomicUsize>,
     /// Wraps object keys. The object data itself is stored unencrypted.
     keys: Arc<KeyManager>,
     encryption: EncryptionSettings,
@@ -64,7 +64,7 @@ struct State {
     sequence: u64,
     objects: BTreeMap<(BucketId, String), Object>,
     uploads: BTreeMap<(BucketId, String, UploadId), Upload>,
-    completed: BTreeMap<UploadId, ETag>,
+    completed_uploads: BTreeMap<UploadId, ETag>,
 }
 
 #[derive(Clone)]
@@ -72,7 +72,7 @@ struct Object {
     manifest: Arc<Manifest>,
     attributes: Attributes,
     bytes: Bytes,
-    parts: Option<Vec<u64>>,
+    part_sizes: Option<Vec<u64>>,
 }
 
 struct Upload {
@@ -113,7 +113,7 @@ impl State {
             (Precondition::Match(_) | Precondition::Present, None) => {
                 return Err(OpError::NoSuchKey);
             }
-            (Precondition::Match(tags), Some(manifest)) => tags.contains(&manifest.etag),
+            (Precondition::Match(etags), Some(manifest)) => etags.contains(&manifest.etag),
             (Precondition::Version(version), Some(manifest)) => manifest.version == *version,
             (Precondition::Version(_), None) | (Precondition::Absent, Some(_)) => false,
         };
@@ -124,13 +124,13 @@ impl State {
         }
     }
 
-    fn complete(
+    fn complete_upload(
         &mut self,
         upload_key: (BucketId, String, UploadId),
         manifest: Manifest,
         attributes: Attributes,
     ) -> Result<IndexDone, OpError> {
-        if let Some(&etag) = self.completed.get(&upload_key.2) {
+        if let Some(&etag) = self.completed_uploads.get(&upload_key.2) {
             return Ok(IndexDone::Completed {
                 version: manifest.version,
                 etag,
@@ -144,16 +144,16 @@ impl State {
         };
         let (mut bytes, mut sizes) = (Vec::new(), Vec::new());
         for part in parts {
-            let stored = upload
+            let stored_part = upload
                 .parts
                 .get(&part.number)
-                .filter(|(stored, _)| stored.version == part.version);
-            let (_, data) = stored.ok_or(OpError::InvalidPart(part.number))?;
+                .filter(|(stored_part, _)| stored_part.version == part.version);
+            let (_, data) = stored_part.ok_or(OpError::InvalidPart(part.number))?;
             bytes.extend_from_slice(data);
             sizes.push(data.len() as u64);
         }
         self.uploads.remove(&upload_key);
-        self.completed.insert(upload_key.2, manifest.etag);
+        self.completed_uploads.insert(upload_key.2, manifest.etag);
         let result = IndexDone::Completed {
             version: manifest.version,
             etag: manifest.etag,
@@ -163,7 +163,7 @@ impl State {
             manifest,
             attributes,
             bytes: bytes.into(),
-            parts: Some(sizes),
+            part_sizes: Some(sizes),
         };
         self.objects.insert((upload_key.0, upload_key.1), object);
         Ok(result)
@@ -244,7 +244,7 @@ impl Model {
                     manifest,
                     attributes,
                     bytes: bytes.into(),
-                    parts: None,
+                    part_sizes: None,
                 };
                 state.objects.insert((bucket.id, key.to_string()), object);
             }
@@ -308,13 +308,13 @@ impl Model {
                 state.check_precondition(bucket, key.as_str(), &conditions.object)?;
                 let map_key = (bucket, key.to_string());
                 let existing = state.objects.get(&map_key).map(|object| &object.manifest);
-                let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
+                let field_matches = |requested: Option<u64>, field_of: fn(&Manifest) -> u64| {
                     requested.is_none_or(|requested| {
-                        existing.is_none_or(|existing| matches(existing) == requested)
+                        existing.is_none_or(|existing| field_of(existing) == requested)
                     })
                 };
-                if !matches(conditions.size, |existing| existing.size)
-                    || !matches(conditions.modified_s, |existing| {
+                if !field_matches(conditions.size, |existing| existing.size)
+                    || !field_matches(conditions.modified_s, |existing| {
                         existing.modified_ms / 1000
                     })
                 {
@@ -365,7 +365,7 @@ impl Model {
                 {
                     state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
-                state.complete(
+                state.complete_upload(
                     (bucket, key.to_string(), upload),
                     manifest,
                     Attributes::default(),
@@ -377,7 +377,7 @@ impl Model {
                 upload,
                 precondition,
                 manifest,
-                new,
+                new_version: new,
             } => {
                 if state
                     .uploads
@@ -385,7 +385,7 @@ impl Model {
                 {
                     state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
-                state.complete((bucket, key.to_string(), upload), manifest, new.attributes)
+                state.complete_upload((bucket, key.to_string(), upload), manifest, new.attributes)
             }
             IndexCommand::AbortUpload {
                 bucket,
@@ -411,11 +411,11 @@ impl Model {
                         headers: Headers::default(),
                         body,
                     };
-                    state.complete(map_key, manifest, Attributes::default())?;
+                    state.complete_upload(map_key, manifest, Attributes::default())?;
                     return Err(OpError::NoSuchUpload);
                 }
-                let removed = state.uploads.remove(&map_key);
-                removed
+                let removed_upload = state.uploads.remove(&map_key);
+                removed_upload
                     .map(|_| IndexDone::Done)
                     .ok_or(OpError::NoSuchUpload)
             }
@@ -444,11 +444,11 @@ impl Model {
         }
     }
 
-    fn open(&self, bucket: Bucket) -> AuthorizedBucket {
+    fn authorized_bucket(&self, bucket: Bucket) -> AuthorizedBucket {
         AuthorizedBucket::new(bucket, &self.cached_config.lock())
     }
 
-    fn bucket(
+    fn authorize(
         &self,
         authorizer: &dyn Authorize,
     ) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
@@ -471,25 +471,25 @@ impl BodyStream for ModelBody {
         }
         let chunk = self.bytes.split_to(self.bytes.len().min(100_000));
         if self.fails_midway && self.bytes.is_empty() {
-            return Some(Err(ReadError::Unavailable(
-                "injected read failure".into(),
-            )));
+            return Some(Err(ReadError::Unavailable("injected read failure".into())));
         }
         Some(Ok(chunk))
     }
 }
 
-fn range(requested: ReadRange, object: &Object) -> Result<(u64, u64), ReadError> {
+fn resolve_range(requested_range: ReadRange, object: &Object) -> Result<(u64, u64), ReadError> {
     let size = object.bytes.len() as u64;
-    if let ReadRange::Part(number) = requested {
-        let whole = [size];
-        let sizes = object.parts.as_deref().unwrap_or(&whole);
+    if let ReadRange::Part(number) = requested_range {
+        let single_part = [size];
+        let sizes = object.part_sizes.as_deref().unwrap_or(&single_part);
         let index = (number - 1) as usize;
-        let bytes = *sizes.get(index).ok_or(ReadError::NoSuchPart)?;
-        let first = sizes[..index].iter().sum();
-        return Ok((first, first + bytes));
+        let part_size = *sizes.get(index).ok_or(ReadError::NoSuchPart)?;
+        let start = sizes[..index].iter().sum();
+        return Ok((start, start + part_size));
     }
-    requested.resolve(size).ok_or(ReadError::Range { size })
+    requested_range
+        .resolve(size)
+        .ok_or(ReadError::InvalidRange { size })
 }
 
 #[async_trait::async_trait]
@@ -507,7 +507,7 @@ impl Backend for Model {
     }
 
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
-        self.refreshes.fetch_add(1, Ordering::Relaxed);
+        self.refresh_count.fetch_add(1, Ordering::Relaxed);
         if self.metadata_down.load(Ordering::Relaxed) {
             tokio::time::sleep(SHORT_TIMEOUT).await;
             return Err(OpError::Metadata("injected metadata outage".into()));
@@ -523,23 +523,24 @@ impl Backend for Model {
         destination: Destination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
-        let bucket = self.bucket(authorizer)?;
+        let bucket = self.authorize(authorizer)?;
         let mut bytes = Vec::new();
         let mut buffer = vec![0; 300_000];
         while (bytes.len() as u64) < source.size() {
             let read_future = source.read(&mut buffer);
-            let read = match &destination {
+            let read_result = match &destination {
                 Destination::Object { key, .. }
                     if key.as_str().ends_with(WRITE_TIMES_OUT_SUFFIX) =>
                 {
-                    let read = tokio::time::timeout(SHORT_TIMEOUT, read_future).await;
-                    read.map_err(|_| WriteError::Unavailable("injected write timeout".into()))?
+                    let read_result = tokio::time::timeout(SHORT_TIMEOUT, read_future).await;
+                    read_result
+                        .map_err(|_| WriteError::Unavailable("injected write timeout".into()))?
                 }
                 _ => read_future.await,
             };
-            match read? {
+            match read_result? {
                 0 => return Err(SourceError::Truncated.into()),
-                read => bytes.extend_from_slice(&buffer[..read]),
+                bytes_read => bytes.extend_from_slice(&buffer[..bytes_read]),
             }
         }
         let md5: [u8; 16] = Md5::digest(&bytes).into();
@@ -551,10 +552,10 @@ impl Backend for Model {
                 crc64: Some(tenfour_erasure::crc64(&bytes)),
             })
             .await?;
-        let stored = self.store(bucket, destination, bytes, summary)?;
-        self.puts.fetch_add(1, Ordering::Relaxed);
+        let put_result = self.store(bucket, destination, bytes, summary)?;
+        self.put_count.fetch_add(1, Ordering::Relaxed);
         self.hang_if_requested().await;
-        Ok(stored)
+        Ok(put_result)
     }
 
     async fn get(
@@ -562,9 +563,9 @@ impl Backend for Model {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         _: Option<VersionRef>,
-        requested: ReadRange,
+        requested_range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let bucket = self.bucket(authorizer)?;
+        let bucket = self.authorize(authorizer)?;
         let object = self
             .state
             .lock()
@@ -572,20 +573,20 @@ impl Backend for Model {
             .get(&(bucket.id, key.to_string()))
             .cloned();
         let object = object.ok_or(ReadError::NoSuchKey)?;
-        let range = range(requested, &object)?;
+        let range = resolve_range(requested_range, &object)?;
         let bytes = object.bytes.slice(range.0 as usize..range.1 as usize);
         let body = ModelBody {
             bytes,
             fails_midway: key.as_str().ends_with(READ_FAILS_SUFFIX),
         };
-        let parts = object.parts.as_ref().map(|parts| parts.len() as u32);
+        let part_count = object.part_sizes.as_ref().map(|parts| parts.len() as u32);
         let (manifest, attributes, transports) =
             (object.manifest, object.attributes, Transports::default());
         Ok(OpenObject {
             manifest,
             attributes,
             version_id: None,
-            parts,
+            part_count,
             range,
             transports,
             body,
@@ -599,8 +600,8 @@ impl Backend for Model {
         _: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
-        let bucket = self.bucket(authorizer)?;
-        let result = self.apply(&self.open(bucket), command)?;
+        let bucket = self.authorize(authorizer)?;
+        let result = self.apply(&self.authorized_bucket(bucket), command)?;
         if matches!(result, IndexDone::Deleted { .. }) {
             self.hang_if_requested().await;
         }
@@ -613,9 +614,9 @@ impl Backend for Model {
         _: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
-        let bucket = self.bucket(authorizer)?;
+        let bucket = self.authorize(authorizer)?;
         let state = self.state.lock();
-        match query(&self.open(bucket)) {
+        match query(&self.authorized_bucket(bucket)) {
             IndexQuery::Uploads {
                 bucket,
                 prefix,
@@ -627,16 +628,16 @@ impl Backend for Model {
                     Some((key, None)) => upload.key > *key,
                     Some((key, Some(id))) => (&upload.key, upload.upload) > (key, *id),
                 };
-                let all = state
+                let bucket_uploads = state
                     .uploads
                     .iter()
-                    .filter(|((candidate, ..), _)| *candidate == bucket)
+                    .filter(|((bucket_id, ..), _)| *bucket_id == bucket)
                     .map(|(_, upload)| &upload.view);
-                let matching = all
+                let matching_uploads = bucket_uploads
                     .filter(|upload| upload.key.starts_with(&prefix))
                     .filter(is_after);
                 Ok(IndexResponse::Uploads(
-                    matching.take(limit as usize).cloned().collect(),
+                    matching_uploads.take(limit as usize).cloned().collect(),
                 ))
             }
             IndexQuery::Parts {
@@ -646,35 +647,35 @@ impl Backend for Model {
                 after,
                 limit,
             } => {
-                let matching =
+                let part_view =
                     state
                         .uploads
                         .get(&(bucket, key.to_string(), upload))
                         .map(|upload| {
-                            let all: Vec<Part> = upload
+                            let parts: Vec<Part> = upload
                                 .parts
                                 .range(after + 1..)
                                 .map(|(_, (part, _))| part.clone())
                                 .collect();
-                            let has_more = all.len() > limit as usize;
-                            PartView {
+                            let has_more = parts.len() > limit as usize;
+                            UploadPartsPage {
                                 upload: upload.view.clone(),
-                                parts: all.into_iter().take(limit as usize).collect(),
+                                parts: parts.into_iter().take(limit as usize).collect(),
                                 has_more,
                             }
                         });
-                Ok(IndexResponse::Parts(matching))
+                Ok(IndexResponse::Parts(part_view))
             }
             IndexQuery::IsEmpty { bucket } => {
-                let objects = state
+                let has_objects = state
                     .objects
                     .keys()
-                    .any(|(candidate, _)| *candidate == bucket);
-                let uploads = state
+                    .any(|(bucket_id, _)| *bucket_id == bucket);
+                let has_uploads = state
                     .uploads
                     .keys()
-                    .any(|(candidate, ..)| *candidate == bucket);
-                Ok(IndexResponse::IsEmpty(!objects && !uploads))
+                    .any(|(bucket_id, ..)| *bucket_id == bucket);
+                Ok(IndexResponse::IsEmpty(!has_objects && !has_uploads))
             }
             other => Err(OpError::Invalid(format!(
                 "the model does not support the query {other:?}"
@@ -684,7 +685,7 @@ impl Backend for Model {
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
         let state = self.state.lock();
-        let (mut page, mut seen) = (ListPage::default(), BTreeSet::new());
+        let (mut page, mut seen_keys) = (ListPage::default(), BTreeSet::new());
         for ((_, key), object) in state
             .objects
             .iter()
@@ -718,7 +719,7 @@ impl Backend for Model {
                 .after
                 .as_deref()
                 .is_none_or(|after| entry.sort_key() > after);
-            if !is_after || !seen.insert(entry.sort_key().to_owned()) {
+            if !is_after || !seen_keys.insert(entry.sort_key().to_owned()) {
                 continue;
             }
             if page.entries.len() == request.limit as usize {
@@ -753,7 +754,7 @@ impl Backend for Model {
                 limit,
             })
             .await?;
-        let entry = |entry| match entry {
+        let to_version_entry = |entry| match entry {
             ListEntry::CommonPrefix(prefix) => VersionListEntry::CommonPrefix(prefix),
             ListEntry::Object {
                 key,
@@ -783,7 +784,7 @@ impl Backend for Model {
                 attributes: Attributes::default(),
             }),
         };
-        let entries = page.entries.into_iter().map(entry).collect();
+        let entries = page.entries.into_iter().map(to_version_entry).collect();
         Ok((
             version,
             VersionPage {
@@ -796,7 +797,7 @@ impl Backend for Model {
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
-    ) -> Result<ClusterDone, OpError> {
+    ) -> Result<ClusterSuccess, OpError> {
         let mut state = self.state.lock();
         let settings = match &command {
             ClusterCommand::CreateBucketWithSettings { settings, .. } => {
@@ -838,28 +839,34 @@ impl Backend for Model {
                         config.settings.insert(id, settings);
                     }
                 });
-                Ok(ClusterDone::Bucket(bucket))
+                Ok(ClusterSuccess::Bucket(bucket))
             }
             ClusterCommand::ChangeBucket {
                 bucket,
                 change: BucketChange::Document { name, text },
             } => {
                 state.update_config(|config| {
-                    let mut settings = (*config.settings_of(bucket)).clone();
+                    let mut settings = (*config.bucket_settings(bucket)).clone();
                     settings.documents.remove(&name);
                     settings.documents.extend(text.map(|text| (name, text)));
                     config.settings.insert(bucket, Arc::new(settings));
                 });
-                Ok(ClusterDone::Done)
+                Ok(ClusterSuccess::Done)
             }
-            ClusterCommand::CloseBucket { .. } => Ok(ClusterDone::Closing { round: 1 }),
-            ClusterCommand::FinishCloseBucket { bucket, empty, .. } => {
+            ClusterCommand::CloseBucket { .. } => Ok(ClusterSuccess::Closing { round: 1 }),
+            ClusterCommand::FinishCloseBucket {
+                bucket,
+                is_empty: empty,
+                ..
+            } => {
                 if empty {
                     state.update_config(|config| {
-                        config.buckets.retain(|_, candidate| candidate.id != bucket);
+                        config
+                            .buckets
+                            .retain(|_, existing_bucket| existing_bucket.id != bucket);
                     });
                 }
-                Ok(ClusterDone::Done)
+                Ok(ClusterSuccess::Done)
             }
             other => Err(OpError::Invalid(format!(
                 "the front does not send {other:?}"

@@ -21,14 +21,14 @@ use tenfour_types::{TimeScale, Wire as _};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-pub struct RdmaFront {
+pub struct RdmaTestServer {
     pub shm: Endpoint,
     pub tcp: Endpoint,
     /// Set only when running in the test VM, which has an RDMA device.
     pub verbs: Option<Endpoint>,
     pub status: RdmaServerStatus,
     _dir: tempfile::TempDir,
-    stop: oneshot::Sender<()>,
+    stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
 
@@ -38,14 +38,17 @@ fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     let dir = tempfile::tempdir().unwrap();
     let shm = Endpoint::Shm(dir.path().join("s3.sock"));
     let tcp: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
-    let listen = [Some(shm), Some(tcp), rdma_device_endpoint()]
+    let listen_endpoints = [Some(shm), Some(tcp), rdma_device_endpoint()]
         .into_iter()
         .flatten();
-    (dir, RdmaConfig::new(listen.map(Into::into).collect()))
+    (
+        dir,
+        RdmaConfig::new(listen_endpoints.map(Into::into).collect()),
+    )
 }
 
-impl RdmaFront {
-    pub async fn open(backend: impl Backend, configure: impl FnOnce(&mut RdmaConfig)) -> Self {
+impl RdmaTestServer {
+    pub async fn start(backend: impl Backend, configure: impl FnOnce(&mut RdmaConfig)) -> Self {
         let (dir, mut config) = temp_config();
         configure(&mut config);
         let server = RdmaServer::bind(Arc::new(backend), config).await.unwrap();
@@ -53,22 +56,22 @@ impl RdmaFront {
         let mut endpoints = endpoints.into_iter();
         let [shm, tcp] = [(); 2].map(|()| endpoints.next().unwrap());
         let verbs = endpoints.next();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let server_task = tokio::spawn(server.run(async move { drop(stopped.await) }));
+        let (stop_tx, stop_rx) = oneshot::channel::<()>();
+        let server_task = tokio::spawn(server.run(async move { drop(stop_rx.await) }));
         Self {
             shm,
             tcp,
             verbs,
             status,
             _dir: dir,
-            stop,
+            stop_tx,
             server_task,
         }
     }
 
     pub async fn for_gateway(gateway: Gateway) -> Self {
-        let requests = gateway.counters().requests.clone();
-        Self::open(gateway, |config| config.requests = requests).await
+        let request_counters = gateway.counters().requests.clone();
+        Self::start(gateway, |config| config.request_counters = request_counters).await
     }
 
     pub fn endpoint(&self, provider: Provider) -> Endpoint {
@@ -93,15 +96,15 @@ impl RdmaFront {
     }
 
     /// Waits until all clients have disconnected and their memory is freed.
-    pub async fn wait_until_empty(&self) {
+    pub async fn wait_until_idle(&self) {
         eventually("all connections and memory are released", || {
-            self.status.used_bytes() == 0 && self.status.connection_permits() == 0
+            self.status.used_bytes() == 0 && self.status.connection_count() == 0
         })
         .await;
     }
 
     pub async fn stop(self) {
-        let _ = self.stop.send(());
+        let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
     }
 }
@@ -116,7 +119,7 @@ pub fn scale_timeouts() {
 /// Returns an endpoint on the virtual machine's RDMA device, if there is one.
 fn rdma_device_endpoint() -> Option<Endpoint> {
     let addresses = std::env::var("RXE_IPS").ok()?;
-    Provider::Verbs.available().ok()?;
+    Provider::Verbs.check_available().ok()?;
     Some(
         format!("verbs:{}:0", addresses.split(' ').next()?)
             .parse()
@@ -125,11 +128,11 @@ fn rdma_device_endpoint() -> Option<Endpoint> {
 }
 
 /// Scales a test's own timeout up in the virtual machine.
-pub fn scaled(time: Duration) -> Duration {
+pub fn scaled(duration: Duration) -> Duration {
     if std::env::var_os("RXE_GUEST").is_some() {
-        time * 10
+        duration * 10
     } else {
-        time
+        duration
     }
 }
 
@@ -153,7 +156,7 @@ pub struct RawClient {
     pub welcome: Welcome,
 }
 
-pub fn domain(provider: Provider) -> Domain {
+pub fn open_domain(provider: Provider) -> Domain {
     let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     Domain::open(DomainConfig::new(provider, "raw", key, 4 << 20)).unwrap()
 }
@@ -193,7 +196,7 @@ pub async fn connect_unauthenticated(
     }
 }
 
-pub fn secrets(
+pub fn derive_secrets(
     connection: &Connection,
     greetings: (&Greeting, &Greeting),
     user: (&str, &str),
@@ -210,7 +213,7 @@ pub fn secrets(
     )
 }
 
-pub fn login(secrets: &Secrets, user: &str, date: &str) -> Login {
+pub fn login_request(secrets: &Secrets, user: &str, date: &str) -> Login {
     Login {
         access_key: user.to_owned(),
         date: date.to_owned(),
@@ -230,7 +233,7 @@ pub async fn send_login(connection: &Connection, login: &Login) -> Option<LoginR
 
 impl RawClient {
     pub async fn log_in(endpoint: &Endpoint, user: (&str, &str)) -> Result<Self, Refusal> {
-        Self::log_in_with(domain(endpoint.provider()), endpoint, user).await
+        Self::log_in_with(open_domain(endpoint.provider()), endpoint, user).await
     }
 
     pub async fn log_in_with(
@@ -241,13 +244,13 @@ impl RawClient {
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, endpoint).await;
         let date = today();
-        let secrets = secrets(
+        let secrets = derive_secrets(
             &connection,
             (&client_greeting, &server_greeting),
             user,
             &date,
         );
-        match send_login(&connection, &login(&secrets, user.0, &date)).await {
+        match send_login(&connection, &login_request(&secrets, user.0, &date)).await {
             Some(LoginResponse::Accepted(proof)) => assert!(secrets.verify_gateway_proof(proof)),
             Some(LoginResponse::Rejected(error)) => return Err(error),
             None => panic!("the gateway disconnected during login"),
@@ -257,24 +260,24 @@ impl RawClient {
         let welcome = Welcome {
             slots: Vec::new(),
             requests_max: 0,
-            carrier: String::new(),
+            transport: String::new(),
         };
-        let mut raw = Self {
+        let mut client = Self {
             domain,
             connection,
             sealer,
             opener,
             welcome,
         };
-        match raw.receive().await {
-            Some(ToClient::Welcome(welcome)) => raw.welcome = welcome,
+        match client.receive().await {
+            Some(ToClient::Welcome(welcome)) => client.welcome = welcome,
             other => panic!("{other:?}"),
         }
-        Ok(raw)
+        Ok(client)
     }
 
     /// Builds the next frame for `message`, and advances the sequence number.
-    pub fn frame(&mut self, message: &ToGateway) -> Vec<u8> {
+    pub fn build_frame(&mut self, message: &ToGateway) -> Vec<u8> {
         let message = message.to_bytes();
         let header = self.sealer.header(&message).unwrap();
         self.sealer.advance();
@@ -282,7 +285,7 @@ impl RawClient {
     }
 
     pub async fn send(&mut self, message: &ToGateway) {
-        let frame = self.frame(message);
+        let frame = self.build_frame(message);
         self.connection.send(frame.into()).await.unwrap();
     }
 
@@ -313,9 +316,9 @@ impl RawClient {
 
     /// Asserts that the gateway closes the connection.
     pub async fn assert_disconnected(&mut self) {
-        let closed =
+        let wait_result =
             tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
-        assert!(closed.is_ok(), "the connection is still open");
+        assert!(wait_result.is_ok(), "the connection is still open");
     }
 
     pub async fn frozen_buffer(&self, bytes: &[u8]) -> Frozen {

@@ -6,18 +6,18 @@ use tokio::time::timeout;
 
 /// Whether Python can import these modules. If not, the test is skipped, or fails if `CI` is set.
 pub fn python_has_modules(modules: &str) -> bool {
-    let imported = Command::new("python3")
+    let import_result = Command::new("python3")
         .args(["-c", &format!("import {modules}")])
         .output();
-    let has_all = imported.is_ok_and(|output| output.status.success());
-    if !has_all {
+    let has_modules = import_result.is_ok_and(|output| output.status.success());
+    if !has_modules {
         assert!(
             std::env::var_os("CI").is_none(),
             "python3 lacks one of {modules}"
         );
         eprintln!("skipped: python3 lacks one of {modules}");
     }
-    has_all
+    has_modules
 }
 
 /// Runs a script in `gateway/tests`. The variable `ONLY` selects a subset of its checks.

@@ -18,14 +18,14 @@ const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
 /// Returns a queue pair descriptor as hipObject sends it.
-fn queue_pair() -> String {
+fn queue_pair_token() -> String {
     let mut gid = [0; 16];
     gid[10..].copy_from_slice(&[0xff, 0xff, 10, 77, 0, 1]);
     tenfour_types::rdma_token::QueuePairToken::new(0x1234, gid, 1, 0).to_string()
 }
 
-async fn send_ok(call: TestRequest, server: &ModelServer) -> TestResponse {
-    let response = call.send(server.address).await;
+async fn send_ok(request: TestRequest, server: &ModelServer) -> TestResponse {
+    let response = request.send(server.address).await;
     assert!(
         response.status.is_success(),
         "{} {}",
@@ -40,7 +40,7 @@ async fn with_bucket(server: ModelServer) -> ModelServer {
     server
 }
 
-fn put(path: &str, token: &str) -> TestRequest {
+fn put_request(path: &str, token: &str) -> TestRequest {
     TestRequest::new("PUT", path, ALICE)
         .header("content-length", "0")
         .header(TOKEN_HEADER, token)

@@ -2,8 +2,8 @@
 //! objects and uploads must be unchanged, and nothing may be stored.
 
 use super::{
-    DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_upload, outcome, put, queue_pair, read_over_http,
-    send_ok, with_bucket,
+    DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_upload, outcome, put_request, queue_pair_token,
+    read_over_http, send_ok, with_bucket,
 };
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -24,18 +24,18 @@ const CONTROL_PATHS: [&str; 5] = [
 
 /// Well-formed descriptors that cannot be served.
 fn unservable_tokens() -> Vec<String> {
-    let rc = format!("rc:{}:00007f12a4000000:00100000:0001a2b3", "5a".repeat(16));
-    let longer = format!("{DC_TOKEN}:00007f12a4000000:0000000000100000");
+    let rc_token = format!("rc:{}:00007f12a4000000:00100000:0001a2b3", "5a".repeat(16));
+    let subrange_token = format!("{DC_TOKEN}:00007f12a4000000:0000000000100000");
     vec![
         DC_TOKEN.to_owned(),
         format!("{DC_TOKEN};"),
-        longer.clone(),
+        subrange_token.clone(),
         "7f0012345000:c00000:ofi1:rxm.1:020012340a00000100ff:1f".to_owned(),
         "0:10:ofi2:verbs;ofi_rxm:0200:1:more".to_owned(),
-        format!("{longer};"),
-        queue_pair(),
-        format!("{}:1:2", queue_pair()),
-        rc,
+        format!("{subrange_token};"),
+        queue_pair_token(),
+        format!("{}:1:2", queue_pair_token()),
+        rc_token,
     ]
 }
 
@@ -52,9 +52,9 @@ async fn unservable_put_is_501_and_stores_nothing() {
     )
     .await;
     let id = create_upload(&server, "/photos/parts").await;
-    let before = (
+    let counts_before = (
         server.model.counts(),
-        server.model.puts.load(Ordering::SeqCst),
+        server.model.put_count.load(Ordering::SeqCst),
     );
     for token in unservable_tokens() {
         for path in [
@@ -62,7 +62,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
             "/photos/old",
             &format!("/photos/parts?partNumber=1&uploadId={id}"),
         ] {
-            let response = put(path, &token).send(server.address).await;
+            let response = put_request(path, &token).send(server.address).await;
             assert_eq!(
                 outcome(&response),
                 (501, "RDMANotSupported".into(), Some("501")),
@@ -78,22 +78,22 @@ async fn unservable_put_is_501_and_stores_nothing() {
     assert_eq!(
         (
             server.model.counts(),
-            server.model.puts.load(Ordering::SeqCst)
+            server.model.put_count.load(Ordering::SeqCst)
         ),
-        before
+        counts_before
     );
     assert_eq!(read_over_http(&server, "/photos/new").await, None);
     assert_eq!(
         read_over_http(&server, "/photos/old").await.unwrap(),
         b"old"
     );
-    let parts = send_ok(
+    let parts_xml = send_ok(
         TestRequest::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE),
         &server,
     )
     .await
     .text();
-    assert!(!parts.contains("<Part>"), "{parts}");
+    assert!(!parts_xml.contains("<Part>"), "{parts_xml}");
     server.stop().await;
 }
 
@@ -106,36 +106,36 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
     )
     .await;
     let id = create_upload(&server, "/photos/parts").await;
-    let before = (
+    let counts_before = (
         server.model.counts(),
-        server.model.puts.load(Ordering::SeqCst),
+        server.model.put_count.load(Ordering::SeqCst),
     );
-    let zero = format!("rc:{}:0:0:1", "00".repeat(16));
+    let zero_length_token = format!("rc:{}:0:0:1", "00".repeat(16));
     for token in [
         "nonsense",
         "rc:",
         "rc:12:0:1:2",
         &DC_TOKEN[1..],
-        &zero,
+        &zero_length_token,
         &"0".repeat(87),
         "MDAwMA==",
     ] {
-        let part = format!("/photos/parts?partNumber=1&uploadId={id}");
-        for path in ["/photos/new", "/photos/old", &part] {
-            let response = put(path, token).send(server.address).await;
+        let part_path = format!("/photos/parts?partNumber=1&uploadId={id}");
+        for path in ["/photos/new", "/photos/old", &part_path] {
+            let response = put_request(path, token).send(server.address).await;
             assert_eq!(
                 outcome(&response),
                 (400, "InvalidRDMAToken".into(), None),
                 "{path} {token}"
             );
         }
-        let body = put("/photos/new", token).body("a body beside it");
-        let body = TestRequest {
+        let request_with_body = put_request("/photos/new", token).body("a body beside it");
+        let request_with_body = TestRequest {
             headers: vec![(TOKEN_HEADER.into(), token.into())],
-            ..body
+            ..request_with_body
         };
         assert_eq!(
-            outcome(&body.send(server.address).await).1,
+            outcome(&request_with_body.send(server.address).await).1,
             "InvalidRDMAToken",
             "{token}"
         );
@@ -152,9 +152,9 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
     assert_eq!(
         (
             server.model.counts(),
-            server.model.puts.load(Ordering::SeqCst)
+            server.model.put_count.load(Ordering::SeqCst)
         ),
-        before
+        counts_before
     );
     assert_eq!(
         read_over_http(&server, "/photos/old").await.unwrap(),
@@ -167,34 +167,37 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
 async fn descriptor_must_be_signed_and_unique() {
     let server = start().await;
     for token in unservable_tokens() {
-        let unsigned = TestRequest::new("PUT", "/photos/k", ALICE)
+        let unsigned_request = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("content-length", "0")
-            .unsigned(TOKEN_HEADER, &token);
-        let response = unsigned.send(server.address).await;
+            .unsigned_header(TOKEN_HEADER, &token);
+        let response = unsigned_request.send(server.address).await;
         assert_eq!(outcome(&response), (403, "AccessDenied".into(), None));
         let get_response = TestRequest::new("GET", "/photos/k", ALICE)
-            .unsigned(TOKEN_HEADER, &token)
+            .unsigned_header(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
         assert_eq!(outcome(&get_response), (403, "AccessDenied".into(), None));
-        let duplicated = put("/photos/k", &token)
-            .unsigned(TOKEN_HEADER, &token)
+        let duplicate_response = put_request("/photos/k", &token)
+            .unsigned_header(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
-        assert_eq!(outcome(&duplicated).1, "InvalidRequest");
-        let wrong = TestRequest {
-            user: (ALICE.0.into(), "wrong".into()),
-            ..put("/photos/k", &token)
+        assert_eq!(outcome(&duplicate_response).1, "InvalidRequest");
+        let wrong_secret_request = TestRequest {
+            credentials: (ALICE.0.into(), "wrong".into()),
+            ..put_request("/photos/k", &token)
         };
         assert_eq!(
-            outcome(&wrong.send(server.address).await).1,
+            outcome(&wrong_secret_request.send(server.address).await).1,
             "SignatureDoesNotMatch"
         );
-        let other = TestRequest {
-            user: (BOB.0.into(), BOB.1.into()),
-            ..put("/photos/k", &token)
+        let other_user_request = TestRequest {
+            credentials: (BOB.0.into(), BOB.1.into()),
+            ..put_request("/photos/k", &token)
         };
-        assert_eq!(outcome(&other.send(server.address).await).1, "AccessDenied");
+        assert_eq!(
+            outcome(&other_user_request.send(server.address).await).1,
+            "AccessDenied"
+        );
     }
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;
@@ -214,8 +217,9 @@ async fn unservable_get_falls_back_to_http_with_reason() {
     )
     .await;
     for token in unservable_tokens() {
-        let get = |path: &str| TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, &token);
-        let get_response = send_ok(get("/photos/k"), &server).await;
+        let get_request =
+            |path: &str| TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, &token);
+        let get_response = send_ok(get_request("/photos/k"), &server).await;
         assert_eq!(
             (get_response.status, get_response.text().as_str()),
             (StatusCode::OK, "hello world"),
@@ -246,20 +250,34 @@ async fn unservable_get_falls_back_to_http_with_reason() {
                 .headers
                 .contains_key("x-amz-rdma-bytes-transferred")
         );
-        let part = send_ok(get("/photos/k").header("range", "bytes=6-"), &server).await;
+        let range_response = send_ok(
+            get_request("/photos/k").header("range", "bytes=6-"),
+            &server,
+        )
+        .await;
         assert_eq!(
-            (part.status, part.text().as_str()),
+            (range_response.status, range_response.text().as_str()),
             (StatusCode::PARTIAL_CONTENT, "world")
         );
-        assert_eq!(part.headers[REPLY_HEADER], "501");
-        let whole = send_ok(get("/photos/k").header("range", "lines=1-2"), &server).await;
+        assert_eq!(range_response.headers[REPLY_HEADER], "501");
+        let full_response = send_ok(
+            get_request("/photos/k").header("range", "lines=1-2"),
+            &server,
+        )
+        .await;
         assert_eq!(
-            (whole.text().as_str(), &whole.headers[REPLY_HEADER]),
+            (
+                full_response.text().as_str(),
+                &full_response.headers[REPLY_HEADER]
+            ),
             ("hello world", &"501".parse().unwrap())
         );
-        assert_eq!(send_ok(get("/photos/empty"), &server).await.text(), "");
         assert_eq!(
-            outcome(&get("/photos/none").send(server.address).await).1,
+            send_ok(get_request("/photos/empty"), &server).await.text(),
+            ""
+        );
+        assert_eq!(
+            outcome(&get_request("/photos/none").send(server.address).await).1,
             "NoSuchKey"
         );
     }
@@ -281,11 +299,11 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
     {
         let request_with_token =
             |method, path: &str| TestRequest::new(method, path, ALICE).header(TOKEN_HEADER, token);
-        let head = send_ok(request_with_token("HEAD", "/photos/k"), &server).await;
+        let head_response = send_ok(request_with_token("HEAD", "/photos/k"), &server).await;
         assert_eq!(
             (
-                &head.headers["content-length"],
-                head.headers.get(REPLY_HEADER)
+                &head_response.headers["content-length"],
+                head_response.headers.get(REPLY_HEADER)
             ),
             (&"5".parse().unwrap(), None)
         );
@@ -321,19 +339,19 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
             .header(TOKEN_HEADER, token)
             .body("by http")
     };
-    for token in [DC_TOKEN.to_owned(), queue_pair()] {
-        let stored = send_ok(request_with_token(&token, "/photos/k"), &server).await;
-        assert_eq!(stored.headers[REPLY_HEADER], "501");
+    for token in [DC_TOKEN.to_owned(), queue_pair_token()] {
+        let response = send_ok(request_with_token(&token, "/photos/k"), &server).await;
+        assert_eq!(response.headers[REPLY_HEADER], "501");
         assert_eq!(
             read_over_http(&server, "/photos/k").await.unwrap(),
             b"by http"
         );
         send_ok(TestRequest::new("DELETE", "/photos/k", ALICE), &server).await;
     }
-    let rc = unservable_tokens().pop().unwrap();
+    let rc_token = unservable_tokens().pop().unwrap();
     assert_eq!(
         outcome(
-            &request_with_token(&rc, "/photos/k")
+            &request_with_token(&rc_token, "/photos/k")
                 .send(server.address)
                 .await
         )
@@ -341,29 +359,29 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         "InvalidRequest"
     );
     // An empty body in aws-chunked framing.
-    let chunked = put("/photos/k", &rc);
-    let chunked = TestRequest {
-        headers: vec![(TOKEN_HEADER.into(), rc.clone())],
-        ..chunked
+    let chunked_request = put_request("/photos/k", &rc_token);
+    let chunked_request = TestRequest {
+        headers: vec![(TOKEN_HEADER.into(), rc_token.clone())],
+        ..chunked_request
     };
-    let chunked = chunked
+    let chunked_request = chunked_request
         .header("x-amz-decoded-content-length", "0")
         .header("x-amz-trailer", "x-amz-checksum-crc32")
-        .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
+        .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
         .body("0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n");
     assert_eq!(
-        outcome(&chunked.send(server.address).await).1,
+        outcome(&chunked_request.send(server.address).await).1,
         "InvalidRequest"
     );
-    let hashed = put("/photos/k", &rc)
-        .payload(&"ab".repeat(32))
+    let hashed_payload_response = put_request("/photos/k", &rc_token)
+        .payload_hash(&"ab".repeat(32))
         .send(server.address)
         .await;
-    assert_eq!(outcome(&hashed).1, "InvalidRequest");
+    assert_eq!(outcome(&hashed_payload_response).1, "InvalidRequest");
     // A trailing checksum, which cannot arrive without a body.
     for kind in ["crc32", "sha512"] {
-        let trailer_request =
-            put("/photos/k", &rc).header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
+        let trailer_request = put_request("/photos/k", &rc_token)
+            .header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
         assert_eq!(
             outcome(&trailer_request.send(server.address).await).1,
             "InvalidRequest",
@@ -374,20 +392,20 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     server.stop().await;
 }
 
-fn control(path: &str) -> TestRequest {
+fn control_request(path: &str) -> TestRequest {
     TestRequest::new("POST", path, ALICE).header("content-length", "0")
 }
 
-fn connect() -> TestRequest {
-    control("/.s3rdma-rc/connect")
-        .header(TOKEN_HEADER, &queue_pair())
+fn connect_request() -> TestRequest {
+    control_request("/.s3rdma-rc/connect")
+        .header(TOKEN_HEADER, &queue_pair_token())
         .header("x-amz-rdma-psn", "00a1b2")
 }
 
-fn prepare(target: &str, op: &str) -> TestRequest {
-    control("/.hipobj-rc/prepare")
+fn prepare_request(target: &str, op: &str) -> TestRequest {
+    control_request("/.hipobj-rc/prepare")
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
-        .header(TOKEN_HEADER, &queue_pair())
+        .header(TOKEN_HEADER, &queue_pair_token())
         .header("x-amz-rdma-psn", "00a1b2")
         .header("x-amz-rdma-cookie", "deadbeef")
         .header("x-amz-rdma-op", op)
@@ -395,8 +413,8 @@ fn prepare(target: &str, op: &str) -> TestRequest {
         .header("x-amz-rdma-size", "5")
 }
 
-fn session(path: &str) -> TestRequest {
-    control(path)
+fn session_request(path: &str) -> TestRequest {
+    control_request(path)
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
         .header("x-amz-rdma-session", &"5a".repeat(16))
         .header("x-amz-rdma-cookie", "deadbeef")
@@ -407,19 +425,27 @@ async fn control_requests_are_signed_like_any_other() {
     let server = start().await;
     for path in CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
-            let wrong = TestRequest::new(method, path, (ALICE.0, "wrong"))
+            let wrong_secret_response = TestRequest::new(method, path, (ALICE.0, "wrong"))
                 .send(server.address)
                 .await;
-            assert_eq!(outcome(&wrong).1, "SignatureDoesNotMatch", "{path}");
-            let unknown_user = TestRequest::new(method, path, ("NOBODY", "wrong"))
+            assert_eq!(
+                outcome(&wrong_secret_response).1,
+                "SignatureDoesNotMatch",
+                "{path}"
+            );
+            let unknown_user_response = TestRequest::new(method, path, ("NOBODY", "wrong"))
                 .send(server.address)
                 .await;
-            assert_eq!(outcome(&unknown_user).1, "InvalidAccessKeyId", "{path}");
-            let unsigned = TestRequest::new(method, path, ALICE)
-                .unsigned("x-amz-rdma-psn", "1")
+            assert_eq!(
+                outcome(&unknown_user_response).1,
+                "InvalidAccessKeyId",
+                "{path}"
+            );
+            let unsigned_response = TestRequest::new(method, path, ALICE)
+                .unsigned_header("x-amz-rdma-psn", "1")
                 .send(server.address)
                 .await;
-            assert_eq!(outcome(&unsigned).1, "AccessDenied", "{path}");
+            assert_eq!(outcome(&unsigned_response).1, "AccessDenied", "{path}");
         }
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
             let response = TestRequest::new(method, path, ALICE)
@@ -431,21 +457,26 @@ async fn control_requests_are_signed_like_any_other() {
                 "{method} {path}"
             );
         }
-        let with_body = TestRequest::new("POST", path, ALICE)
+        let body_response = TestRequest::new("POST", path, ALICE)
             .body("x")
             .send(server.address)
             .await;
-        assert_eq!(outcome(&with_body).1, "InvalidRequest", "{path}");
-        let bad_checksum = control(path)
+        assert_eq!(outcome(&body_response).1, "InvalidRequest", "{path}");
+        let bad_checksum_response = control_request(path)
             .header("x-amz-checksum-crc32", "DUoRhQ==")
             .send(server.address)
             .await;
-        assert_eq!(outcome(&bad_checksum).1, "BadDigest", "{path}");
+        assert_eq!(outcome(&bad_checksum_response).1, "BadDigest", "{path}");
     }
-    let other = control("/.s3rdma-rc/other").send(server.address).await;
-    assert_eq!(other.status, StatusCode::NOT_FOUND);
+    let response = control_request("/.s3rdma-rc/other")
+        .send(server.address)
+        .await;
+    assert_eq!(response.status, StatusCode::NOT_FOUND);
     assert_eq!(
-        control("/.other/connect").send(server.address).await.code(),
+        control_request("/.other/connect")
+            .send(server.address)
+            .await
+            .code(),
         "InvalidBucketName"
     );
     assert_eq!(server.model.counts(), (0, 0));
@@ -460,40 +491,44 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
         &server,
     )
     .await;
-    let declined = connect().send(server.address).await;
+    let response = connect_request().send(server.address).await;
     assert_eq!(
-        outcome(&declined),
+        outcome(&response),
         (501, "RDMANotSupported".into(), Some("501"))
     );
     for (target, op) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
-        let declined = prepare(target, op).send(server.address).await;
+        let response = prepare_request(target, op).send(server.address).await;
         assert_eq!(
-            outcome(&declined),
+            outcome(&response),
             (501, "RDMANotSupported".into(), Some("501")),
             "{op}"
         );
         assert_eq!(
-            declined.headers["x-amz-rdma-protocol-status"],
+            response.headers["x-amz-rdma-protocol-status"],
             "unsupported"
         );
     }
-    let other = control("/.hipobj-rc/prepare").header("x-amz-rdma-protocol", "hipobj-rc-v3");
-    let other = other.send(server.address).await;
+    let v3_request =
+        control_request("/.hipobj-rc/prepare").header("x-amz-rdma-protocol", "hipobj-rc-v3");
+    let v3_response = v3_request.send(server.address).await;
     assert_eq!(
         (
-            other.status.as_u16(),
-            &other.headers["x-amz-rdma-protocol-status"]
+            v3_response.status.as_u16(),
+            &v3_response.headers["x-amz-rdma-protocol-status"]
         ),
         (501, &"unsupported".parse().unwrap())
     );
-    let ready = session("/.hipobj-rc/ready")
+    let ready_response = session_request("/.hipobj-rc/ready")
         .header("x-amz-rdma-qpn", "12")
         .send(server.address)
         .await;
-    assert_eq!(outcome(&ready), (404, "NoSuchRDMASession".into(), None));
+    assert_eq!(
+        outcome(&ready_response),
+        (404, "NoSuchRDMASession".into(), None)
+    );
     for path in ["/.hipobj-rc/cancel", "/.s3rdma-rc/disconnect"] {
         assert_eq!(
-            session(path).send(server.address).await.status,
+            session_request(path).send(server.address).await.status,
             StatusCode::NO_CONTENT
         );
     }
@@ -515,70 +550,94 @@ async fn invalid_control_requests_get_specific_errors() {
         &server,
     )
     .await;
-    let with_header = |call: TestRequest, name: &str, value: &str| {
-        let mut call = call;
-        call.headers.retain(|(header_name, _)| header_name != name);
-        call.header(name, value)
+    let with_header = |request: TestRequest, name: &str, value: &str| {
+        let mut request = request;
+        request
+            .headers
+            .retain(|(header_name, _)| header_name != name);
+        request.header(name, value)
     };
-    for (call, expected) in [
-        (control("/.s3rdma-rc/connect"), (400, "InvalidArgument")),
+    for (request, expected) in [
         (
-            with_header(connect(), TOKEN_HEADER, "nonsense"),
+            control_request("/.s3rdma-rc/connect"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            with_header(connect_request(), TOKEN_HEADER, "nonsense"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            with_header(connect(), "x-amz-rdma-psn", "0"),
+            with_header(connect_request(), "x-amz-rdma-psn", "0"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            with_header(connect(), TOKEN_HEADER, DC_TOKEN),
+            with_header(connect_request(), TOKEN_HEADER, DC_TOKEN),
             (501, "RDMANotSupported"),
         ),
-        (control("/.s3rdma-rc/disconnect"), (400, "InvalidArgument")),
-        (prepare("/nowhere/k", "PUT"), (404, "NoSuchBucket")),
-        (prepare("/Bad_Name/k", "PUT"), (400, "InvalidBucketName")),
-        (prepare("/photos", "PUT"), (400, "InvalidArgument")),
-        (prepare("/photos/", "PUT"), (400, "InvalidArgument")),
-        (prepare("/photos/k%F", "PUT"), (400, "InvalidArgument")),
-        (prepare("/photos/k?acl", "PUT"), (400, "InvalidArgument")),
         (
-            prepare("/photos/k?partNumber=1", "PUT"),
+            control_request("/.s3rdma-rc/disconnect"),
             (400, "InvalidArgument"),
         ),
-        (prepare("/photos/k", "DELETE"), (400, "InvalidArgument")),
+        (prepare_request("/nowhere/k", "PUT"), (404, "NoSuchBucket")),
         (
-            prepare("/photos/k", "PUT").header("x-amz-rdma-offset", "1"),
-            (400, "InvalidArgument"),
+            prepare_request("/Bad_Name/k", "PUT"),
+            (400, "InvalidBucketName"),
         ),
+        (prepare_request("/photos", "PUT"), (400, "InvalidArgument")),
+        (prepare_request("/photos/", "PUT"), (400, "InvalidArgument")),
         (
-            with_header(prepare("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
+            prepare_request("/photos/k%F", "PUT"),
             (400, "InvalidArgument"),
         ),
         (
-            with_header(prepare("/photos/k", "PUT"), "x-amz-rdma-cookie", "1"),
+            prepare_request("/photos/k?acl", "PUT"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            prepare_request("/photos/k?partNumber=1", "PUT"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            prepare_request("/photos/k", "DELETE"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            prepare_request("/photos/k", "PUT").header("x-amz-rdma-offset", "1"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            with_header(prepare_request("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            with_header(
+                prepare_request("/photos/k", "PUT"),
+                "x-amz-rdma-cookie",
+                "1",
+            ),
             (400, "InvalidArgument"),
         ),
         (
             TestRequest {
-                user: (BOB.0.into(), BOB.1.into()),
-                ..prepare("/photos/k", "GET")
+                credentials: (BOB.0.into(), BOB.1.into()),
+                ..prepare_request("/photos/k", "GET")
             },
             (403, "AccessDenied"),
         ),
         (
             TestRequest {
-                user: (BOB.0.into(), BOB.1.into()),
-                ..prepare("/photos/k", "PUT")
+                credentials: (BOB.0.into(), BOB.1.into()),
+                ..prepare_request("/photos/k", "PUT")
             },
             (403, "AccessDenied"),
         ),
     ] {
-        let response = call.send(server.address).await;
+        let response = request.send(server.address).await;
         assert_eq!(
             (response.status.as_u16(), response.code().as_str()),
             expected,
             "{:?}",
-            call.headers
+            request.headers
         );
     }
     assert_eq!(server.model.counts(), (1, 0));
@@ -596,10 +655,12 @@ async fn virtual_hosted_key_may_match_a_control_path() {
     };
     let server = with_bucket(ModelServer::with_model(model, config).await).await;
     let address = server.address;
-    let mut call = TestRequest::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
-    call.headers.push(("host".into(), "photos.s3.test".into()));
-    let stored = call.send(address).await;
-    assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
+    let mut request = TestRequest::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
+    request
+        .headers
+        .push(("host".into(), "photos.s3.test".into()));
+    let response = request.send(address).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     assert_eq!(
         read_over_http(&server, "/photos/.s3rdma-rc/connect")
             .await
@@ -612,22 +673,22 @@ async fn virtual_hosted_key_may_match_a_control_path() {
 /// Tests the error on a machine that is configured for RDMA but has no device.
 #[tokio::test]
 async fn missing_device_is_reported_with_reason() {
-    let Err(reason) = Provider::Verbs.available() else {
+    let Err(reason) = Provider::Verbs.check_available() else {
         println!("this machine has a device: nothing to see here");
         return;
     };
-    let tokens = TokenConfig {
+    let token_config = TokenConfig {
         memory_bytes: 16 << 20,
         ..TokenConfig::default()
     };
-    let counters = tokens.counters.clone();
+    let counters = token_config.counters.clone();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let server = with_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
-                tokens,
+                rdma_tokens: token_config,
                 ..HttpConfig::default()
             },
         )
@@ -639,12 +700,12 @@ async fn missing_device_is_reported_with_reason() {
         &server,
     )
     .await;
-    for call in [
-        connect(),
-        prepare("/photos/k", "GET"),
-        put("/photos/new", &unservable_tokens().pop().unwrap()),
+    for request in [
+        connect_request(),
+        prepare_request("/photos/k", "GET"),
+        put_request("/photos/new", &unservable_tokens().pop().unwrap()),
     ] {
-        let response = call.send(server.address).await;
+        let response = request.send(server.address).await;
         assert_eq!(
             outcome(&response),
             (501, "RDMANotSupported".into(), Some("501"))
@@ -655,9 +716,9 @@ async fn missing_device_is_reported_with_reason() {
             response.text()
         );
     }
-    let get_response = TestRequest::new("GET", "/photos/k", ALICE)
+    let get_request = TestRequest::new("GET", "/photos/k", ALICE)
         .header(TOKEN_HEADER, &unservable_tokens().pop().unwrap());
-    let get_response = send_ok(get_response, &server).await;
+    let get_response = send_ok(get_request, &server).await;
     assert_eq!(
         (
             get_response.text().as_str(),

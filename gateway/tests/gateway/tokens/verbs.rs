@@ -3,9 +3,11 @@
 // Without the `verbs` feature, the values that these tests drop have no destructor.
 #![allow(clippy::drop_non_drop)]
 
-use super::{TOKEN_HEADER, create_upload, outcome, put, read_over_http, send_ok, with_bucket};
+use super::{
+    TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok, with_bucket,
+};
 use crate::support::client::{TestRequest, TestResponse};
-use crate::support::front::open_http;
+use crate::support::front::bind_http;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::model::{Model, READ_FAILS_SUFFIX, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
@@ -18,8 +20,8 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_client::token::{TokenCallError, TokenClient, TokenClientConfig, TokenConnection};
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_rdma::{
-    Admits, Exposed, ForeignConfig, ForeignDomain, ForeignPair, Frozen, OperationError,
-    PairAddress, RemoteAddress, Tunables,
+    ExposedMemory, ForeignConfig, ForeignDomain, ForeignPair, Frozen, OperationError, PeerAccess,
+    QueuePairAddress, RemoteAddress, Tunables,
 };
 use tenfour_s3::HttpConfig;
 use tenfour_types::TimeScale;
@@ -29,7 +31,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 const NEEDS_DEVICE: &str = "needs an RDMA device: tools/with-rxe";
-const DEADLINE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the factor by which timeouts are scaled on this machine.
 fn time_scale() -> u32 {
@@ -47,8 +49,8 @@ fn time_scale() -> u32 {
     })
 }
 
-async fn with_deadline<F: Future>(future: F) -> F::Output {
-    timeout(DEADLINE * time_scale(), future)
+async fn with_timeout<F: Future>(future: F) -> F::Output {
+    timeout(TEST_TIMEOUT * time_scale(), future)
         .await
         .expect(NEEDS_DEVICE)
 }
@@ -63,7 +65,7 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     panic!("timed out waiting for: {description}");
 }
 
-fn tokens() -> TokenConfig {
+fn token_config() -> TokenConfig {
     time_scale();
     TokenConfig {
         memory_bytes: 64 << 20,
@@ -71,7 +73,7 @@ fn tokens() -> TokenConfig {
     }
 }
 
-async fn start(tokens: TokenConfig) -> ModelServer {
+async fn start(token_config: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -79,7 +81,7 @@ async fn start(tokens: TokenConfig) -> ModelServer {
         ModelServer::with_model(
             model,
             HttpConfig {
-                tokens,
+                rdma_tokens: token_config,
                 ..HttpConfig::default()
             },
         )
@@ -88,7 +90,7 @@ async fn start(tokens: TokenConfig) -> ModelServer {
     .await
 }
 
-fn client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> TokenClient {
+fn open_client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> TokenClient {
     let mut config = TokenClientConfig::new(&format!("http://{address}"), user.0, user.1);
     config.pool_bytes = pool_bytes;
     TokenClient::open(config).unwrap()
@@ -102,9 +104,9 @@ async fn registered_copy(client: &TokenClient, bytes: &[u8]) -> Frozen {
 
 /// Waits until all client sessions and their memory are released.
 async fn wait_for_sessions_to_end(server: &ModelServer) {
-    let tokens = server.tokens.clone();
+    let token_service = server.tokens.clone();
     eventually("all sessions have ended", || {
-        tokens.session_count() == 0 && tokens.used_bytes() == 0
+        token_service.session_count() == 0 && token_service.used_bytes() == 0
     })
     .await;
 }
@@ -113,11 +115,11 @@ async fn wait_for_sessions_to_end(server: &ModelServer) {
 async fn put_with_descriptor(
     server: &ModelServer,
     connection: &TokenConnection<'_>,
-    remote: RemoteAddress,
+    remote_address: RemoteAddress,
     bytes: u64,
     path: &str,
 ) -> TestResponse {
-    put(path, &connection.token(remote, bytes).to_string())
+    put_request(path, &connection.token(remote_address, bytes).to_string())
         .send(server.address)
         .await
 }
@@ -128,11 +130,11 @@ async fn round_trip_objects(
     bucket: &str,
     sizes: &[usize],
 ) {
-    let client = client(address, user, 80 << 20);
+    let client = open_client(address, user, 80 << 20);
     let connection = client.connect().await.unwrap();
     for &size in sizes {
         let bytes = pattern(size as u64 + 1, size);
-        let http = async |key: &str| {
+        let http_get = async |key: &str| {
             let response = TestRequest::new("GET", &format!("/{bucket}/{key}"), user)
                 .send(address)
                 .await;
@@ -141,72 +143,75 @@ async fn round_trip_objects(
         };
         let body = registered_copy(&client, &bytes).await;
         let connected_key = format!("connected-{size}");
-        let stored = connection
+        let put_result = connection
             .put_object(bucket, &connected_key, &body, &[("x-amz-meta-of", "me")])
             .await
             .unwrap();
         assert_eq!(
             (
-                &stored.headers["x-amz-rdma-reply"],
-                stored.headers["content-length"].to_str().unwrap()
+                &put_result.headers["x-amz-rdma-reply"],
+                put_result.headers["content-length"].to_str().unwrap()
             ),
             (&"200".parse().unwrap(), "0")
         );
         assert!(
-            stored.headers["x-tenfour-transport"]
+            put_result.headers["x-tenfour-transport"]
                 .to_str()
                 .unwrap()
                 .starts_with("http+verbs")
         );
-        assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
+        assert!(put_result.headers.contains_key("x-amz-checksum-crc64nvme"));
         assert!(
-            http(&connected_key).await == bytes,
+            http_get(&connected_key).await == bytes,
             "{connected_key} over HTTP"
         );
         let negotiated_key = format!("agreed/{size} of ä");
-        let stored_again = client
+        let negotiated_put_result = client
             .put_agreed((bucket, &negotiated_key), None, &body)
             .await
             .unwrap();
-        assert_eq!(stored_again.etag, stored.etag);
+        assert_eq!(negotiated_put_result.etag, put_result.etag);
         let path = format!("agreed/{size}%20of%20%C3%A4");
-        assert!(http(&path).await == bytes, "{negotiated_key} over HTTP");
+        assert!(http_get(&path).await == bytes, "{negotiated_key} over HTTP");
         drop(body);
         // Read each object back with the other protocol.
         let buffer = client.buffer(size + 7).await.unwrap();
-        let read = connection
+        let get_result = connection
             .get_object(bucket, &negotiated_key, buffer, None)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
-            read.bytes == size && read.buffer[..size] == bytes,
+            get_result.bytes == size && get_result.buffer[..size] == bytes,
             "{negotiated_key}"
         );
-        assert_eq!(read.headers["content-length"], "0");
-        assert_eq!(read.headers["x-amz-rdma-reply"], "200");
+        assert_eq!(get_result.headers["content-length"], "0");
+        assert_eq!(get_result.headers["x-amz-rdma-reply"], "200");
         let buffer = {
-            let mut buffer_to_reuse = read.buffer;
+            let mut buffer_to_reuse = get_result.buffer;
             buffer_to_reuse.truncate(size);
             buffer_to_reuse
         };
-        let read = client
+        let get_result = client
             .get_agreed((bucket, &connected_key), buffer, 0)
             .await
             .map_err(|(_, error)| error)
             .unwrap();
         assert!(
-            read.bytes == size && read.buffer[..] == bytes,
+            get_result.bytes == size && get_result.buffer[..] == bytes,
             "{connected_key}"
         );
-        let read = connection
-            .get_object(bucket, &connected_key, read.buffer, Some(0..1))
+        let get_result = connection
+            .get_object(bucket, &connected_key, get_result.buffer, Some(0..1))
             .await;
-        let read = read.map_err(|(_, error)| error).unwrap();
-        assert_eq!((read.bytes, read.buffer[0]), (1, bytes[0]));
-        assert_eq!(read.headers["x-amz-rdma-reply"], "206");
-        assert_eq!(read.headers["x-amz-meta-of"], "me");
-        assert_eq!(read.headers["content-range"], format!("bytes 0-0/{size}"));
+        let get_result = get_result.map_err(|(_, error)| error).unwrap();
+        assert_eq!((get_result.bytes, get_result.buffer[0]), (1, bytes[0]));
+        assert_eq!(get_result.headers["x-amz-rdma-reply"], "206");
+        assert_eq!(get_result.headers["x-amz-meta-of"], "me");
+        assert_eq!(
+            get_result.headers["content-range"],
+            format!("bytes 0-0/{size}")
+        );
         println!("{size} bytes were written and read with both protocols");
     }
     connection.disconnect().await.unwrap();
@@ -215,8 +220,8 @@ async fn round_trip_objects(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn objects_of_every_size_round_trip_in_both_protocols() {
-    with_deadline(async {
-        let server = start(tokens()).await;
+    with_timeout(async {
+        let server = start(token_config()).await;
         round_trip_objects(
             server.address,
             ALICE,
@@ -234,20 +239,20 @@ async fn objects_of_every_size_round_trip_in_both_protocols() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn real_cluster_stores_rdma_uploads() {
     time_scale();
-    with_deadline(async {
+    with_timeout(async {
         let cluster = Cluster::start(14, 1).await;
         let gateway = cluster.gateway().await;
         let listen = "127.0.0.1:0".parse().unwrap();
         let config = HttpConfig {
             listen,
-            tokens: tokens(),
+            rdma_tokens: token_config(),
             ..HttpConfig::default()
         };
-        let server = open_http(gateway.clone(), config).await.unwrap();
+        let server = bind_http(gateway.clone(), config).await.unwrap();
         let address = server.local_addr();
-        let (stop, stopped) = oneshot::channel::<()>();
+        let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move {
-            let _ = stopped.await;
+            let _ = stop_rx.await;
         }));
         let free_before = gateway.free_bytes();
         round_trip_objects(
@@ -278,7 +283,7 @@ async fn real_cluster_stores_rdma_uploads() {
             gateway.free_bytes() >= free_before,
             "the pipelines' memory is released"
         );
-        let _ = stop.send(());
+        let _ = stop_tx.send(());
         server_task.await.unwrap();
         gateway.shutdown().await;
     })
@@ -288,40 +293,40 @@ async fn real_cluster_stores_rdma_uploads() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn ranges_checksums_conditions_and_parts_match_s3() {
-    with_deadline(async {
-        let server = start(tokens()).await;
-        let client = client(server.address, ALICE, 32 << 20);
+    with_timeout(async {
+        let server = start(token_config()).await;
+        let client = open_client(server.address, ALICE, 32 << 20);
         let connection = client.connect().await.unwrap();
         let bytes = pattern(9, 3_000_000);
         let body = registered_copy(&client, &bytes).await;
-        let crc = |value: u32| {
+        let encode_crc = |value: u32| {
             use base64::Engine as _;
             base64::engine::general_purpose::STANDARD.encode(value.to_be_bytes())
         };
         let valid_crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &bytes) as u32;
         let invalid_checksums = [
-            ("x-amz-checksum-crc32c", crc(valid_crc ^ 1)),
+            ("x-amz-checksum-crc32c", encode_crc(valid_crc ^ 1)),
             ("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==".to_owned()),
             ("x-amz-checksum-xxhash3", "AAAAAAAAAAA=".to_owned()),
         ];
         for (name, value) in &invalid_checksums {
-            let rejected = connection
+            let error = connection
                 .put_object("photos", "k", &body, &[(name, value)])
                 .await
                 .unwrap_err();
-            assert!(rejected.to_string().contains("BadDigest"), "{rejected}");
+            assert!(error.to_string().contains("BadDigest"), "{error}");
             assert_eq!(read_over_http(&server, "/photos/k").await, None);
         }
-        let checksum = crc(valid_crc);
+        let checksum = encode_crc(valid_crc);
         let headers = [
             ("x-amz-checksum-crc32c", checksum.as_str()),
             ("if-none-match", "*"),
         ];
-        let stored = connection
+        let put_result = connection
             .put_object("photos", "k", &body, &headers)
             .await
             .unwrap();
-        assert_eq!(stored.headers["x-amz-checksum-crc32c"], checksum);
+        assert_eq!(put_result.headers["x-amz-checksum-crc32c"], checksum);
         let conflict = connection
             .put_object("photos", "k", &body, &headers)
             .await
@@ -335,52 +340,55 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let buffer = client.buffer(end - start).await.unwrap();
-            let read = connection
+            let get_result = connection
                 .get_object("photos", "k", buffer, Some(range.clone()))
                 .await;
-            let read = read.map_err(|(_, error)| error).unwrap();
-            assert!(read.buffer[..read.bytes] == bytes[start..end], "{range:?}");
+            let get_result = get_result.map_err(|(_, error)| error).unwrap();
+            assert!(
+                get_result.buffer[..get_result.bytes] == bytes[start..end],
+                "{range:?}"
+            );
             let buffer = {
-                let mut buffer_to_reuse = read.buffer;
+                let mut buffer_to_reuse = get_result.buffer;
                 buffer_to_reuse.truncate(end - start);
                 buffer_to_reuse
             };
-            let read = client
+            let get_result = client
                 .get_agreed(("photos", "k"), buffer, range.start)
                 .await
                 .map_err(|(_, error)| error)
                 .unwrap();
             assert!(
-                read.buffer[..] == bytes[start..end],
+                get_result.buffer[..] == bytes[start..end],
                 "{range:?}, with a negotiated transfer"
             );
         }
-        let code = |error: TokenCallError| error.to_string();
+        let message_of = |error: TokenCallError| error.to_string();
         let buffer = client.buffer(100).await.unwrap();
         let (buffer, error) = connection
             .get_object("photos", "k", buffer, None)
             .await
             .unwrap_err();
         assert!(
-            code(error).contains("InvalidRDMAToken"),
+            message_of(error).contains("InvalidRDMAToken"),
             "an object that does not fit"
         );
         let (buffer, error) = connection
             .get_object("photos", "none", buffer.unwrap(), None)
             .await
             .unwrap_err();
-        assert!(code(error).contains("NoSuchKey"));
+        assert!(message_of(error).contains("NoSuchKey"));
         let (_, error) = client
             .get_agreed(("photos", "k"), buffer.unwrap(), 2_999_999)
             .await
             .unwrap_err();
-        assert!(code(error).contains("InvalidRange"));
+        assert!(message_of(error).contains("InvalidRange"));
         let buffer = client.buffer(5).await.unwrap();
         let (_, error) = client
             .get_agreed(("photos", "none"), buffer, 0)
             .await
             .unwrap_err();
-        assert!(code(error).contains("NoSuchKey"));
+        assert!(message_of(error).contains("NoSuchKey"));
         // Upload one part with each protocol.
         let id = create_upload(&server, "/photos/parts").await;
         let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
@@ -388,24 +396,24 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             registered_copy(&client, &parts[0]).await,
             registered_copy(&client, &parts[1]).await,
         ];
-        let first = connection
+        let first_part = connection
             .upload_part(("photos", "parts"), (&id, 1), &bodies[0])
             .await
             .unwrap();
-        let second = client
+        let second_part = client
             .put_agreed(("photos", "parts"), Some((&id, 2)), &bodies[1])
             .await
             .unwrap();
-        let third = TestRequest::new(
+        let third_request = TestRequest::new(
             "PUT",
             &format!("/photos/parts?partNumber=3&uploadId={id}"),
             ALICE,
         );
-        let third = send_ok(third.body(parts[2].clone()), &server).await;
+        let third_part = send_ok(third_request.body(parts[2].clone()), &server).await;
         let etags = [
-            first.etag,
-            second.etag,
-            third.headers["etag"]
+            first_part.etag,
+            second_part.etag,
+            third_part.headers["etag"]
                 .to_str()
                 .unwrap()
                 .trim_matches('"')
@@ -414,16 +422,17 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         let parts_xml: String = etags
             .iter()
             .enumerate()
-            .map(|(i, tag)| {
+            .map(|(i, etag)| {
                 format!(
-                    "<Part><PartNumber>{}</PartNumber><ETag>\"{tag}\"</ETag></Part>",
+                    "<Part><PartNumber>{}</PartNumber><ETag>\"{etag}\"</ETag></Part>",
                     i + 1
                 )
             })
             .collect();
-        let complete = TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
+        let complete_request =
+            TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
         send_ok(
-            complete.body(format!(
+            complete_request.body(format!(
                 "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
             )),
             &server,
@@ -441,16 +450,16 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn failed_transfer_is_500_and_keeps_old_object() {
-    with_deadline(async {
-        let tokens = tokens();
-        let counters = tokens.counters.clone();
-        let server = start(tokens).await;
+    with_timeout(async {
+        let config = token_config();
+        let counters = config.counters.clone();
+        let server = start(config).await;
         send_ok(
             TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
             &server,
         )
         .await;
-        let client = client(server.address, ALICE, 16 << 20);
+        let client = open_client(server.address, ALICE, 16 << 20);
         let bytes = pattern(4, 2 << 20);
         let body = registered_copy(&client, &bytes).await;
         let mut failures = 0;
@@ -458,15 +467,15 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         for fault in ["key", "range", "right"] {
             let connection = client.connect().await.unwrap();
             let pair = connection.pair();
-            let (remote, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match fault {
+            let (alter_address, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match fault {
                 "right" => {
-                    let exposed = pair
-                        .expose_to_write(client.buffer(bytes.len()).await.unwrap())
+                    let grant = pair
+                        .expose_for_write(client.buffer(bytes.len()).await.unwrap())
                         .unwrap();
                     let response = put_with_descriptor(
                         &server,
                         &connection,
-                        exposed.place(),
+                        grant.remote_address(),
                         bytes.len() as u64,
                         "/photos/old",
                     )
@@ -488,11 +497,11 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 ),
                 _ => (|remote| remote, bytes.len() as u64 + 1),
             };
-            let exposed = pair.expose_to_read(body.clone()).unwrap();
+            let grant = pair.expose_for_read(body.clone()).unwrap();
             let response = put_with_descriptor(
                 &server,
                 &connection,
-                remote(exposed.place()),
+                alter_address(grant.remote_address()),
                 size,
                 "/photos/old",
             )
@@ -504,21 +513,21 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             );
             failures += 1;
             // The failure has closed the connection.
-            let retry = put_with_descriptor(
+            let retry_response = put_with_descriptor(
                 &server,
                 &connection,
-                exposed.place(),
+                grant.remote_address(),
                 bytes.len() as u64,
                 "/photos/old",
             )
             .await;
-            assert_eq!(outcome(&retry).1, "InvalidRDMAToken");
+            assert_eq!(outcome(&retry_response).1, "InvalidRDMAToken");
         }
         // A GET into memory that is not writable.
         let connection = client.connect().await.unwrap();
-        let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
+        let grant = connection.pair().expose_for_read(body.clone()).unwrap();
         let token = connection
-            .token(exposed.place(), bytes.len() as u64)
+            .token(grant.remote_address(), bytes.len() as u64)
             .to_string();
         let get_response = TestRequest::new("GET", "/photos/old", ALICE)
             .header(TOKEN_HEADER, &token)
@@ -528,7 +537,10 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             outcome(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
-        assert!(exposed.end().unwrap()[..] == bytes, "the read-only buffer was modified");
+        assert!(
+            grant.revoke().unwrap()[..] == bytes,
+            "the read-only buffer was modified"
+        );
         failures += 1;
         assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
         assert_eq!(
@@ -553,52 +565,52 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn vanished_client_fails_only_its_own_transfer() {
-    with_deadline(async {
-        let mut tokens = tokens();
-        (tokens.ready_timeout, tokens.write_timeout) =
+    with_timeout(async {
+        let mut config = token_config();
+        (config.ready_timeout, config.write_timeout) =
             (Duration::from_millis(500), Duration::from_millis(500));
-        tokens.idle_timeout = Duration::from_secs(2);
-        let server = start(tokens).await;
+        config.idle_timeout = Duration::from_secs(2);
+        let server = start(config).await;
         send_ok(
             TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
             &server,
         )
         .await;
-        let client = client(server.address, ALICE, 24 << 20);
+        let client = open_client(server.address, ALICE, 24 << 20);
         let bytes = pattern(5, 8 << 20);
         let body = registered_copy(&client, &bytes).await;
         // The client's queue pair closes while the gateway is reading.
         let connection = client.connect().await.unwrap();
-        let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
+        let grant = connection.pair().expose_for_read(body.clone()).unwrap();
         let pair = connection.pair().clone();
         let close_pair = async {
             tokio::time::sleep(Duration::from_millis(20)).await;
             pair.close();
         };
-        let call = put_with_descriptor(
+        let put_future = put_with_descriptor(
             &server,
             &connection,
-            exposed.place(),
+            grant.remote_address(),
             bytes.len() as u64,
             "/photos/old",
         );
-        let (response, ()) = tokio::join!(call, close_pair);
+        let (response, ()) = tokio::join!(put_future, close_pair);
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
-        drop(exposed);
+        drop(grant);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
         // A client sends the `prepare` request but never the `ready` request. Its grant is revoked,
         // and the memory is released.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
-        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
+        let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
         assert!(server.tokens.used_bytes() >= 1 << 20);
         wait_for_sessions_to_end(&server).await;
-        prepared.assert_cannot_write().await;
+        transfer.assert_cannot_write().await;
         // A client sends the `ready` request, but never writes.
         let silent_transfer =
             PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
-        let response = silent_transfer.ready(&server).await;
+        let response = silent_transfer.send_ready(&server).await;
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         silent_transfer.assert_cannot_write().await;
         drop((idle_connection, closed_connection));
@@ -615,20 +627,31 @@ async fn vanished_client_fails_only_its_own_transfer() {
 
 /// Returns an unconnected queue pair, and the gateway's end, which is already connected to it. The
 /// gateway's operations stall until the local pair is connected too.
-async fn half_connected(server: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
-    let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
-    let local = pair.local();
-    let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
-    let call = TestRequest::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
+async fn open_half_connected_pair(
+    server: &ModelServer,
+    domain: &ForeignDomain,
+) -> (ForeignPair, Connected) {
+    let pair = domain
+        .create_queue_pair(PeerAccess::ReadWrite, None)
+        .unwrap();
+    let local_address = pair.local_address();
+    let token = QueuePairToken::new(
+        local_address.number,
+        local_address.gid,
+        local_address.port,
+        local_address.lid,
+    );
+    let request =
+        TestRequest::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
     let headers = Connect {
         queue_pair: token,
-        psn: Psn::new(local.psn),
+        psn: Psn::new(local_address.psn),
     }
     .to_headers();
-    let call = headers
-        .iter()
-        .fold(call, |call, (name, value)| call.header(name, value));
-    let response = send_ok(call, server).await;
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(name, value)
+    });
+    let response = send_ok(request, server).await;
     let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
@@ -638,8 +661,8 @@ async fn half_connected(server: &ModelServer, domain: &ForeignDomain) -> (Foreig
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn no_data_moves_after_an_error_response() {
-    with_deadline(async {
-        let server = start(tokens()).await;
+    with_timeout(async {
+        let server = start(token_config()).await;
         let bytes = pattern(11, 1_200_000);
         let (failing_read_path, timing_out_path) = (
             format!("/photos/k{READ_FAILS_SUFFIX}"),
@@ -652,19 +675,16 @@ async fn no_data_moves_after_an_error_response() {
         .await;
         let domain = raw_domain();
         for (method, path) in [("GET", &failing_read_path), ("PUT", &timing_out_path)] {
-            let (pair, gateway_end) = half_connected(&server, &domain).await;
-            let registered_copy = domain.pool().try_lease(bytes.len()).unwrap();
-            let (written, read) = match method {
-                "GET" => (Some(pair.expose_to_write(registered_copy).unwrap()), None),
-                _ => (
-                    None,
-                    Some(pair.expose_to_read(registered_copy.freeze()).unwrap()),
-                ),
+            let (pair, gateway_end) = open_half_connected_pair(&server, &domain).await;
+            let buffer = domain.pool().try_lease(bytes.len()).unwrap();
+            let (write_grant, read_grant) = match method {
+                "GET" => (Some(pair.expose_for_write(buffer).unwrap()), None),
+                _ => (None, Some(pair.expose_for_read(buffer.freeze()).unwrap())),
             };
-            let remote = written
+            let remote = write_grant
                 .as_ref()
-                .map(Exposed::place)
-                .or(read.as_ref().map(Exposed::place))
+                .map(ExposedMemory::remote_address)
+                .or(read_grant.as_ref().map(ExposedMemory::remote_address))
                 .unwrap();
             let (session, size) = (gateway_end.session, bytes.len() as u64);
             let token = RcToken {
@@ -673,24 +693,24 @@ async fn no_data_moves_after_an_error_response() {
                 bytes: size,
                 key: remote.key,
             };
-            let call = |path: &str| {
-                let call = TestRequest::new(method, path, ALICE).header("content-length", "0");
-                call.header(TOKEN_HEADER, &token.to_string())
+            let build_request = |path: &str| {
+                let request = TestRequest::new(method, path, ALICE).header("content-length", "0");
+                request.header(TOKEN_HEADER, &token.to_string())
             };
-            let (failing_call, address) = (call(path), server.address);
-            let request_task = tokio::spawn(async move { failing_call.send(address).await });
+            let (failing_request, address) = (build_request(path), server.address);
+            let request_task = tokio::spawn(async move { failing_request.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
             assert!(
                 !request_task.is_finished(),
                 "{method}: responded while transfers were in flight"
             );
-            let PairAddress { port, lid, .. } = pair.local();
+            let QueuePairAddress { port, lid, .. } = pair.local_address();
             let (number, gid, psn) = (
                 gateway_end.queue_pair.number,
                 gateway_end.queue_pair.gid,
                 gateway_end.psn.get(),
             );
-            pair.connect(PairAddress {
+            pair.connect(QueuePairAddress {
                 number,
                 gid,
                 psn,
@@ -703,17 +723,17 @@ async fn no_data_moves_after_an_error_response() {
                 request_task.await.unwrap().status.is_server_error(),
                 "{method}"
             );
-            match written {
-                Some(written) => {
+            match write_grant {
+                Some(write_grant) => {
                     assert!(
-                        written.end().unwrap()[..1 << 20] == bytes[..1 << 20],
+                        write_grant.revoke().unwrap()[..1 << 20] == bytes[..1 << 20],
                         "all posted writes arrived"
                     );
                 }
                 // The connection is still usable.
-                None => drop(send_ok(call("/photos/k"), &server).await),
+                None => drop(send_ok(build_request("/photos/k"), &server).await),
             }
-            drop(read);
+            drop(read_grant);
         }
         server.stop().await;
     })
@@ -748,59 +768,69 @@ impl PreparedTransfer {
         bytes: usize,
     ) -> Self {
         let domain = raw_domain();
-        let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
-        let local = pair.local();
-        let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
-        let call = TestRequest::new("POST", "/.hipobj-rc/prepare", ALICE)
+        let pair = domain
+            .create_queue_pair(PeerAccess::ReadWrite, None)
+            .unwrap();
+        let local_address = pair.local_address();
+        let token = QueuePairToken::new(
+            local_address.number,
+            local_address.gid,
+            local_address.port,
+            local_address.lid,
+        );
+        let request = TestRequest::new("POST", "/.hipobj-rc/prepare", ALICE)
             .header("content-length", "0")
             .header("x-amz-rdma-protocol", "hipobj-rc-v2")
             .header(TOKEN_HEADER, &token.to_string())
-            .header("x-amz-rdma-psn", &format!("{:06x}", local.psn))
+            .header("x-amz-rdma-psn", &format!("{:06x}", local_address.psn))
             .header("x-amz-rdma-cookie", "0000c00c")
             .header("x-amz-rdma-op", "PUT")
             .header("x-amz-rdma-target", target)
             .header("x-amz-rdma-size", &bytes.to_string());
-        let response = send_ok(call, model_server).await;
-        let text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
-        let number = |name: &str| u64::from_str_radix(&text(name), 16).unwrap();
-        let server: QueuePairToken = text("x-amz-rdma-reply")
+        let response = send_ok(request, model_server).await;
+        let header_text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
+        let hex_header = |name: &str| u64::from_str_radix(&header_text(name), 16).unwrap();
+        let server_pair: QueuePairToken = header_text("x-amz-rdma-reply")
             .strip_prefix("200:")
             .unwrap()
             .parse()
             .unwrap();
-        assert_eq!(u64::from(server.number), number("x-amz-rdma-qpn"));
-        let peer = PairAddress {
-            number: server.number,
-            gid: server.gid,
-            psn: number("x-amz-rdma-psn") as u32,
-            port: server.port,
-            lid: server.lid,
+        assert_eq!(u64::from(server_pair.number), hex_header("x-amz-rdma-qpn"));
+        let peer = QueuePairAddress {
+            number: server_pair.number,
+            gid: server_pair.gid,
+            psn: hex_header("x-amz-rdma-psn") as u32,
+            port: server_pair.port,
+            lid: server_pair.lid,
         };
         pair.connect(peer).await.unwrap();
         let destination = RemoteAddress {
-            address: number("x-amz-rdma-mr-addr"),
-            key: number("x-amz-rdma-mr-rkey") as u32,
+            address: hex_header("x-amz-rdma-mr-addr"),
+            key: hex_header("x-amz-rdma-mr-rkey") as u32,
         };
         Self {
             domain,
             pair,
-            session: text("x-amz-rdma-session"),
+            session: header_text("x-amz-rdma-session"),
             remote: destination,
             bytes,
         }
     }
 
-    async fn ready(&self, server: &ModelServer) -> TestResponse {
-        self.ready_call("0000c00c").send(server.address).await
+    async fn send_ready(&self, server: &ModelServer) -> TestResponse {
+        self.ready_request("0000c00c").send(server.address).await
     }
 
-    fn ready_call(&self, cookie: &str) -> TestRequest {
+    fn ready_request(&self, cookie: &str) -> TestRequest {
         TestRequest::new("POST", "/.hipobj-rc/ready", ALICE)
             .header("content-length", "0")
             .header("x-amz-rdma-protocol", "hipobj-rc-v2")
             .header("x-amz-rdma-session", &self.session)
             .header("x-amz-rdma-cookie", cookie)
-            .header("x-amz-rdma-qpn", &format!("{:x}", self.pair.local().number))
+            .header(
+                "x-amz-rdma-qpn",
+                &format!("{:x}", self.pair.local_address().number),
+            )
     }
 
     async fn write(
@@ -814,7 +844,7 @@ impl PreparedTransfer {
         self.pair
             .post_write(buffer.freeze(), destination, immediate)
             .await?
-            .done()
+            .wait()
             .await
     }
 
@@ -830,25 +860,26 @@ impl PreparedTransfer {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn write_grant_is_private_and_exactly_bounded() {
-    with_deadline(async {
+    with_timeout(async {
         let server = start(TokenConfig {
             ready_timeout: Duration::from_secs(2),
-            ..tokens()
+            ..token_config()
         })
         .await;
-        let client = client(server.address, ALICE, 4 << 20);
+        let client = open_client(server.address, ALICE, 4 << 20);
         let size = 8192;
         let assert_fails = async |fault: &str| {
-            let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
-            let other = PreparedTransfer::prepare(&server, &client, "/photos/other", size).await;
-            let ready = prepared.ready_call("0000c00c");
+            let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
+            let other_transfer =
+                PreparedTransfer::prepare(&server, &client, "/photos/other", size).await;
+            let ready_request = transfer.ready_request("0000c00c");
             let address = server.address;
-            let request_task = tokio::spawn(async move { ready.send(address).await });
+            let request_task = tokio::spawn(async move { ready_request.send(address).await });
             tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-            let destination = prepared.remote;
-            let written = match fault {
+            let destination = transfer.remote;
+            let write_result = match fault {
                 "beyond the end" => {
-                    prepared
+                    transfer
                         .write(
                             size,
                             RemoteAddress {
@@ -859,19 +890,23 @@ async fn write_grant_is_private_and_exactly_bounded() {
                         )
                         .await
                 }
-                "another's memory" => prepared.write(size, other.remote, Some(0xc00c)).await,
-                "too short" => prepared.write(size - 1, destination, Some(0xc00c)).await,
-                "without the cookie" => prepared.write(size, destination, Some(0xbad)).await,
+                "another's memory" => {
+                    transfer
+                        .write(size, other_transfer.remote, Some(0xc00c))
+                        .await
+                }
+                "too short" => transfer.write(size - 1, destination, Some(0xc00c)).await,
+                "without the cookie" => transfer.write(size, destination, Some(0xbad)).await,
                 _ => panic!("{fault}"),
             };
             let is_access_violation = ["beyond the end", "another's memory"].contains(&fault);
             assert_eq!(
-                written.is_err(),
+                write_result.is_err(),
                 is_access_violation,
-                "{fault}: {written:?}"
+                "{fault}: {write_result:?}"
             );
             if is_access_violation {
-                assert_eq!(written, Err(OperationError::RemoteAccess), "{fault}");
+                assert_eq!(write_result, Err(OperationError::RemoteAccess), "{fault}");
             }
             let response = request_task.await.unwrap();
             assert_eq!(
@@ -880,7 +915,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
                 "{fault}"
             );
             assert_eq!(read_over_http(&server, "/photos/k").await, None, "{fault}");
-            prepared.assert_cannot_write().await;
+            transfer.assert_cannot_write().await;
         };
         for fault in [
             "beyond the end",
@@ -892,31 +927,37 @@ async fn write_grant_is_private_and_exactly_bounded() {
         }
         // A wrong cookie ends the session before any data is written, and other users cannot see
         // the session.
-        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
-        let other_user_call = TestRequest {
-            user: (BOB.0.into(), BOB.1.into()),
-            ..prepared.ready_call("0000c00c")
+        let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
+        let other_user_request = TestRequest {
+            credentials: (BOB.0.into(), BOB.1.into()),
+            ..transfer.ready_request("0000c00c")
         };
         assert_eq!(
-            outcome(&other_user_call.send(server.address).await),
+            outcome(&other_user_request.send(server.address).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         assert_eq!(
-            outcome(&prepared.ready_call("deadbeef").send(server.address).await).1,
+            outcome(
+                &transfer
+                    .ready_request("deadbeef")
+                    .send(server.address)
+                    .await
+            )
+            .1,
             "AccessDenied"
         );
         assert_eq!(
-            outcome(&prepared.ready(&server).await),
+            outcome(&transfer.send_ready(&server).await),
             (404, "NoSuchRDMASession".into(), None)
         );
-        prepared.assert_cannot_write().await;
+        transfer.assert_cannot_write().await;
         // A correct transfer is stored, and its grant is revoked afterwards.
-        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
-        let (ready, address) = (prepared.ready_call("0000c00c"), server.address);
-        let request_task = tokio::spawn(async move { ready.send(address).await });
+        let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
+        let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
+        let request_task = tokio::spawn(async move { ready_request.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-        prepared
-            .write(size, prepared.remote, Some(0xc00c))
+        transfer
+            .write(size, transfer.remote, Some(0xc00c))
             .await
             .unwrap();
         let response = request_task.await.unwrap();
@@ -929,7 +970,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
             read_over_http(&server, "/photos/k").await.unwrap(),
             vec![7; size]
         );
-        prepared.assert_cannot_write().await;
+        transfer.assert_cannot_write().await;
         // The other prepared transfers time out.
         wait_for_sessions_to_end(&server).await;
         server.stop().await;
@@ -940,24 +981,24 @@ async fn write_grant_is_private_and_exactly_bounded() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn prepared_transfer_uses_bucket_encryption() {
-    with_deadline(async {
+    with_timeout(async {
         let model = Model::with_keys(EncryptionSettings {
-            by_default: true,
+            encrypt_by_default: true,
             ..EncryptionSettings::default()
         });
         model.add_user(ALICE.0, ALICE.1, false);
         let config = HttpConfig {
-            tokens: tokens(),
+            rdma_tokens: token_config(),
             ..HttpConfig::default()
         };
         let server = with_bucket(ModelServer::with_model(model, config).await).await;
-        let client = client(server.address, ALICE, 4 << 20);
-        let prepared = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
-        let (ready, address) = (prepared.ready_call("0000c00c"), server.address);
-        let request_task = tokio::spawn(async move { ready.send(address).await });
+        let client = open_client(server.address, ALICE, 4 << 20);
+        let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
+        let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
+        let request_task = tokio::spawn(async move { ready_request.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-        prepared
-            .write(8192, prepared.remote, Some(0xc00c))
+        transfer
+            .write(8192, transfer.remote, Some(0xc00c))
             .await
             .unwrap();
         assert_eq!(request_task.await.unwrap().status, StatusCode::OK);
@@ -975,37 +1016,37 @@ async fn prepared_transfer_uses_bucket_encryption() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
-    with_deadline(async {
-        let mut tokens = tokens();
-        (tokens.sessions_max, tokens.memory_bytes) = (4, 2 << 20);
-        let server = start(tokens).await;
+    with_timeout(async {
+        let mut config = token_config();
+        (config.sessions_max, config.memory_bytes) = (4, 2 << 20);
+        let server = start(config).await;
         send_ok(TestRequest::new("PUT", "/bobs", BOB), &server).await;
         let (alice, bob) = (
-            client(server.address, ALICE, 4 << 20),
-            client(server.address, BOB, 4 << 20),
+            open_client(server.address, ALICE, 4 << 20),
+            open_client(server.address, BOB, 4 << 20),
         );
         let connection = alice.connect().await.unwrap();
         let body = registered_copy(&alice, &pattern(6, 4096)).await;
-        let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
-        let token = connection.token(exposed.place(), 4096).to_string();
-        let other_user_call = TestRequest {
-            user: (BOB.0.into(), BOB.1.into()),
-            ..put("/bobs/k", &token)
+        let grant = connection.pair().expose_for_read(body.clone()).unwrap();
+        let token = connection.token(grant.remote_address(), 4096).to_string();
+        let other_user_request = TestRequest {
+            credentials: (BOB.0.into(), BOB.1.into()),
+            ..put_request("/bobs/k", &token)
         };
         assert_eq!(
-            outcome(&other_user_call.send(server.address).await),
+            outcome(&other_user_request.send(server.address).await),
             (400, "InvalidRDMAToken".into(), None)
         );
-        drop(exposed);
+        drop(grant);
         // Exceed the size limit of a transfer, and then the session limit.
-        let error = alice
+        let result = alice
             .put_agreed(
                 ("photos", "k"),
                 None,
                 &registered_copy(&alice, &vec![1; (1 << 20) + 1]).await,
             )
             .await;
-        assert!(error.unwrap_err().to_string().contains("EntityTooLarge"));
+        assert!(result.unwrap_err().to_string().contains("EntityTooLarge"));
         let extra_connections = [
             alice.connect().await.unwrap(),
             alice.connect().await.unwrap(),

@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::ffi::context::Context;
-use crate::ffi::{Pinned, on_host};
+use crate::ffi::{PinnedMemory, on_host};
 
 /// An application's device allocation.
 struct Allocation {
@@ -28,7 +28,7 @@ struct Allocation {
 impl Allocation {
     fn new(bytes: usize) -> Self {
         let context = Context::open(0).unwrap();
-        let _entered = context.enter_scoped().unwrap();
+        let _context_guard = context.enter_scoped().unwrap();
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.unwrap();
         Self {
@@ -47,7 +47,7 @@ impl Allocation {
 
 impl Drop for Allocation {
     fn drop(&mut self) {
-        let _entered = self.context.enter_scoped().unwrap();
+        let _context_guard = self.context.enter_scoped().unwrap();
         // SAFETY: allocated in `new`.
         unsafe { result::free_sync(self.start) }.unwrap();
         self.is_freed.store(true, Ordering::Release);
@@ -91,10 +91,10 @@ unsafe impl CudaMemory for BorrowedRange {
     }
 }
 
-fn random(bytes: usize) -> Vec<u8> {
-    let mut random = vec![0; bytes];
-    StdRng::seed_from_u64(bytes as u64).fill_bytes(&mut random);
-    random
+fn random_bytes(bytes: usize) -> Vec<u8> {
+    let mut data = vec![0; bytes];
+    StdRng::seed_from_u64(bytes as u64).fill_bytes(&mut data);
+    data
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn copies_both_ways_and_hashes_on_device() {
     let devices = CudaDevices::default();
     let max_len = (64 << 20) + SUBTREE_BYTES + 5;
     let region = devices.region(Allocation::new(max_len)).unwrap();
-    let bytes = random(max_len);
+    let bytes = random_bytes(max_len);
     region.write(0, &bytes).unwrap();
     let mut read_back = vec![0; max_len];
     region.read(0, &mut read_back).unwrap();
@@ -137,30 +137,36 @@ fn copies_both_ways_and_hashes_on_device() {
 #[ignore = "needs the driver that the test below provides"]
 fn non_device_memory_is_rejected() {
     let devices = CudaDevices::default();
-    let (allocation, host) = (Allocation::new(10_000), vec![0_u8; 100]);
+    let (allocation, host_buffer) = (Allocation::new(10_000), vec![0_u8; 100]);
     let start = allocation.start;
-    let pinned = Pinned::new(&allocation.context, 100).unwrap();
-    let rejected = |part: BorrowedRange| devices.region(part).unwrap_err();
-    let at = host.as_ptr().expose_provenance() as u64;
-    assert_eq!(rejected(BorrowedRange(at, 100)), PointerError::Unknown(at));
-    assert_eq!(rejected(BorrowedRange(0, 0)), PointerError::Unknown(0));
-    let at = pinned.as_ptr().expose_provenance() as u64;
-    assert_eq!(rejected(BorrowedRange(at, 100)), PointerError::Host(at));
+    let pinned_memory = PinnedMemory::new(&allocation.context, 100).unwrap();
+    let region_error = |range: BorrowedRange| devices.region(range).unwrap_err();
+    let host_address = host_buffer.as_ptr().expose_provenance() as u64;
+    assert_eq!(
+        region_error(BorrowedRange(host_address, 100)),
+        PointerError::Unknown(host_address)
+    );
+    assert_eq!(region_error(BorrowedRange(0, 0)), PointerError::Unknown(0));
+    let pinned_address = pinned_memory.as_ptr().expose_provenance() as u64;
+    assert_eq!(
+        region_error(BorrowedRange(pinned_address, 100)),
+        PointerError::Host(pinned_address)
+    );
     let too_long = |address, bytes, available| PointerError::TooLong {
         address,
         bytes,
         room: available,
     };
     assert_eq!(
-        rejected(allocation.subrange(0..10_001)),
+        region_error(allocation.subrange(0..10_001)),
         too_long(start, 10_001, 10_000)
     );
     assert_eq!(
-        rejected(allocation.subrange(9_000..10_001)),
+        region_error(allocation.subrange(9_000..10_001)),
         too_long(start + 9_000, 1_001, 1_000)
     );
     assert_eq!(
-        rejected(BorrowedRange(start, usize::MAX)),
+        region_error(BorrowedRange(start, usize::MAX)),
         PointerError::Unknown(start)
     );
 
@@ -182,7 +188,7 @@ fn non_device_memory_is_rejected() {
     drop(region);
     assert!(is_freed.load(Ordering::Acquire));
     assert_eq!(
-        rejected(BorrowedRange(start, 1)),
+        region_error(BorrowedRange(start, 1)),
         PointerError::Unknown(start),
         "the memory was freed"
     );
@@ -192,29 +198,29 @@ fn non_device_memory_is_rejected() {
 #[ignore = "needs the driver that the test below provides"]
 fn dma_buf_exposes_the_same_bytes() {
     let devices = CudaDevices::default();
-    let whole = devices.region(Allocation::new(20_000)).unwrap();
-    let bytes = random(20_000);
-    whole.write(0, &bytes).unwrap();
-    let part = devices
-        .region(BorrowedRange(whole.address() + 8_208, 9_000))
+    let whole_region = devices.region(Allocation::new(20_000)).unwrap();
+    let bytes = random_bytes(20_000);
+    whole_region.write(0, &bytes).unwrap();
+    let subregion = devices
+        .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
-    let shared = part.share().unwrap();
+    let dma_buf = subregion.share().unwrap();
     // The mock driver reports the start of the range as the file position.
-    let mut file = File::from(shared.file);
-    let start_offset = file.stream_position().unwrap() + shared.offset;
+    let mut file = File::from(dma_buf.file);
+    let start_offset = file.stream_position().unwrap() + dma_buf.offset;
     let mut read_back = vec![0; 9_000];
     file.read_exact_at(&mut read_back, start_offset).unwrap();
     assert!(read_back == bytes[8_208..17_208]);
     file.write_all_at(b"by another device", start_offset + 3)
         .unwrap();
-    part.order_writes().unwrap();
-    part.read(3, &mut read_back[..17]).unwrap();
+    subregion.order_writes().unwrap();
+    subregion.read(3, &mut read_back[..17]).unwrap();
     assert_eq!(&read_back[..17], b"by another device");
-    let unaligned = devices
-        .region(BorrowedRange(whole.address() + 1, 9_000))
+    let unaligned_region = devices
+        .region(BorrowedRange(whole_region.address() + 1, 9_000))
         .unwrap();
     assert!(
-        unaligned
+        unaligned_region
             .share()
             .unwrap_err()
             .to_string()
@@ -239,16 +245,16 @@ fn contiguous_mappings_form_one_region() {
     let devices = CudaDevices::default();
     let allocation = Allocation::new(10_000);
     drop(devices.region(allocation.subrange(100..10_000)).unwrap());
-    let available = 9_900;
-    let rejected = devices
+    let available_bytes = 9_900;
+    let error = devices
         .region(allocation.subrange(100..10_001))
         .unwrap_err();
     assert_eq!(
-        rejected,
+        error,
         PointerError::TooLong {
             address: allocation.start + 100,
             bytes: 9_901,
-            room: available
+            room: available_bytes
         }
     );
 }
@@ -258,10 +264,10 @@ fn missing_driver_is_reported() {
     if driver_is_present() {
         return;
     }
-    let rejected = CudaDevices::default()
+    let error = CudaDevices::default()
         .region(BorrowedRange(4096, 1))
         .unwrap_err();
-    assert!(rejected.to_string().contains("libcuda.so"), "{rejected}");
+    assert!(error.to_string().contains("libcuda.so"), "{error}");
 }
 
 #[test]

@@ -4,18 +4,18 @@
 //! This record is never needed to locate a backup, which is done by scanning the disks.
 
 use serde::{Deserialize, Serialize};
-use tenfour_types::{MetaGroupId, TargetId};
+use tenfour_types::{DiskId, MetaGroupId};
 
 /// Holder name of the lease that pins the data referenced by the newest backup. It belongs to no
 /// gateway.
 pub const BACKUP_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups retained below cluster feature level 3. Older backups are deleted
 /// from the disks.
-pub const BACKUPS_KEPT: usize = 3;
+pub const BACKUPS_RETAINED: usize = 3;
 /// Minimum number of full backups retained regardless of age, with all later increments.
-pub const FULL_KEPT_MIN: usize = 2;
+pub const FULL_BACKUPS_RETAINED_MIN: usize = 2;
 /// Maximum number of full backups retained, regardless of age.
-pub const FULL_KEPT_MAX: usize = 6;
+pub const FULL_BACKUPS_RETAINED_MAX: usize = 6;
 
 /// The backup counter, and the retained backups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -23,25 +23,33 @@ pub struct Backups {
     /// The last backup number assigned, even if that backup failed.
     pub last_started: u64,
     /// Complete, retained backups, newest last.
-    pub kept: Vec<BackupInfo>,
+    pub retained: Vec<BackupInfo>,
 }
 
 impl Backups {
     /// Returns the newest complete backup.
     pub fn newest(&self) -> Option<&BackupInfo> {
-        self.kept.last()
+        self.retained.last()
     }
 
     /// Returns the highest number of a complete backup. The most recently completed backup may have
     /// a lower number, since full backups take long.
     pub fn highest_number(&self) -> u64 {
-        self.kept.iter().map(|kept| kept.number).max().unwrap_or(0)
+        self.retained
+            .iter()
+            .map(|info| info.number)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Whether a backup's stripes may be deleted: it is not retained, and a later one is complete.
     /// Backups that are in progress, or newer than this cluster knows of, are therefore kept.
-    pub fn is_obsolete(&self, backup: u64) -> bool {
-        backup < self.highest_number() && self.kept.iter().all(|kept| kept.number != backup)
+    pub fn is_obsolete(&self, backup_number: u64) -> bool {
+        backup_number < self.highest_number()
+            && self
+                .retained
+                .iter()
+                .all(|info| info.number != backup_number)
     }
 }
 
@@ -69,13 +77,18 @@ pub struct BackupSeries {
 impl BackupSeries {
     /// Like [`Backups::is_obsolete`], but also protects the latest full backup, which can run for
     /// hours while increments complete.
-    pub fn is_obsolete(&self, backup: u64) -> bool {
-        backup != self.full.last_started && self.backups.is_obsolete(backup)
+    pub fn is_obsolete(&self, backup_number: u64) -> bool {
+        backup_number != self.full.last_started && self.backups.is_obsolete(backup_number)
     }
 
     /// Whether a full backup is in progress, or was abandoned and this has not been detected yet.
     pub fn is_full_in_progress(&self) -> bool {
-        self.full.last_started > self.full.kept.last().map_or(0, |full| full.number)
+        self.full.last_started
+            > self
+                .full
+                .retained
+                .last()
+                .map_or(0, |newest_full| newest_full.number)
     }
 }
 
@@ -91,7 +104,7 @@ pub struct FullBackups {
     /// series. It is 0 just after a restore, which forces the next backup to be a full one.
     pub series: u128,
     /// Sorted by number.
-    pub kept: Vec<FullBackup>,
+    pub retained: Vec<FullBackup>,
 }
 
 /// A retained full backup.
@@ -99,12 +112,12 @@ pub struct FullBackups {
 pub struct FullBackup {
     pub number: u64,
     /// Increments based on this backup have numbers above this.
-    pub after: u64,
+    pub started_after: u64,
     /// Time of the snapshot, in milliseconds since the Unix epoch.
     pub taken_ms: u64,
     pub bytes: u64,
     /// Disks that were permanently out of service when the backup started.
-    pub lost: Vec<TargetId>,
+    pub lost_disks: Vec<DiskId>,
 }
 
 /// A backup that has just completed, from feature level 3 on.
@@ -114,7 +127,7 @@ pub struct FinishedBackup {
     /// The series that it belongs to.
     pub series: u128,
     /// For a full backup, the disks that were permanently out of service when it started.
-    pub lost: Option<Vec<TargetId>>,
+    pub lost_disks: Option<Vec<DiskId>>,
     /// Restores to this time or later must remain possible. In milliseconds since the Unix epoch.
     pub keep_from_ms: u64,
 }

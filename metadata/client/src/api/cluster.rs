@@ -35,10 +35,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tenfour_placement::{ClusterMap, MapDelta, NodeState};
 use tenfour_types::metrics::DiskMetrics;
-use tenfour_types::shard_service::TargetStatus;
+use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{
-    BucketId, BucketName, ClusterId, ConfigVersion, Epoch, GroupId, LeaseId, Level, MetaGroupId,
-    NodeId, ShardIndex, TargetId,
+    BucketId, BucketName, ClusterId, ConfigVersion, DiskId, Epoch, LeaseId, Level, MetaGroupId,
+    NodeId, PlacementGroupId, ShardIndex,
 };
 
 /// A change to group 0.
@@ -62,12 +62,12 @@ pub enum ClusterCommand {
         endpoints: Vec<String>,
         rack: String,
         /// Disks and their weights (capacity in GiB, at least 1).
-        targets: Vec<(TargetId, u32)>,
+        disks: Vec<(DiskId, u32)>,
     },
     /// Records the failure detector's decision.
     SetNodeState { node: NodeId, state: NodeState },
     /// Takes a disk out of service permanently, after a failed flush or the loss of its directory.
-    PoisonTarget { target: TargetId },
+    PoisonDisk { disk: DiskId },
     /// Creates the placement groups over the registered disks. Rejected if the groups already
     /// exist.
     BuildGroups {
@@ -93,7 +93,7 @@ pub enum ClusterCommand {
         /// not accepted.
         round: u64,
         /// Whether every group found it empty after the fence.
-        empty: bool,
+        is_empty: bool,
     },
     /// Creates or updates the user with this access key. A new access key has at most
     /// `ACCESS_KEY_BYTES_MAX` bytes.
@@ -116,26 +116,26 @@ pub enum ClusterCommand {
     /// Allocates the id of a disk that replaces a lost disk on the same node. The reply is
     /// [`ClusterSuccess::Disk`], and stays the same until the new disk is registered. The
     /// registration poisons the lost disk in the same epoch, so that its slots move only once.
-    ReplaceTarget {
+    ReplaceDisk {
         node: NodeId,
         /// The lost disk, or a disk that the lost disk had itself replaced.
-        target: TargetId,
+        disk: DiskId,
     },
     /// Records that repair has found every shard of these slots on the disk, so the slots' previous
     /// disks are no longer needed. Repair must have used a map whose fences all metadata groups had
     /// committed. Slots that have moved since are skipped.
     SlotsRepaired {
-        target: TargetId,
+        disk: DiskId,
         /// Epoch of the map that repair used.
         epoch: Epoch,
-        slots: Vec<(GroupId, ShardIndex)>,
+        slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
     /// Replaces the state mark, provided that the current one is `expected_mark`. The reply is
     /// [`ClusterSuccess::StateMark`], with the mark then in effect. A state that is restored over a
     /// newer one must get a new mark before nodes connect to it.
     SetStateMark {
         /// The expected current mark; `None` if there is none yet.
-        replaces: Option<u128>,
+        expected_mark: Option<u128>,
         state_mark: StateMark,
     },
     /// Raises the cluster feature level, which enables that level's messages and formats. A lower
@@ -143,10 +143,10 @@ pub enum ClusterCommand {
     /// starts at its level.
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::Backup`].
-    BeginBackup {
+    StartBackup {
         /// The last allocated number that the caller knows:
         /// [`Backups::last_started`](super::Backups::last_started).
-        after: u64,
+        last_known_number: u64,
     },
     /// Records that a backup is completely stored.
     FinishBackup { backup: BackupInfo },
@@ -237,12 +237,12 @@ pub enum ClusterCommand {
     /// Cancels the current split, if the keys have not been divided yet.
     CancelSplit,
     /// Sets the object count above which groups are split automatically.
-    LimitGroups {
+    SetSplitThreshold {
         /// 0 disables automatic splitting; `None` restores the default.
         objects: Option<u64>,
     },
     /// Like `StartBackup`, for a full backup, which may take hours while other backups complete.
-    BeginFullBackup { after: u64 },
+    StartFullBackup { last_known_number: u64 },
     /// Like `FinishBackup`, for a full or incremental backup of a series.
     FinishSeriesBackup(FinishedBackup),
     /// Starts moving a metadata group between replicas: the new replica becomes a learner, and then
@@ -261,7 +261,7 @@ pub enum ClusterCommand {
         group: MetaGroupId,
         replicas: BTreeSet<u64>,
         /// Index of the membership entry in the group's log.
-        since: u64,
+        membership_index: u64,
     },
     /// Cancels the current move, unless the new replica is already a voter.
     CancelMove,
@@ -271,11 +271,11 @@ pub enum ClusterCommand {
 }
 
 /// The reply to a [`ClusterCommand`].
-pub type ClusterReply = Result<ClusterDone, ClusterRejection>;
+pub type ClusterReply = Result<ClusterSuccess, ClusterRejection>;
 
 /// The result of a successful command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ClusterDone {
+pub enum ClusterSuccess {
     Done,
     /// The map's epoch after the command.
     Epoch(Epoch),
@@ -287,13 +287,13 @@ pub enum ClusterDone {
         round: u64,
     },
     /// The id for a replacement disk.
-    Target(TargetId),
+    Disk(DiskId),
     /// The current state mark.
     StateMark(StateMark),
     /// The number allocated to a backup.
     Backup(u64),
     /// The number of the scrub request, which is complete when every node's
-    /// [`ScrubProgress::fulfilled`] has reached it.
+    /// [`ScrubProgress::completed_request`] has reached it.
     Scrub(u64),
     /// The group that a split will create.
     Group(MetaGroupId),
@@ -362,13 +362,13 @@ pub enum ClusterQuery {
     Config,
     /// The map, if it is newer than `known_epoch`.
     Map {
-        known: Epoch,
+        known_epoch: Epoch,
     },
     /// The cluster's identity and health.
     Status,
     /// Buckets, users and slots, if they are newer than `known_version`.
     ConfigSince {
-        known: ConfigVersion,
+        known_version: ConfigVersion,
     },
     StateMark,
     Level,
@@ -382,25 +382,25 @@ pub enum ClusterQuery {
         lease: LeaseId,
     },
     /// Queries the highest backup number that may predate the restore of this state.
-    BackupsBefore,
+    BackupsBeforeRestore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
         node: NodeId,
     },
     /// The ids of removed nodes and disks, which are never reused.
-    Removed,
+    RemovedIds,
     /// The split in progress, and the threshold for automatic splits.
     Splits,
     /// The map's changes since `known_epoch`, or the whole map if that is too old.
     MapSince {
-        known: Epoch,
+        known_epoch: Epoch,
     },
     /// The disks' usage, as last reported by their nodes.
-    Targets,
+    DiskStatuses,
     /// The changes to buckets, users and slots since `known_version`, or all of them if that is too
     /// old.
     ConfigChangesSince {
-        known: ConfigVersion,
+        known_version: ConfigVersion,
     },
     /// The backups of the metadata, and how they build on each other.
     BackupSeries,
@@ -417,7 +417,7 @@ pub enum ClusterQuery {
     /// The entries of the config that changed after a version.
     ConfigUpdates {
         /// The caller's version.
-        known: ConfigVersion,
+        known_version: ConfigVersion,
     },
     /// The version of the config and its slots.
     ConfigSlots,
@@ -441,18 +441,18 @@ pub enum ClusterResponse {
     LeaseAlive(bool),
     /// Backups up to this number may predate the restore; `None` if the state was never restored
     /// from a backup.
-    BackupsBefore(Option<u64>),
+    BackupsBeforeRestore(Option<u64>),
     WasRemoved(bool),
     /// Both lists are sorted.
-    Removed {
+    RemovedIds {
         nodes: Vec<NodeId>,
-        targets: Vec<TargetId>,
+        disks: Vec<DiskId>,
     },
     Splits(Splits),
     /// For `MapSince`: the deltas from the caller's map to the newest. `Map` is returned instead if
     /// there are none, or too many.
     MapChanges(Vec<Arc<MapDelta>>),
-    Targets(Vec<TargetStatus>),
+    DiskStatuses(Vec<DiskStatus>),
     /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest.
     /// `ConfigUpToDate` is returned instead if there are none, and `Config` if there are too many.
     ConfigChanges(Vec<Arc<Delta>>),
@@ -484,7 +484,7 @@ pub struct RebalanceRate {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rebalancing {
     /// The operator's limits.
-    pub pace: RebalanceRate,
+    pub limits: RebalanceRate,
     /// Rate at which data has reached its new disks over the last minute, if known.
     pub bytes_per_second: Option<u64>,
 }
@@ -502,21 +502,21 @@ pub struct ClusterStatus {
     /// Time since the leader last heard from each node.
     pub silent_ms: BTreeMap<NodeId, u64>,
     /// Nodes that are up but overdue: they may be slow, or about to be marked down.
-    pub suspected: Vec<NodeId>,
+    pub suspected_nodes: Vec<NodeId>,
     /// The last reported progress of each node that is repairing.
     pub repair: BTreeMap<NodeId, RepairProgress>,
     /// Each node's last reported garbage collection progress.
-    pub collect: BTreeMap<NodeId, GcProgress>,
+    pub gc: BTreeMap<NodeId, GcProgress>,
     /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
     /// Time since the leader last heard from each lease's holder, or since it became leader.
     pub holders_silent_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
-    pub targets: BTreeMap<NodeId, Vec<TargetStatus>>,
+    pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
     /// The disks that each node last reported as offline.
-    pub disks_out: BTreeMap<NodeId, Vec<OfflineDisk>>,
+    pub offline_disks: BTreeMap<NodeId, Vec<OfflineDisk>>,
     /// Each node's last reported disk latencies.
-    pub figures: BTreeMap<NodeId, Vec<DiskMetrics>>,
+    pub disk_metrics: BTreeMap<NodeId, Vec<DiskMetrics>>,
 }
 
 impl ClusterStatus {
@@ -546,16 +546,16 @@ pub struct Heartbeat {
     /// Epoch of the node's map.
     pub epoch: Epoch,
     /// Disks that the node has taken out of service.
-    pub poisoned: Vec<TargetId>,
+    pub poisoned_disks: Vec<DiskId>,
     pub repair: RepairProgress,
-    pub collect: GcProgress,
+    pub gc: GcProgress,
     pub scrub: ScrubProgress,
     /// Set while some of the node's disks are still opening. Leaders of earlier versions ignore
     /// this, and mark the node as up.
     pub is_opening: bool,
-    pub targets: Vec<TargetStatus>,
+    pub disks: Vec<DiskStatus>,
     /// Disks that the node is not serving. Not sent by earlier versions.
-    pub disks_out: Vec<OfflineDisk>,
+    pub offline_disks: Vec<OfflineDisk>,
     /// The node's clock, in milliseconds since the Unix epoch; 0 from earlier versions.
     pub clock_ms: u64,
     /// Disk latencies. Not sent by earlier versions.
@@ -568,5 +568,5 @@ pub struct HeartbeatResponse {
     /// Epoch of the leader's map.
     pub epoch: Epoch,
     /// Number of the latest [`ClusterCommand::Scrub`] request; 0 if there was none.
-    pub scrub: u64,
+    pub latest_scrub_request: u64,
 }

@@ -18,7 +18,7 @@ impl Serialize for AtLevel<'_, Heartbeat> {
         let Heartbeat {
             node,
             epoch,
-            poisoned,
+            poisoned_disks: poisoned,
             repair,
             ..
         } = self.1;
@@ -48,7 +48,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     leases,
                     fences_pending,
                     silent_ms,
-                    suspected,
+                    suspected_nodes: suspected,
                     repair,
                     ..
                 } = status;
@@ -77,7 +77,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
     use tenfour_placement::ClusterMap;
-    use tenfour_types::{ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, TargetId};
+    use tenfour_types::{ClusterId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId};
 
     const REPAIR: RepairProgress = RepairProgress {
         shards_left: 1,
@@ -97,7 +97,7 @@ mod tests {
         1, 1, 1, 7, 30, 1, 7, 1, 7, 1, 2, 3, 4, 5,
     ];
 
-    fn decode_extended<T: serde::de::DeserializeOwned>(bytes: &'static [u8]) -> Option<T> {
+    fn decode_body<T: serde::de::DeserializeOwned>(bytes: &'static [u8]) -> Option<T> {
         Frame {
             id: 1,
             kind: Kind::Done,
@@ -120,21 +120,21 @@ mod tests {
         let level_1_value = Heartbeat {
             node,
             epoch,
-            poisoned: vec![TargetId(3)],
+            poisoned_disks: vec![DiskId(3)],
             repair: REPAIR,
             ..Heartbeat::default()
         };
-        assert_eq!(decode_extended(HEARTBEAT), Some(level_1_value.clone()));
-        let collect = GcProgress {
+        assert_eq!(decode_body(HEARTBEAT), Some(level_1_value.clone()));
+        let gc_progress = GcProgress {
             rounds: 8,
             ..GcProgress::default()
         };
         let scrub = ScrubProgress {
-            fulfilled: 9,
+            completed_request: 9,
             ..ScrubProgress::default()
         };
         let heartbeat = Heartbeat {
-            collect,
+            gc: gc_progress,
             scrub,
             ..level_1_value
         };
@@ -145,11 +145,20 @@ mod tests {
         );
 
         assert_eq!(
-            decode_extended(HEARTBEAT_RESPONSE),
-            Some(HeartbeatResponse { epoch, scrub: 0 })
+            decode_body(HEARTBEAT_RESPONSE),
+            Some(HeartbeatResponse {
+                epoch,
+                latest_scrub_request: 0
+            })
         );
         assert_eq!(
-            encode_at_level(Level::FIRST, &HeartbeatResponse { epoch, scrub: 6 }),
+            encode_at_level(
+                Level::FIRST,
+                &HeartbeatResponse {
+                    epoch,
+                    latest_scrub_request: 6
+                }
+            ),
             HEARTBEAT_RESPONSE
         );
 
@@ -162,16 +171,16 @@ mod tests {
             leases: vec![(LeaseId(1), "gw".to_owned())],
             fences_pending: vec![MetaGroupId(1)],
             silent_ms: BTreeMap::from([(node, 30)]),
-            suspected: vec![node],
+            suspected_nodes: vec![node],
             repair: BTreeMap::from([(node, REPAIR)]),
             ..ClusterStatus::default()
         };
         assert_eq!(
-            decode_extended(STATUS),
+            decode_body(STATUS),
             Some(ClusterResponse::Status(level_1_value.clone()))
         );
         let status = ClusterStatus {
-            collect: BTreeMap::from([(node, collect)]),
+            gc: BTreeMap::from([(node, gc_progress)]),
             scrub: BTreeMap::from([(node, scrub)]),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 5)]),
             ..level_1_value

@@ -22,8 +22,8 @@ pub struct Delta {
 enum DeltaOp {
     /// Copy a range of the old bytes.
     Copy {
-        first: u32,
-        bytes: u32,
+        offset: u32,
+        len: u32,
     },
     Insert(Vec<u8>),
 }
@@ -44,7 +44,7 @@ impl Delta {
         let offsets: HashMap<&[u8], usize> = windows
             .map(|(number, window)| (window, number * WINDOW_BYTES))
             .collect();
-        let (mut parts, mut literal) = (Vec::new(), Vec::new());
+        let (mut ops, mut literal) = (Vec::new(), Vec::new());
         // `expected_offset` is the offset in `old` at which the next bytes should be, if they have
         // not moved.
         let (mut rest, mut expected_offset) = (new, 0);
@@ -58,16 +58,18 @@ impl Delta {
                 };
             match offset {
                 Some(offset) => {
-                    let bytes: usize = common_prefix_len(old, offset, rest);
+                    let match_len: usize = common_prefix_len(old, offset, rest);
                     if !literal.is_empty() {
-                        parts.push(DeltaOp::Insert(std::mem::take(&mut literal)));
+                        ops.push(DeltaOp::Insert(std::mem::take(&mut literal)));
                     }
-                    parts.push(DeltaOp::Copy {
-                        first: offset as u32,
-                        bytes: bytes as u32,
+                    ops.push(DeltaOp::Copy {
+                        offset: offset as u32,
+                        len: match_len as u32,
                     });
-                    (rest, expected_offset) =
-                        (rest.get(bytes..).unwrap_or_default(), offset + bytes);
+                    (rest, expected_offset) = (
+                        rest.get(match_len..).unwrap_or_default(),
+                        offset + match_len,
+                    );
                 }
                 None => {
                     literal.push(*first);
@@ -76,10 +78,10 @@ impl Delta {
             }
         }
         if !literal.is_empty() {
-            parts.push(DeltaOp::Insert(literal));
+            ops.push(DeltaOp::Insert(literal));
         }
         Self {
-            ops: parts,
+            ops,
             digest: digest(new),
         }
     }
@@ -87,9 +89,12 @@ impl Delta {
     /// Returns the new bytes, or `None` if `old` is not the delta's base.
     pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
         let mut new: Vec<u8> = Vec::with_capacity(old.len());
-        for part in &self.ops {
-            let bytes: &[u8] = match part {
-                DeltaOp::Copy { first, bytes } => {
+        for op in &self.ops {
+            let bytes: &[u8] = match op {
+                DeltaOp::Copy {
+                    offset: first,
+                    len: bytes,
+                } => {
                     let first: usize = *first as usize;
                     old.get(first..first.checked_add(*bytes as usize)?)?
                 }
@@ -133,26 +138,30 @@ mod tests {
         let old: Vec<u8> = (0..20_000_u32)
             .flat_map(|number| (number * number).to_le_bytes())
             .collect();
-        let mut changed = old.clone();
-        changed[0] += 1;
-        changed[40_000] += 1;
-        changed.splice(50_000..50_007, [9; 30]);
-        changed.truncate(79_000);
-        let delta = Delta::between(&old, &changed);
+        let mut new = old.clone();
+        new[0] += 1;
+        new[40_000] += 1;
+        new.splice(50_000..50_007, [9; 30]);
+        new.truncate(79_000);
+        let delta = Delta::between(&old, &new);
         assert!(
             encoded_len(&delta) < 200,
             "{delta:?}: {}",
             encoded_len(&delta)
         );
-        assert_eq!(delta.apply(&old), Some(changed.clone()));
-        assert_eq!(delta.apply(&changed), None, "a delta must not apply to a different base");
+        assert_eq!(delta.apply(&old), Some(new.clone()));
+        assert_eq!(
+            delta.apply(&new),
+            None,
+            "a delta must not apply to a different base"
+        );
         assert_eq!(delta.apply(&[]), None);
-        let part = DeltaOp::Copy {
-            first: 0,
-            bytes: 80_000,
+        let copy_op = DeltaOp::Copy {
+            offset: 0,
+            len: 80_000,
         };
         let oversized = Delta {
-            ops: vec![part; 1000],
+            ops: vec![copy_op; 1000],
             digest: delta.digest,
         };
         assert_eq!(oversized.apply(&old), None);
@@ -160,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_lead_to_any_others(
+        fn delta_round_trips_for_arbitrary_inputs(
             old in prop::collection::vec(0..3_u8, 0..300),
             new in prop::collection::vec(0..3_u8, 0..300),
             kept in any::<[prop::sample::Index; 2]>(),

@@ -15,21 +15,21 @@ pub use lifecycle::LifecycleRound;
 pub use rejection::IndexRejection;
 pub use repack::{RepackPage, Repackable};
 pub use responses::{
-    IndexResponse, IndexResponseAt, ListEntry, ListPage, ListRequest, ObjectView, PartPage,
-    PartView, PendingRelease, SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage,
-    StripeState, UploadView,
+    IndexResponse, ListEntry, ListPage, ListRequest, ObjectView, PartPage, PendingRelease,
+    SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage, StripeState,
+    UploadPartsPage, UploadView, VersionedIndexResponse,
 };
 pub use usage::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 pub use versions::{
-    AttributeChange, Backlog, Conditions, Event, EventKind, EventNotification, EventPage,
+    AttributeChange, Backlog, DeleteConditions, Event, EventKind, EventNotification, EventPage,
     NewVersion, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{
-    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Encryption, Epoch, Extent,
-    GroupId, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, ShardIndex, StripeId, StripeRow,
-    TargetId, UploadId, VersionId, VersionRef,
+    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, DiskId, ETag, Encryption, Epoch,
+    Extent, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, PlacementGroupId, ShardIndex,
+    StripeId, StripeRow, UploadId, VersionId, VersionRef,
 };
 
 /// A change to one of metadata groups 1..n.
@@ -120,7 +120,7 @@ pub enum IndexCommand {
     /// skipped.
     SpreadShards {
         /// The shards, and their new disks.
-        shards: Vec<(DisplacedShard, TargetId)>,
+        shards: Vec<(DisplacedShard, DiskId)>,
     },
     /// Like `PutObject`, for an object with attributes or in a versioned bucket.
     PutVersion {
@@ -131,7 +131,7 @@ pub enum IndexCommand {
         manifest: Manifest,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
-        new: NewVersion,
+        new_version: NewVersion,
     },
     /// Like `CompleteUpload`, for an object with attributes or in a versioned bucket.
     CompleteVersion {
@@ -141,7 +141,7 @@ pub enum IndexCommand {
         precondition: Precondition,
         /// The new version; its `version` is the command's id.
         manifest: Manifest,
-        new: NewVersion,
+        new_version: NewVersion,
     },
     /// Deletes the object, which adds a delete marker in a versioned bucket, or permanently deletes
     /// one version.
@@ -151,7 +151,7 @@ pub enum IndexCommand {
         /// The version to delete permanently; `None` deletes the object.
         version: Option<VersionRef>,
         /// Conditions on the named version, or on the current object.
-        conditions: Conditions,
+        conditions: DeleteConditions,
         /// Version parameters of the delete marker.
         marker: NewVersion,
         /// The marker's timestamp, in milliseconds since the Unix epoch.
@@ -167,7 +167,7 @@ pub enum IndexCommand {
         version: Option<VersionRef>,
         change: AttributeChange,
         /// The event to record, if any.
-        notice: Option<EventNotification>,
+        notification: Option<EventNotification>,
     },
     /// Removes events that were delivered or dropped. Sent by a gateway without a lease; it is
     /// idempotent, so its reply is not recorded.
@@ -205,7 +205,7 @@ pub enum IndexCommand {
     },
     /// Counts the usage of the next rows whose keys will move to the new group in a split
     /// (internal: sent by the group's leader).
-    CountLeaving {
+    CountLeavingUsage {
         /// Approximate maximum number of rows.
         limit: u32,
     },
@@ -245,7 +245,7 @@ pub struct DisplacedShard {
     pub stripe: StripeId,
     pub index: ShardIndex,
     /// The disk that the override names.
-    pub target: TargetId,
+    pub disk: DiskId,
 }
 
 /// A numbered decision of the cluster configuration group (group 0), which every other metadata
@@ -277,9 +277,9 @@ pub enum Fence {
     BucketRemoved(BucketId),
     /// Commits with shards on these disks are rejected; such shards were written under a map in
     /// which the disks still had slots.
-    TargetsClosed(Vec<TargetId>),
+    DisksClosed(Vec<DiskId>),
     /// Reverses `DisksClosed`.
-    TargetsOpened(Vec<TargetId>),
+    DisksOpened(Vec<DiskId>),
     /// The cluster time, as agreed by a majority of machines, in milliseconds since the Unix epoch.
     /// It never decreases.
     Time(u64),
@@ -309,7 +309,7 @@ pub enum Fence {
         /// The metadata group of each of the 1,024 key slots, from now on.
         slots: Vec<MetaGroupId>,
         /// The config version that announces the split.
-        since: ConfigVersion,
+        config_version: ConfigVersion,
     },
 }
 
@@ -319,10 +319,10 @@ pub const MOVES_MAX: usize = 16 << 10;
 /// The reassignment of a placement group's slot to another disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SlotMove {
-    pub group: GroupId,
+    pub group: PlacementGroupId,
     pub index: ShardIndex,
-    pub from: TargetId,
-    pub to: TargetId,
+    pub from: DiskId,
+    pub to: DiskId,
 }
 
 /// A gateway's progress in one metadata group.
@@ -473,7 +473,7 @@ pub enum IndexQuery {
     },
     /// The ids of the stripes in some placement groups.
     StripeIds {
-        groups: Vec<GroupId>,
+        groups: Vec<PlacementGroupId>,
         after: Option<StripeId>,
         up_to: Option<StripeId>,
         /// Approximate limit.
@@ -537,9 +537,9 @@ pub enum IndexQuery {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum StripeSelector {
     /// Rows of a placement group.
-    Group(GroupId),
+    Group(PlacementGroupId),
     /// Rows that have an override for this shard of the group.
-    OverrideFrom(GroupId, ShardIndex),
+    OverrideFrom(PlacementGroupId, ShardIndex),
     /// Rows that have an override to this disk.
-    OverrideOn(TargetId),
+    OverrideOn(DiskId),
 }

@@ -9,8 +9,8 @@ pub struct LevelStatus {
     /// The current level.
     pub level: Level,
     /// The highest level that the responding replica supports.
-    pub newest: Level,
+    pub max_supported: Level,
     /// Descriptions of the processes that support only a lower level, or have not reported; empty
     /// if the level can be raised.
-    pub behind: Vec<String>,
+    pub lagging_processes: Vec<String>,
 }

@@ -23,7 +23,9 @@ impl Memo {
     ) -> Arc<T> {
         let id = TypeId::of::<T>();
         let find = |cached: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
-            let hit = cached.iter().find(|(known, _)| *known == id);
+            let hit = cached
+                .iter()
+                .find(|(cached_type_id, _)| *cached_type_id == id);
             hit.and_then(|(_, value)| Arc::clone(value).downcast::<T>().ok())
         };
         if let Some(hit) = find(&self.0.read()) {

@@ -23,7 +23,7 @@ pub use compat::AtLevel;
 pub use delta::Delta;
 pub use index::{
     Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse, ListEntry,
-    ListPage, ListRequest, ObjectView, Part, PartView, Precondition, Segment, UploadView,
+    ListPage, ListRequest, ObjectView, Part, Precondition, Segment, UploadPartsPage, UploadView,
     Watermark,
 };
 pub use level::LevelStatus;

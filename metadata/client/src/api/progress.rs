@@ -2,7 +2,7 @@
 //! drives no decisions.
 
 use serde::{Deserialize, Serialize};
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 
 /// Progress of a node's repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -25,15 +25,15 @@ pub struct GcProgress {
     /// changed.
     pub rounds: u64,
     /// Shard copies tombstoned as garbage.
-    pub copies_buried: u64,
-    pub bytes_buried: u64,
+    pub copies_tombstoned: u64,
+    pub bytes_tombstoned: u64,
     /// In the last round: copies of uncommitted stripes that a commit may still reference.
-    pub copies_open: u64,
+    pub copies_undecided: u64,
     /// In the last round: copies that are unknown to the metadata service. They are kept.
     pub copies_unknown: u64,
     /// Number of disks on which garbage collection is suspended, because the metadata state
     /// recorded on the disk does not match the metadata service's.
-    pub targets_barred: u32,
+    pub disks_suspended: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
     /// Bytes moved by compaction.
@@ -43,11 +43,11 @@ pub struct GcProgress {
 /// Progress of a node's scrub, over all its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// The latest scrub request ([`super::cluster::ClusterDone::Scrub`]) after which all disks in
+    /// The latest scrub request ([`super::cluster::ClusterSuccess::Scrub`]) after which all disks in
     /// service have been read completely.
-    pub fulfilled: u64,
+    pub completed_request: u64,
     /// Number of disks being scrubbed.
-    pub running: u32,
+    pub disks_in_progress: u32,
     /// Bytes read so far on the disks being scrubbed.
     pub bytes_read: u64,
     /// Total bytes to read on the disks being scrubbed.
@@ -56,7 +56,7 @@ pub struct ScrubProgress {
     /// completed one.
     pub ended_seconds_ago: Option<u64>,
     /// Shards found intact since the node started.
-    pub whole: u64,
+    pub intact: u64,
     /// Copies found damaged since the node started.
     pub damaged: u64,
     /// Copies that the disk could not read.
@@ -64,16 +64,16 @@ pub struct ScrubProgress {
     /// Shards that the stripe table places on this node, but that are absent.
     pub missing: u64,
     /// Shards waiting to be rebuilt, however they were detected.
-    pub left: u64,
+    pub pending_rebuilds: u64,
 }
 
 /// A disk that its node is not serving.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OfflineDisk {
-    pub target: TargetId,
+    pub disk: DiskId,
     /// The disk's directory; empty if none is configured.
-    pub folder: String,
+    pub dir: String,
     /// The disk is still being opened, and will be served afterwards; its shards are not lost.
-    pub is_late: bool,
-    pub why: String,
+    pub is_opening: bool,
+    pub reason: String,
 }

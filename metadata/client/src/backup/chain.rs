@@ -57,18 +57,18 @@ pub struct Chains<'a> {
 
 impl<'a> Chains<'a> {
     /// `complete_backups` must contain only backups that have all their chunks.
-    pub fn new(complete: impl IntoIterator<Item = &'a Backup>) -> Self {
-        let mut backups: Vec<&Backup> = complete.into_iter().collect();
+    pub fn new(complete_backups: impl IntoIterator<Item = &'a Backup>) -> Self {
+        let mut backups: Vec<&Backup> = complete_backups.into_iter().collect();
         // Ignore group 0: every backup contains all of it, so its position does not constrain the
         // order.
         let total_applied = |backup: &Backup| {
             let index_groups = backup
                 .catalogue
-                .parts
+                .snapshots
                 .iter()
-                .filter(|part| part.group.0 > 0);
+                .filter(|snapshot| snapshot.group.0 > 0);
             index_groups
-                .map(|part| u128::from(part.applied))
+                .map(|snapshot| u128::from(snapshot.applied))
                 .sum::<u128>()
         };
         backups.sort_by_key(|backup| {
@@ -88,12 +88,12 @@ impl<'a> Chains<'a> {
                 .enumerate()
                 .filter(|_| !backup.is_full())
             {
-                if let Some((base_link, _)) = base_link
+                if let Some((base_bytes, _)) = base_link
                     && chain_link
-                        .is_none_or(|(shortest, _)| base_link.saturating_add(bytes) < shortest)
+                        .is_none_or(|(best_bytes, _)| base_bytes.saturating_add(bytes) < best_bytes)
                     && can_apply_on(backup, base)
                 {
-                    chain_link = Some((base_link.saturating_add(bytes), Some(index)));
+                    chain_link = Some((base_bytes.saturating_add(bytes), Some(index)));
                 }
             }
             links.push(chain_link);
@@ -124,19 +124,19 @@ impl<'a> Chains<'a> {
 
     /// Returns the first missing ancestor of `backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
-        let mut last = backup;
+        let mut oldest = backup;
         while let Some(parent) = self
-            .position(last.parent)
+            .position(oldest.parent)
             .and_then(|index| self.backups.get(index))
         {
             // Parent numbers must decrease; stopping otherwise guarantees termination on damaged
             // input.
-            if parent.is_full() || parent.parent >= last.parent {
+            if parent.is_full() || parent.parent >= oldest.parent {
                 break;
             }
-            last = parent;
+            oldest = parent;
         }
-        last.parent
+        oldest.parent
     }
 
     fn position(&self, number: u64) -> Option<usize> {
@@ -148,21 +148,24 @@ impl<'a> Chains<'a> {
 
 /// Whether an increment can be restored on top of another backup.
 fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
-    let is_compatible = |part: &super::GroupSnapshot| match incremental.since(part.group) {
-        Some(since) => {
-            let base_part = base
-                .catalogue
-                .parts
-                .iter()
-                .find(|base_part| base_part.group == part.group);
-            base_part.is_some_and(|base_part| (since..=part.applied).contains(&base_part.applied))
-        }
-        // The backup contains the whole group.
-        None => true,
-    };
+    let is_compatible =
+        |snapshot: &super::GroupSnapshot| match incremental.base_log_index(snapshot.group) {
+            Some(base_log_index) => {
+                let base_snapshot = base
+                    .catalogue
+                    .snapshots
+                    .iter()
+                    .find(|base_snapshot| base_snapshot.group == snapshot.group);
+                base_snapshot.is_some_and(|base_snapshot| {
+                    (base_log_index..=snapshot.applied).contains(&base_snapshot.applied)
+                })
+            }
+            // The backup contains the whole group.
+            None => true,
+        };
     incremental.series == base.series
         && incremental.series != 0
-        && incremental.catalogue.parts.iter().all(is_compatible)
+        && incremental.catalogue.snapshots.iter().all(is_compatible)
 }
 
 #[cfg(test)]
@@ -173,34 +176,37 @@ mod tests {
 
     /// Builds a backup of two metadata groups at these log indexes. `base` makes it an increment,
     /// and holds the number and log indexes of its parent.
-    fn backup(number: u64, applied: [u64; 2], since: Option<(u64, [u64; 2])>) -> Backup {
-        let part = |(group, applied)| GroupSnapshot {
+    fn backup(number: u64, applied: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
+        let to_snapshot = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
             applied,
             first_chunk: 1,
-            chunks: 1,
+            chunk_count: 1,
             bytes: 10,
         };
-        let parts = (0..).zip([7, applied[0], applied[1]]).map(part).collect();
+        let snapshots = (0..)
+            .zip([7, applied[0], applied[1]])
+            .map(to_snapshot)
+            .collect();
         let catalogue = Catalogue {
             cluster: ClusterId([1; 16]),
             number,
-            taken_ms: number,
-            parts,
+            created_ms: number,
+            snapshots,
         };
-        let (after, since) = since.map_or((0, Vec::new()), |(after, since)| {
+        let (parent, since) = base.map_or((0, Vec::new()), |(after, since)| {
             (after, (1..).map(MetaGroupId).zip(since).collect())
         });
         Backup {
             catalogue,
             series: 5,
-            parent: after,
-            since,
+            parent,
+            base_log_indexes: since,
         }
     }
 
-    fn chain_numbers(backups: &[Backup], to: u64) -> Result<Vec<u64>, u64> {
-        let chain = Chains::new(backups).chain_to(to)?;
+    fn chain_numbers(backups: &[Backup], number: u64) -> Result<Vec<u64>, u64> {
+        let chain = Chains::new(backups).chain_to(number)?;
         Ok(chain
             .backups()
             .map(|backup| backup.catalogue.number)
@@ -210,37 +216,43 @@ mod tests {
     #[test]
     fn incremental_applies_on_concurrently_stored_full_backup() {
         let first = backup(1, [10, 10], None);
-        let two = backup(2, [20, 15], Some((1, [10, 10])));
+        let second = backup(2, [20, 15], Some((1, [10, 10])));
         // Its snapshot follows backup 2, but it completes after backup 4.
         let full = backup(3, [25, 18], None);
-        let four = backup(4, [30, 18], Some((2, [20, 15])));
-        let five = backup(5, [40, 30], Some((4, [30, 18])));
-        let all = [&first, &two, &full, &four, &five].map(Clone::clone);
-        assert_eq!(chain_numbers(&all, 2), Ok(vec![1, 2]));
-        assert_eq!(chain_numbers(&all, 5), Ok(vec![3, 4, 5]));
-        assert_eq!(chain_numbers(&all[..2], 1), Ok(vec![1]));
+        let fourth = backup(4, [30, 18], Some((2, [20, 15])));
+        let fifth = backup(5, [40, 30], Some((4, [30, 18])));
+        let backups = [&first, &second, &full, &fourth, &fifth].map(Clone::clone);
+        assert_eq!(chain_numbers(&backups, 2), Ok(vec![1, 2]));
+        assert_eq!(chain_numbers(&backups, 5), Ok(vec![3, 4, 5]));
+        assert_eq!(chain_numbers(&backups[..2], 1), Ok(vec![1]));
         // A missing backup is bypassed if possible, and reported otherwise.
         assert_eq!(
-            chain_numbers(&[first.clone(), two.clone(), four.clone(), five.clone()], 5),
+            chain_numbers(
+                &[first.clone(), second.clone(), fourth.clone(), fifth.clone()],
+                5
+            ),
             Ok(vec![1, 2, 4, 5])
         );
         assert_eq!(
-            chain_numbers(&[full.clone(), four.clone(), five.clone()], 5),
+            chain_numbers(&[full.clone(), fourth.clone(), fifth.clone()], 5),
             Ok(vec![3, 4, 5])
         );
         assert_eq!(
-            chain_numbers(&[first.clone(), two.clone(), five.clone()], 5),
+            chain_numbers(&[first.clone(), second.clone(), fifth.clone()], 5),
             Err(4)
         );
         assert_eq!(
-            chain_numbers(&[first.clone(), four.clone(), five.clone()], 5),
+            chain_numbers(&[first.clone(), fourth.clone(), fifth.clone()], 5),
             Err(2)
         );
-        assert_eq!(chain_numbers(&[two.clone(), four, five.clone()], 5), Err(1));
-        assert_eq!(chain_numbers(&[first, two], 5), Err(5));
+        assert_eq!(
+            chain_numbers(&[second.clone(), fourth, fifth.clone()], 5),
+            Err(1)
+        );
+        assert_eq!(chain_numbers(&[first, second], 5), Err(5));
         // A backup from another series cannot serve as a base.
         let other = Backup { series: 6, ..full };
-        assert_eq!(chain_numbers(&[other, five], 5), Err(4));
+        assert_eq!(chain_numbers(&[other, fifth], 5), Err(4));
     }
 
     #[test]
@@ -248,7 +260,7 @@ mod tests {
         let incremental = backup(2, [20, 15], Some((1, [10, 10])));
         for group_0_index in [6, 7, 8] {
             let mut full = backup(3, [20, 15], None);
-            full.catalogue.parts[0].applied = group_0_index;
+            full.catalogue.snapshots[0].applied = group_0_index;
             // The original base is missing.
             assert_eq!(
                 chain_numbers(&[incremental.clone(), full], 2),
@@ -261,8 +273,8 @@ mod tests {
     #[test]
     fn legacy_catalogue_decodes_as_full_backup() {
         let Backup { catalogue, .. } = backup(4, [5, 6], None);
-        let read = Backup::from_bytes(&catalogue.to_bytes()).unwrap();
-        assert!(read.is_full() && read.catalogue == catalogue && read.series == 0);
+        let decoded = Backup::from_bytes(&catalogue.to_bytes()).unwrap();
+        assert!(decoded.is_full() && decoded.catalogue == catalogue && decoded.series == 0);
         let incremental = backup(5, [7, 8], Some((4, [5, 6])));
         assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
         assert!(

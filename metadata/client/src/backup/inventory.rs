@@ -1,6 +1,6 @@
 //! The contents of the disks, as storage nodes report them to a restore.
 
-use tenfour_types::{Digest, LeaseId, NodeId, ShardIndex, StripeId, TargetId};
+use tenfour_types::{Digest, DiskId, LeaseId, NodeId, ShardIndex, StripeId};
 
 /// A shard found on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -8,7 +8,7 @@ pub struct StoredShard {
     pub stripe: StripeId,
     pub index: ShardIndex,
     pub digest: Digest,
-    pub target: TargetId,
+    pub disk: DiskId,
     /// Size on disk in bytes.
     pub bytes: u32,
 }
@@ -21,5 +21,5 @@ pub struct UsedIds {
     /// The highest backup number, including incomplete backups.
     pub backup: u64,
     /// The disks that were found, and their nodes.
-    pub targets: Vec<(NodeId, TargetId)>,
+    pub disks: Vec<(NodeId, DiskId)>,
 }

@@ -42,7 +42,7 @@ pub struct Backup {
     pub parent: u64,
     /// For an increment: the log index in each of metadata groups 1..n after which it holds the
     /// changes. Empty for a full backup.
-    pub since: Vec<(MetaGroupId, u64)>,
+    pub base_log_indexes: Vec<(MetaGroupId, u64)>,
 }
 
 impl Wire for Backup {
@@ -66,20 +66,20 @@ impl From<Catalogue> for Backup {
             catalogue,
             series: 0,
             parent: 0,
-            since: Vec::new(),
+            base_log_indexes: Vec::new(),
         }
     }
 }
 
 impl Backup {
     pub fn is_full(&self) -> bool {
-        self.since.is_empty()
+        self.base_log_indexes.is_empty()
     }
 
     /// Returns the log index after which the backup holds a group's changes, or `None` if it holds
     /// the whole group.
-    pub fn since(&self, group: MetaGroupId) -> Option<u64> {
-        self.since
+    pub fn base_log_index(&self, group: MetaGroupId) -> Option<u64> {
+        self.base_log_indexes
             .iter()
             .find(|(id, _)| *id == group)
             .map(|(_, since)| *since)
@@ -93,9 +93,9 @@ pub struct Catalogue {
     /// Later backups have higher numbers.
     pub number: u64,
     /// Snapshot time by the gateway's clock, in milliseconds since the Unix epoch. Informational.
-    pub taken_ms: u64,
+    pub created_ms: u64,
     /// Group 0, then the other metadata groups, in order.
-    pub parts: Vec<GroupSnapshot>,
+    pub snapshots: Vec<GroupSnapshot>,
 }
 
 impl Wire for Catalogue {
@@ -109,24 +109,23 @@ pub struct GroupSnapshot {
     /// Log index of the snapshot.
     pub applied: u64,
     pub first_chunk: u64,
-    pub chunks: u64,
+    pub chunk_count: u64,
     pub bytes: u64,
 }
 
 impl Catalogue {
     /// Returns the stripe ids of all chunks except the catalogue.
-    pub fn chunks(&self) -> impl Iterator<Item = StripeId> {
-        let numbers = self
-            .parts
-            .iter()
-            .flat_map(|part| part.first_chunk..part.first_chunk.saturating_add(part.chunks));
+    pub fn chunk_stripe_ids(&self) -> impl Iterator<Item = StripeId> {
+        let numbers = self.snapshots.iter().flat_map(|snapshot| {
+            snapshot.first_chunk..snapshot.first_chunk.saturating_add(snapshot.chunk_count)
+        });
         numbers.map(|number| chunk_stripe_id(self.number, number))
     }
 
     /// Returns the total size of the snapshots.
     pub fn bytes(&self) -> u64 {
-        self.parts
+        self.snapshots
             .iter()
-            .fold(0, |sum: u64, part| sum.saturating_add(part.bytes))
+            .fold(0, |sum: u64, snapshot| sum.saturating_add(snapshot.bytes))
     }
 }

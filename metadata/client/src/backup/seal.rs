@@ -54,7 +54,7 @@ impl Sealer {
         Self {
             cluster,
             salt,
-            cipher: cipher(key, &salt),
+            cipher: derive_cipher(key, &salt),
         }
     }
 
@@ -70,12 +70,12 @@ impl Sealer {
         out.extend_from_slice(&[0; 2]);
         out.extend_from_slice(&((content.len() + TAG_BYTES) as u32).to_le_bytes());
         out.extend_from_slice(&self.salt);
-        let associated = associated_data(self.cluster, stripe, &out);
+        let aad = associated_data(self.cluster, stripe, &out);
         out.extend_from_slice(content);
         let (_, body) = out.split_at_mut(HEADER_BYTES);
-        let tag =
-            self.cipher
-                .seal_in_place_separate_tag(nonce(stripe), Aad::from(associated), body);
+        let tag = self
+            .cipher
+            .seal_in_place_separate_tag(nonce(stripe), Aad::from(aad), body);
         out.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
         Ok(out)
     }
@@ -86,9 +86,9 @@ pub fn open(
     key: &ClusterKey,
     cluster: ClusterId,
     stripe: StripeId,
-    stored: &[u8],
+    stored_chunk: &[u8],
 ) -> Result<Vec<u8>, SealError> {
-    let (header, rest) = stored
+    let (header, rest) = stored_chunk
         .split_at_checked(HEADER_BYTES)
         .ok_or(SealError::UnknownFormat)?;
     let is_known_format =
@@ -108,7 +108,7 @@ pub fn open(
         .split_last_chunk::<TAG_BYTES>()
         .ok_or(SealError::AuthenticationFailed)?;
     let mut content = content.to_vec();
-    cipher(key, &salt)
+    derive_cipher(key, &salt)
         .open_in_place_separate_tag(
             nonce(stripe),
             Aad::from(associated_data(cluster, stripe, header)),
@@ -120,7 +120,7 @@ pub fn open(
 }
 
 #[allow(clippy::expect_used)] // The key length is a constant.
-fn cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
+fn derive_cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
     let mut hasher = blake3::Hasher::new_derive_key(KEY_CONTEXT);
     hasher.update(key.expose());
     hasher.update(salt);
@@ -162,22 +162,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_closed_opens_and_no_change_of_it_does(content in proptest::collection::vec(any::<u8>(), 0..300), at: usize, bit in 0..8u32, padding in 0..99usize) {
+        fn sealed_chunk_opens_only_if_unmodified(content in proptest::collection::vec(any::<u8>(), 0..300), corrupt_offset: usize, bit in 0..8u32, padding in 0..99usize) {
             let mut stored = Sealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
-            let sealed = stored.len();
-            stored.resize(sealed + padding, 0);
+            let sealed_len = stored.len();
+            stored.resize(sealed_len + padding, 0);
             prop_assert_eq!(open(&key(1), CLUSTER, stripe(7), &stored), Ok(content));
             prop_assert_eq!(open(&key(2), CLUSTER, stripe(7), &stored), Err(SealError::AuthenticationFailed));
             prop_assert_eq!(open(&key(1), CLUSTER, stripe(8), &stored), Err(SealError::AuthenticationFailed));
             prop_assert_eq!(open(&key(1), ClusterId([5; 16]), stripe(7), &stored), Err(SealError::AuthenticationFailed));
-            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored[..sealed - 1]).is_err());
-            stored[at % sealed] ^= 1 << bit;
+            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored[..sealed_len - 1]).is_err());
+            stored[corrupt_offset % sealed_len] ^= 1 << bit;
             prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored).is_err());
         }
 
         #[test]
-        fn no_bytes_make_it_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), headed: bool) {
-            if headed && bytes.len() > 10 {
+        fn open_rejects_arbitrary_bytes_without_panicking(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), has_header: bool) {
+            if has_header && bytes.len() > 10 {
                 bytes[..8].copy_from_slice(MAGIC);
                 bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
             }
@@ -187,12 +187,12 @@ mod tests {
 
     #[test]
     fn same_content_encrypts_differently_in_each_backup() {
-        let sealed = || {
+        let seal_chunk = || {
             Sealer::new(&key(1), CLUSTER)
                 .seal(stripe(1), &[0; 64])
                 .unwrap()
         };
-        let (first, second) = (sealed(), sealed());
+        let (first, second) = (seal_chunk(), seal_chunk());
         assert!(
             first[HEADER_BYTES..]
                 .chunks(8)

@@ -16,7 +16,7 @@ pub enum ConfigScope {
     Full,
     /// Only the config version and the assignment of key slots, which suffice to route requests.
     /// Buckets and users may be missing.
-    Slots,
+    RoutingOnly,
 }
 
 impl Metadata {
@@ -27,7 +27,7 @@ impl Metadata {
             match self.fetch_full_config(&cached).await? {
                 ClusterResponse::Config(config) => {
                     let lineage = Arc::clone(&cached.lineage);
-                    return Ok(self.publish(Config {
+                    return Ok(self.cache_config(Config {
                         lineage,
                         ..Arc::unwrap_or_clone(config)
                     }));
@@ -37,15 +37,15 @@ impl Metadata {
                 _ => return Err(invalid_response()),
             }
         }
-        if self.shared.scope == ConfigScope::Slots {
+        if self.shared.scope == ConfigScope::RoutingOnly {
             let batch = self
                 .fetch_config_batch(ClusterQuery::ConfigSlots)
                 .await?
                 .ok_or_else(invalid_response)?;
-            return Ok(self.publish(Config::default().apply_batch(batch)));
+            return Ok(self.cache_config(Config::default().apply_batch(batch)));
         }
         if let Some(config) = self.catch_up(Config::clone(&cached)).await? {
-            return Ok(self.publish(config));
+            return Ok(self.cache_config(config));
         }
         // Only one caller loads all pages. Callers that waited for it need only the changes since
         // then.
@@ -58,11 +58,11 @@ impl Metadata {
                 ..self.load_pages().await?
             },
         };
-        Ok(self.publish(config))
+        Ok(self.cache_config(config))
     }
 
     /// Caches `config` unless a newer one is cached, and returns the newest.
-    fn publish(&self, config: Config) -> Arc<Config> {
+    fn cache_config(&self, config: Config) -> Arc<Config> {
         replace_if_newer(&self.shared.config, Arc::new(config), |config| {
             config.version
         });
@@ -78,7 +78,7 @@ impl Metadata {
         // Each batch covers at least one version.
         for _ in 0..CONFIG_LOG_VERSIONS {
             let query = ClusterQuery::ConfigUpdates {
-                known: config.version,
+                known_version: config.version,
             };
             let Some(batch) = self.fetch_config_batch(query).await? else {
                 return Ok(None);
@@ -130,9 +130,13 @@ impl Metadata {
     /// message, and changes are deltas of its encoding.
     async fn fetch_full_config(&self, cached: &Config) -> Result<ClusterResponse, MetadataError> {
         let version: ConfigVersion = cached.version;
-        let mut query = ClusterQuery::ConfigChangesSince { known: version };
+        let mut query = ClusterQuery::ConfigChangesSince {
+            known_version: version,
+        };
         if CLUSTER_QUERIES.level_of(&query) > self.level() || version == ConfigVersion::default() {
-            query = ClusterQuery::ConfigSince { known: version };
+            query = ClusterQuery::ConfigSince {
+                known_version: version,
+            };
         }
         let response: ClusterResponse = self.cluster_query(query).await?;
         let ClusterResponse::ConfigChanges(deltas) = &response else {
@@ -145,16 +149,18 @@ impl Metadata {
             %version,
             "failed to apply the bucket and user changes to the cached config; reloading it in full"
         );
-        self.cluster_query(ClusterQuery::ConfigSince { known: version })
-            .await
+        self.cluster_query(ClusterQuery::ConfigSince {
+            known_version: version,
+        })
+        .await
     }
 }
 
 /// Returns `None` if the deltas do not apply to this config.
 fn apply_deltas(config: &Config, deltas: &[Arc<Delta>]) -> Option<Config> {
     let mut bytes: Vec<u8> = postcard::to_stdvec(config).ok()?;
-    for step in deltas {
-        bytes = step.apply(&bytes)?;
+    for delta in deltas {
+        bytes = delta.apply(&bytes)?;
     }
     postcard::from_bytes(&bytes).ok()
 }

@@ -34,7 +34,7 @@ pub struct Export {
     pub applied: u64,
     /// If set, the export holds only the changes after this log index.
     pub since: Option<u64>,
-    fence: u64,
+    last_fence: u64,
     export_id: u64,
     connection: Arc<Connection>,
 }
@@ -64,9 +64,9 @@ impl Metadata {
 
     /// Lets the replicas discard their change logs before these positions. Best effort: a replica
     /// that misses this just keeps more for a while.
-    pub async fn trim_change_logs(&self, before: &LogPositions) {
+    pub async fn trim_change_logs(&self, positions: &LogPositions) {
         for connection in self.dedicated_connections().await.into_iter().flatten() {
-            for (group, position) in before {
+            for (group, position) in positions {
                 if send_request(&connection, *group, ExportRequest::TrimChangeLog(*position))
                     .await
                     .is_err()
@@ -88,9 +88,9 @@ impl Metadata {
                 Ok(None) => return Ok(None),
                 Ok(Some(exports))
                     if exports.iter().all(|export| {
-                        exports
-                            .first()
-                            .is_some_and(|cluster_export| cluster_export.fence == export.fence)
+                        exports.first().is_some_and(|cluster_export| {
+                            cluster_export.last_fence == export.last_fence
+                        })
                     }) =>
                 {
                     // A split before the snapshot may have moved keys to a group that this client
@@ -115,7 +115,7 @@ impl Metadata {
 
     /// Freezes one group on its leader, which must be a replica known to this client.
     pub async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
-        freeze(&self.dedicated_connections().await, group).await
+        freeze_on_leader(&self.dedicated_connections().await, group).await
     }
 
     /// Opens a separate connection to each replica, because the shared connections are closed at
@@ -143,7 +143,7 @@ impl Metadata {
             if since == Some(None) {
                 return Ok(None);
             }
-            freezes.push(self.freeze_index(&connections, group, since.flatten()));
+            freezes.push(self.freeze_on_any_replica(&connections, group, since.flatten()));
         }
         let mut exports = Vec::new();
         for export in join_all(freezes).await {
@@ -152,20 +152,20 @@ impl Metadata {
                 None => return Ok(None),
             }
         }
-        exports.insert(0, freeze(&connections, MetaGroupId(0)).await?);
+        exports.insert(0, freeze_on_leader(&connections, MetaGroupId(0)).await?);
         Ok(Some(exports))
     }
 
     /// Freezes one of groups 1..n on any replica, preferring followers. Returns `None` if no
     /// replica has the changes after `since`.
-    async fn freeze_index(
+    async fn freeze_on_any_replica(
         &self,
         connections: &Connections,
         group: MetaGroupId,
         since: Option<u64>,
     ) -> Result<Option<Export>, MetadataError> {
         if self.level() < INCREMENTAL_BACKUPS {
-            return freeze(connections, group).await.map(Some);
+            return freeze_on_leader(connections, group).await.map(Some);
         }
         // The leader's applied index covers everything acknowledged so far.
         let min_applied = self
@@ -178,10 +178,10 @@ impl Metadata {
             .await?
             .applied;
         // Start at a random replica, in case one is damaged.
-        let first = rand::random_range(0..connections.len().max(1));
-        let (mut reason, mut changes_known) = ("no replica responded".to_owned(), true);
+        let first_replica = rand::random_range(0..connections.len().max(1));
+        let (mut reason, mut changes_available) = ("no replica responded".to_owned(), true);
         for allow_leader in [false, true] {
-            let request = ExportRequest::BeginAt(ExportOptions {
+            let request = ExportRequest::BeginWithOptions(ExportOptions {
                 min_applied,
                 since,
                 allow_leader,
@@ -189,24 +189,24 @@ impl Metadata {
             for connection in connections
                 .iter()
                 .cycle()
-                .skip(first)
+                .skip(first_replica)
                 .take(connections.len())
             {
                 match start_export(connection, group, request).await {
-                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => changes_known = false,
+                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => changes_available = false,
                     Ok((
                         connection,
                         ExportStarted {
-                            export,
+                            export_id: export,
                             applied,
-                            fence,
+                            last_fence: fence,
                         },
                     )) => {
                         return Ok(Some(Export {
                             group,
                             applied,
                             since,
-                            fence,
+                            last_fence: fence,
                             export_id: export,
                             connection,
                         }));
@@ -215,7 +215,7 @@ impl Metadata {
                 }
             }
         }
-        if changes_known {
+        if changes_available {
             Err(MetadataError::Unavailable(reason))
         } else {
             Ok(None)
@@ -224,23 +224,26 @@ impl Metadata {
 }
 
 /// Tries each replica in turn until the group's leader has frozen it.
-async fn freeze(connections: &Connections, group: MetaGroupId) -> Result<Export, MetadataError> {
+async fn freeze_on_leader(
+    connections: &Connections,
+    group: MetaGroupId,
+) -> Result<Export, MetadataError> {
     let mut reason = "no replica responded".to_owned();
     for connection in connections {
         match start_export(connection, group, ExportRequest::Begin).await {
             Ok((
                 connection,
                 ExportStarted {
-                    export,
+                    export_id: export,
                     applied,
-                    fence,
+                    last_fence: fence,
                 },
             )) => {
                 return Ok(Export {
                     group,
                     applied,
                     since: None,
-                    fence,
+                    last_fence: fence,
                     export_id: export,
                     connection,
                 });
@@ -288,8 +291,8 @@ async fn start_export(
 
 impl Export {
     /// Returns the next chunk of the snapshot, or `None` at its end. An error ends the export.
-    pub async fn next(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
-        let interrupted = |error: LinkError| {
+    pub async fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
+        let interrupted_error = |error: LinkError| {
             MetadataError::Unavailable(format!("snapshot transfer was interrupted: {error}"))
         };
         let response = send_request(
@@ -298,7 +301,7 @@ impl Export {
             ExportRequest::Next(self.export_id),
         )
         .await
-        .map_err(interrupted)?;
+        .map_err(interrupted_error)?;
         if response.kind != Kind::Done {
             let reason = response
                 .decode()

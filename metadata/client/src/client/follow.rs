@@ -38,7 +38,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
     // Jitter keeps processes that started together from reading together.
     let refresh_interval: Duration =
         REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
-    let mut last_read = Instant::now();
+    let mut last_map_refresh = Instant::now();
     // Discover the replicas immediately, because a short-lived process may exit before its first
     // poll returns.
     if let Some(shared) = shared.upgrade() {
@@ -49,7 +49,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
             return;
         };
         let metadata = Metadata { shared: strong };
-        let known = (
+        let cached_versions = (
             metadata.shared.map.load().epoch,
             metadata.shared.config.load().version,
         );
@@ -59,7 +59,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
         // Hold no strong reference while the poll waits.
         drop((metadata, links));
         let poll_result = match &link {
-            Some(link) => poll(link, known).await,
+            Some(link) => poll(link, cached_versions).await,
             None => None,
         };
         let Some(strong) = shared.upgrade() else {
@@ -71,20 +71,23 @@ pub(super) async fn run(shared: Weak<Shared>) {
         if let Some(link) = link.as_ref().filter(|_| poll_result.is_some()) {
             metadata.discover_from(link).await;
         }
-        let refreshed = match poll_result {
-            Some((epoch, config)) => refresh(&metadata, known, epoch, config).await,
+        let is_refreshed = match poll_result {
+            Some((epoch, config_version)) => {
+                refresh(&metadata, cached_versions, epoch, config_version).await
+            }
             None => false,
         };
-        if last_read.elapsed() >= refresh_interval.scaled() && metadata.refresh_map().await.is_ok()
+        if last_map_refresh.elapsed() >= refresh_interval.scaled()
+            && metadata.refresh_map().await.is_ok()
         {
-            last_read = Instant::now();
+            last_map_refresh = Instant::now();
         }
-        let nodes = metadata.map().nodes.len() as u32;
+        let node_count = metadata.map().nodes.len() as u32;
         drop(metadata);
-        let delay: Duration = if refreshed {
+        let delay: Duration = if is_refreshed {
             backoff.reset();
             jitter(
-                JITTER_PER_NODE.saturating_mul(nodes).min(JITTER_MAX),
+                JITTER_PER_NODE.saturating_mul(node_count).min(JITTER_MAX),
                 rand::random(),
             )
         } else {
@@ -96,22 +99,24 @@ pub(super) async fn run(shared: Weak<Shared>) {
 
 impl Metadata {
     /// Reads the newest map linearizably, if it is newer than the cached one.
-    pub(super) async fn newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
-        let known: Arc<ClusterMap> = self.map();
-        let query = ClusterQuery::MapSince { known: known.epoch };
+    pub(super) async fn fetch_newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
+        let cached_map: Arc<ClusterMap> = self.map();
+        let query = ClusterQuery::MapSince {
+            known_epoch: cached_map.epoch,
+        };
         let is_supported: bool = CLUSTER_QUERIES.level_of(&query) <= self.level();
-        if !is_supported || known.epoch == Epoch::default() {
-            return self.fetch_full_map(known.epoch).await;
+        if !is_supported || cached_map.epoch == Epoch::default() {
+            return self.fetch_full_map(cached_map.epoch).await;
         }
         match self.cluster_query(query).await? {
             ClusterResponse::Map(map) => Ok(map),
             ClusterResponse::MapChanges(deltas) => {
-                match MapDelta::apply_all(deltas.iter().map(AsRef::as_ref), &known) {
+                match MapDelta::apply_all(deltas.iter().map(AsRef::as_ref), &cached_map) {
                     Ok(map) => Ok(Some(Arc::new(map))),
                     Err(error) => {
                         tracing::warn!(
                             ?error,
-                            epoch = %known.epoch,
+                            epoch = %cached_map.epoch,
                             "failed to apply the changes to the cached cluster map; reloading it \
                              in full"
                         );
@@ -123,8 +128,16 @@ impl Metadata {
         }
     }
 
-    async fn fetch_full_map(&self, known: Epoch) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
-        match self.cluster_query(ClusterQuery::Map { known }).await? {
+    async fn fetch_full_map(
+        &self,
+        cached_epoch: Epoch,
+    ) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
+        match self
+            .cluster_query(ClusterQuery::Map {
+                known_epoch: cached_epoch,
+            })
+            .await?
+        {
             ClusterResponse::Map(map) => Ok(map),
             _ => Err(invalid_response()),
         }
@@ -133,10 +146,10 @@ impl Metadata {
 
 async fn poll(
     link: &crate::net::Link,
-    known: (Epoch, ConfigVersion),
+    cached_versions: (Epoch, ConfigVersion),
 ) -> Option<(Epoch, ConfigVersion)> {
     let encode = |out: &mut Vec<u8>| {
-        postcard::to_io(&known, out)
+        postcard::to_io(&cached_versions, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
@@ -154,17 +167,17 @@ async fn poll(
 
 async fn refresh(
     metadata: &Metadata,
-    known: (Epoch, ConfigVersion),
+    cached_versions: (Epoch, ConfigVersion),
     epoch: Epoch,
-    config: ConfigVersion,
+    config_version: ConfigVersion,
 ) -> bool {
-    if epoch > known.0 && metadata.refresh_map().await.is_err() {
+    if epoch > cached_versions.0 && metadata.refresh_map().await.is_err() {
         return false;
     }
-    if config > known.1 && is_planted(Bug::StalePermissions) {
+    if config_version > cached_versions.1 && is_planted(Bug::StalePermissions) {
         return false;
     }
-    if config > known.1 {
+    if config_version > cached_versions.1 {
         // Raising the level also changes the config version.
         return metadata.refresh_config().await.is_ok() && metadata.refresh_level().await.is_ok();
     }

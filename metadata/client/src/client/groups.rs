@@ -10,7 +10,7 @@
 //! to several groups. Queries about its state, and repair's updates, therefore go to that group and
 //! all its descendants.
 
-use crate::api::index::{IndexResponseAt, StripeState};
+use crate::api::index::{StripeState, VersionedIndexResponse};
 use crate::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
@@ -99,7 +99,7 @@ impl Metadata {
 
     /// Returns the groups that may hold rows of stripes whose ids name this group, starting with
     /// the group itself.
-    pub fn groups_of_stripes(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
+    pub fn groups_with_stripes_of(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         self.config().grouping.with_descendants(group)
     }
 
@@ -119,18 +119,20 @@ impl Metadata {
             IndexCommand::ClearOverrides { .. } | IndexCommand::SpreadShards { .. }
         ) {
             let mut first_reply = None;
-            for member in self.groups_of_stripes(group) {
-                let reply: IndexReply = router.command(Kind::Commit, member, &envelope).await?;
+            for related_group in self.groups_with_stripes_of(group) {
+                let reply: IndexReply = router
+                    .command(Kind::Commit, related_group, &envelope)
+                    .await?;
                 first_reply.get_or_insert(reply);
             }
             return first_reply.ok_or_else(invalid_response);
         }
-        let (mut current_group, deadline) = (group, Instant::now() + router.deadline());
+        let (mut current_group, deadline) = (group, Instant::now() + router.timeout());
         loop {
             let reply: IndexReply = router
                 .command(Kind::Commit, current_group, &envelope)
                 .await?;
-            if reply != Err(IndexRejection::Moved) {
+            if reply != Err(IndexRejection::KeyMoved) {
                 return Ok(reply);
             }
             // The command was not applied in that group, and never will be.
@@ -144,7 +146,7 @@ impl Metadata {
     }
 
     /// Returns the current group of the query's key, or else `group`.
-    pub(super) fn group_for(&self, query: &IndexQuery, group: MetaGroupId) -> MetaGroupId {
+    pub(super) fn group_for_query(&self, query: &IndexQuery, group: MetaGroupId) -> MetaGroupId {
         query_key(query)
             .and_then(|key| group_for_key(&self.config(), key))
             .unwrap_or(group)
@@ -155,54 +157,54 @@ impl Metadata {
         &self,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<IndexResponseAt, MetadataError> {
-        self.query_at(group, query)
+    ) -> Result<VersionedIndexResponse, MetadataError> {
+        self.query_with_group(group, query)
             .await
             .map(|(_, response)| response)
     }
 
     /// Like `query`, but also returns the group that responded.
-    pub(super) async fn query_at(
+    pub(super) async fn query_with_group(
         &self,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<(MetaGroupId, IndexResponseAt), MetadataError> {
+    ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
         self.require_level(INDEX_QUERIES.level_of(&query)).await?;
         match &query {
             IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
                 Ok((group, self.stripe_states(group, stripes).await?))
             }
-            _ => self.query_index(group, &query).await,
+            _ => self.query_routed(group, &query).await,
         }
     }
 
-    async fn query_index(
+    async fn query_routed(
         &self,
         group: MetaGroupId,
         query: &IndexQuery,
-    ) -> Result<(MetaGroupId, IndexResponseAt), MetadataError> {
+    ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
         let (key, deadline) = (
             query_key(query),
-            Instant::now() + self.shared.router.deadline(),
+            Instant::now() + self.shared.router.timeout(),
         );
         loop {
             let config = self.config();
             let current_group = key
                 .and_then(|key| group_for_key(&config, key))
                 .unwrap_or(group);
-            let response: IndexResponseAt = self
+            let response: VersionedIndexResponse = self
                 .shared
                 .router
                 .read(Kind::Query, current_group, query)
                 .await?;
-            let known_version = config.grouping.since;
+            let known_version = config.grouping.last_split_version;
             if response.grouping_version == known_version
                 || !(key.is_some() || depends_on_key_ownership(query))
             {
                 return Ok((current_group, response));
             }
-            let is_behind = response.grouping_version < known_version;
-            let config = if is_behind {
+            let is_group_behind = response.grouping_version < known_version;
+            let config = if is_group_behind {
                 config
             } else {
                 self.refresh_config().await?
@@ -214,7 +216,7 @@ impl Metadata {
                 {
                     return Ok((current_group, response));
                 }
-                None if !is_behind => return Err(MetadataError::GroupSplit),
+                None if !is_group_behind => return Err(MetadataError::GroupSplit),
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
@@ -226,13 +228,13 @@ impl Metadata {
     pub async fn query_all(
         &self,
         query: &IndexQuery,
-    ) -> Result<Vec<(MetaGroupId, IndexResponseAt)>, MetadataError> {
-        let deadline = Instant::now() + self.shared.router.deadline();
+    ) -> Result<Vec<(MetaGroupId, VersionedIndexResponse)>, MetadataError> {
+        let deadline = Instant::now() + self.shared.router.timeout();
         loop {
             let groups = self.index_groups();
             let queries = groups
                 .iter()
-                .map(|group| self.query_at(*group, query.clone()));
+                .map(|group| self.query_with_group(*group, query.clone()));
             match try_join_all(queries).await {
                 Ok(responses) if self.index_groups() == groups => return Ok(responses),
                 Ok(_) | Err(MetadataError::GroupSplit) if Instant::now() < deadline => {}
@@ -247,41 +249,45 @@ impl Metadata {
         &self,
         group: MetaGroupId,
         stripes: &[StripeId],
-    ) -> Result<IndexResponseAt, MetadataError> {
+    ) -> Result<VersionedIndexResponse, MetadataError> {
         let (related_groups, query) = (
-            self.groups_of_stripes(group),
+            self.groups_with_stripes_of(group),
             IndexQuery::StripeStates {
                 stripes: stripes.to_vec(),
             },
         );
-        let mut merged: Option<(IndexResponseAt, Vec<StripeState>)> = None;
-        for member in &related_groups {
-            let (_, mut response) = self.query_index(*member, &query).await?;
-            let IndexResponse::StripeStates(reported) =
+        let mut merged: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
+        for related_group in &related_groups {
+            let (_, mut response) = self.query_routed(*related_group, &query).await?;
+            let IndexResponse::StripeStates(group_states) =
                 std::mem::replace(&mut response.response, IndexResponse::IsEmpty(true))
             else {
                 return Err(invalid_response());
             };
             merged = Some(match merged {
-                None => (response, reported),
-                Some((first, known)) if known.len() == reported.len() => (
-                    first,
-                    known
-                        .into_iter()
-                        .zip(reported)
-                        .map(|(left, right)| merge_states(left, right))
-                        .collect(),
-                ),
+                None => (response, group_states),
+                Some((first_response, merged_states))
+                    if merged_states.len() == group_states.len() =>
+                {
+                    (
+                        first_response,
+                        merged_states
+                            .into_iter()
+                            .zip(group_states)
+                            .map(|(left, right)| merge_states(left, right))
+                            .collect(),
+                    )
+                }
                 Some(_) => return Err(invalid_response()),
             });
         }
-        if self.groups_of_stripes(group) != related_groups {
+        if self.groups_with_stripes_of(group) != related_groups {
             return Err(MetadataError::GroupSplit);
         }
-        let (first, stripe_states) = merged.ok_or_else(invalid_response)?;
-        Ok(IndexResponseAt {
+        let (first_response, stripe_states) = merged.ok_or_else(invalid_response)?;
+        Ok(VersionedIndexResponse {
             response: IndexResponse::StripeStates(stripe_states),
-            ..first
+            ..first_response
         })
     }
 }
@@ -298,14 +304,15 @@ fn merge_states(left: StripeState, right: StripeState) -> StripeState {
                 mut overrides,
             },
             StripeState::Referenced {
-                overrides: others, ..
+                overrides: other_overrides,
+                ..
             },
         ) => {
-            let additional: Vec<_> = others
+            let extra_overrides: Vec<_> = other_overrides
                 .into_iter()
                 .filter(|entry| !overrides.contains(entry))
                 .collect();
-            overrides.extend(additional);
+            overrides.extend(extra_overrides);
             StripeState::Referenced { group, overrides }
         }
         (referenced @ StripeState::Referenced { .. }, StripeState::Garbage)
@@ -317,18 +324,18 @@ fn merge_states(left: StripeState, right: StripeState) -> StripeState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_types::{GroupId, Override, ShardIndex, TargetId};
+    use tenfour_types::{DiskId, Override, PlacementGroupId, ShardIndex};
 
     #[test]
     fn shard_is_garbage_only_if_no_related_group_needs_it() {
-        let referenced = |targets: &[u32]| {
-            let entry = |target: &u32| Override {
+        let referenced = |disks: &[u32]| {
+            let to_override = |disk: &u32| Override {
                 index: ShardIndex::new(3).unwrap(),
-                target: TargetId(*target),
+                disk: DiskId(*disk),
             };
             StripeState::Referenced {
-                group: GroupId(1),
-                overrides: targets.iter().map(entry).collect(),
+                group: PlacementGroupId(1),
+                overrides: disks.iter().map(to_override).collect(),
             }
         };
         let (garbage, undecided, unknown) = (

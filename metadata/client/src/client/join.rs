@@ -1,7 +1,7 @@
 //! Client side of joining, by which a machine that has a token but no cluster key fetches its
 //! configuration.
 
-use crate::net::{Frame, JoinToken, Keys, Kind};
+use crate::net::{ConnectionKeys, Frame, JoinToken, Kind};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub async fn request_join(
     token: &JoinToken,
     request: &[u8],
 ) -> Result<JoinResponse, JoinError> {
-    let timed_out = || {
+    let timeout_error = || {
         JoinError::Unreachable(
             address.clone(),
             "timed out waiting for a response".to_owned(),
@@ -53,7 +53,7 @@ pub async fn request_join(
     };
     let response =
         tokio::time::timeout(RESPONSE_TIMEOUT.scaled(), exchange(address, token, request));
-    response.await.unwrap_or_else(|_| Err(timed_out()))
+    response.await.unwrap_or_else(|_| Err(timeout_error()))
 }
 
 async fn exchange(
@@ -61,15 +61,15 @@ async fn exchange(
     token: &JoinToken,
     request: &[u8],
 ) -> Result<JoinResponse, JoinError> {
-    let unreachable = |reason: String| JoinError::Unreachable(address.clone(), reason);
-    let io_error = |error: io::Error| unreachable(error.to_string());
+    let unreachable_error = |reason: String| JoinError::Unreachable(address.clone(), reason);
+    let io_error = |error: io::Error| unreachable_error(error.to_string());
     let connect_future = tokio::time::timeout(
         CONNECT_TIMEOUT.scaled(),
         connect_stream(address, CONNECT_TIMEOUT.scaled()),
     );
     let mut stream = connect_future
         .await
-        .map_err(|_| unreachable("timed out connecting".to_owned()))?
+        .map_err(|_| unreachable_error("timed out connecting".to_owned()))?
         .map_err(io_error)?;
     prepare_stream(&stream).map_err(io_error)?;
     let local_address = stream.local_addr().map_err(io_error)?.ip();
@@ -77,29 +77,29 @@ async fn exchange(
         handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
     let session = handshake_result.map_err(|error| match error {
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
-        other => unreachable(other.to_string()),
+        other => unreachable_error(other.to_string()),
     })?;
-    let keys = Keys::always_encrypted(session, &mut stream)
+    let keys = ConnectionKeys::always_encrypted(session, &mut stream)
         .await
-        .map_err(|error| unreachable(error.to_string()))?;
+        .map_err(|error| unreachable_error(error.to_string()))?;
     let (outbox, mut frames) = keys.split(stream);
-    let fill = |out: &mut Vec<u8>| {
+    let write_body = |out: &mut Vec<u8>| {
         out.extend_from_slice(request);
         Ok(())
     };
-    outbox.enqueue(|out| Frame::write_with(out, 1, Kind::Join, 0, fill));
+    outbox.enqueue(|out| Frame::write_with(out, 1, Kind::Join, 0, write_body));
     outbox.schedule_flush();
     let response = tokio::select! {
         () = outbox.run() => None,
         response = frames.next() => response.map_err(io_error)?,
     };
     let response =
-        response.ok_or_else(|| unreachable("connection closed by the replica".to_owned()))?;
+        response.ok_or_else(|| unreachable_error("connection closed by the replica".to_owned()))?;
     match response.kind {
         Kind::Done => {
             let payload = response
                 .decode()
-                .ok_or_else(|| unreachable("failed to decode the response".to_owned()))?;
+                .ok_or_else(|| unreachable_error("failed to decode the response".to_owned()))?;
             Ok(JoinResponse {
                 payload,
                 local_address,

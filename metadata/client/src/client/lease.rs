@@ -12,8 +12,8 @@ mod tickets;
 
 pub use tickets::{CommandTicket, ReadTicket, StripeTicket};
 
-use crate::api::cluster::ClusterDone;
-use crate::api::index::{IndexResponseAt, PendingRelease};
+use crate::api::cluster::ClusterSuccess;
+use crate::api::index::{PendingRelease, VersionedIndexResponse};
 use crate::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery,
     IndexRejection, IndexResponse, Watermark,
@@ -31,10 +31,10 @@ use tickets::TicketState;
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// An idle lease publishes its read floor (the lowest log index that a read may still use) once in
 /// this many publish intervals.
-const IDLE_ROUNDS: u64 = 10;
+const IDLE_PUBLISH_ROUNDS: u64 = 10;
 /// An idle lease publishes only if the group's log has advanced by this many entries, or if the
 /// lease is blocking the release of replaced data.
-const IDLE_ENTRIES: u64 = 64;
+const IDLE_ADVANCE_ENTRIES_MIN: u64 = 64;
 /// Maximum number of watermarks per round for a group with pending releases. Each watermark
 /// releases a bounded batch of replaced data, and millions of entries may be pending after a
 /// backup.
@@ -67,15 +67,15 @@ struct State {
     /// A ticket was decided since the last watermark.
     has_new_decisions: bool,
     /// Some group has releases that are waiting for watermarks.
-    blocks_release: bool,
-    ended: bool,
+    has_pending_releases: bool,
+    is_ended: bool,
 }
 
 /// The reason for publishing a watermark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PublishReason {
     /// The group has pending releases, and processes a batch with each watermark.
-    Release,
+    ReleaseReady,
     /// A ticket of this lease was decided.
     NewDecisions,
     /// A release is waiting for this lease's readers.
@@ -87,48 +87,48 @@ enum PublishReason {
 struct GroupState {
     /// Number of the first read that started after this group became known. Earlier reads may
     /// depend on this group's data, although they queried its parent.
-    first_read: u64,
+    first_read_number: u64,
     /// Number of reads in progress at each log index.
-    reads: BTreeMap<u64, usize>,
+    read_counts: BTreeMap<u64, usize>,
     /// The highest log index that was seen.
-    highest_seen: u64,
+    highest_applied: u64,
     /// The read floor of the previous round. Any read that had received its response by then has
     /// since acquired a ticket.
     previous_floor: u64,
-    published: Watermark,
+    published_watermark: Watermark,
 }
 
 impl GroupState {
     /// Registers a read at this log index.
     fn pin(&mut self, applied: u64) {
-        self.highest_seen = self.highest_seen.max(applied);
-        *self.reads.entry(applied).or_default() += 1;
+        self.highest_applied = self.highest_applied.max(applied);
+        *self.read_counts.entry(applied).or_default() += 1;
     }
 
     fn unpin(&mut self, applied: u64) {
-        if let Some(count) = self.reads.get_mut(&applied) {
+        if let Some(count) = self.read_counts.get_mut(&applied) {
             *count -= 1;
             if *count == 0 {
-                self.reads.remove(&applied);
+                self.read_counts.remove(&applied);
             }
         }
     }
 
     fn read_floor(&self) -> u64 {
-        self.reads
+        self.read_counts
             .keys()
             .next()
             .copied()
             .unwrap_or(u64::MAX)
-            .min(self.highest_seen)
+            .min(self.highest_applied)
     }
 }
 
 impl State {
     fn group(&mut self, group: MetaGroupId) -> &mut GroupState {
-        let first_read = self.reads.next();
+        let first_read_number = self.reads.peek_next();
         self.groups.entry(group).or_insert_with(|| GroupState {
-            first_read,
+            first_read_number,
             ..GroupState::default()
         })
     }
@@ -139,8 +139,8 @@ impl Lease {
         let command = ClusterCommand::GrantLease {
             holder: holder.to_owned(),
         };
-        match metadata.cluster(command).await? {
-            Ok(ClusterDone::Lease(id)) => {
+        match metadata.cluster_command(command).await? {
+            Ok(ClusterSuccess::Lease(id)) => {
                 let mut state = State::default();
                 // Register the existing groups now: groups that appear later may hold data of reads
                 // in progress.
@@ -169,11 +169,11 @@ impl Lease {
 
     /// Whether the lease has ended, so that a new one is needed for commits.
     pub fn is_ended(&self) -> bool {
-        self.shared.state.lock().ended
+        self.shared.state.lock().is_ended
     }
 
     /// Allocates the next command id.
-    pub fn command(&self) -> CommandTicket {
+    pub fn allocate_command(&self) -> CommandTicket {
         let sequence = self.shared.state.lock().commands.allocate();
         CommandTicket {
             id: CommandId {
@@ -185,7 +185,7 @@ impl Lease {
     }
 
     /// Allocates the next stripe id, for objects of `group`.
-    pub fn stripe(&self, group: MetaGroupId) -> StripeTicket {
+    pub fn allocate_stripe(&self, group: MetaGroupId) -> StripeTicket {
         let counter = self.shared.state.lock().stripes.allocate();
         let id = StripeId {
             meta_group: group,
@@ -201,7 +201,7 @@ impl Lease {
 
     /// Pins the data that a read saw at this log index until the ticket is dropped. Must be called
     /// immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
-    pub fn read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
+    pub fn pin_read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
         state.group(group).pin(applied);
         let number = state.reads.allocate();
@@ -219,12 +219,12 @@ impl Lease {
         &self,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<(IndexResponseAt, ReadTicket), MetadataError> {
-        let group = self.shared.metadata.group_for(&query, group);
+    ) -> Result<(VersionedIndexResponse, ReadTicket), MetadataError> {
+        let group = self.shared.metadata.group_for_query(&query, group);
         // The response cannot be older than the highest index seen before the query.
-        let highest_seen = self.shared.state.lock().group(group).highest_seen;
-        let mut ticket = self.read(group, highest_seen);
-        let (group, response) = self.shared.metadata.query_at(group, query).await?;
+        let highest_applied = self.shared.state.lock().group(group).highest_applied;
+        let mut ticket = self.pin_read(group, highest_applied);
+        let (group, response) = self.shared.metadata.query_with_group(group, query).await?;
         ticket.move_to(group, response.applied);
         Ok((response, ticket))
     }
@@ -232,11 +232,11 @@ impl Lease {
     /// Ends the lease, which rejects further commits and releases whatever it left undecided. Call
     /// it only when nothing is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
-        self.shared.state.lock().ended = true;
+        self.shared.state.lock().is_ended = true;
         match self
             .shared
             .metadata
-            .cluster(ClusterCommand::EndLease { lease: self.id() })
+            .cluster_command(ClusterCommand::EndLease { lease: self.id() })
             .await?
         {
             Ok(_) => Ok(()),
@@ -258,10 +258,10 @@ async fn publish_while_held(shared: Weak<Shared>) {
             return;
         };
         round += 1;
-        if let Err(error) = shared.publish(round % IDLE_ROUNDS == 0).await {
+        if let Err(error) = shared.publish(round % IDLE_PUBLISH_ROUNDS == 0).await {
             tracing::debug!(%error, "failed to publish the watermark; will retry");
         }
-        if shared.state.lock().ended {
+        if shared.state.lock().is_ended {
             return;
         }
     }
@@ -271,7 +271,7 @@ impl Shared {
     /// Sends a heartbeat, and checks that the lease is still alive, which a read-only gateway would
     /// not otherwise notice.
     async fn keep_alive(&self) {
-        if self.state.lock().ended {
+        if self.state.lock().is_ended {
             return;
         }
         let response = self
@@ -279,7 +279,7 @@ impl Shared {
             .cluster_query(ClusterQuery::LeaseAlive { lease: self.id })
             .await;
         if response == Ok(ClusterResponse::LeaseAlive(false)) {
-            self.state.lock().ended = true;
+            self.state.lock().is_ended = true;
         }
     }
 
@@ -287,62 +287,62 @@ impl Shared {
         if include_idle {
             self.keep_alive().await;
         }
-        let (has_new_decisions, blocks_release) = {
+        let (has_new_decisions, has_pending_releases) = {
             let mut state = self.state.lock();
-            if state.ended {
+            if state.is_ended {
                 return Ok(());
             }
             (
                 std::mem::take(&mut state.has_new_decisions),
-                state.blocks_release,
+                state.has_pending_releases,
             )
         };
-        if !has_new_decisions && !blocks_release && !include_idle {
+        if !has_new_decisions && !has_pending_releases && !include_idle {
             return Ok(());
         }
         let result = self.publish_all(has_new_decisions).await;
         let mut state = self.state.lock();
         state.has_new_decisions |= has_new_decisions && result.is_err();
-        state.blocks_release = result?;
+        state.has_pending_releases = result?;
         Ok(())
     }
 
     /// Returns whether any release is still waiting for watermarks.
     async fn publish_all(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
-        let mut blocks_release = false;
+        let mut has_pending_releases = false;
         for group in self.metadata.index_groups() {
             // The group's applied index lets the floor advance even without reads.
-            let (pending, applied) = self.pending_releases(group).await?;
+            let (pending, applied) = self.oldest_pending_release(group).await?;
             let can_release = pending.is_some_and(|pending| pending.is_releasable);
-            let is_held = || {
-                let published = self.state.lock().group(group).published;
+            let is_blocking_release = || {
+                let published = self.state.lock().group(group).published_watermark;
                 pending.is_some_and(|pending| published.reads_below < pending.replaced_at_index)
             };
-            let reason = match (has_new_decisions, is_held(), can_release) {
-                (.., true) => PublishReason::Release,
+            let reason = match (has_new_decisions, is_blocking_release(), can_release) {
+                (.., true) => PublishReason::ReleaseReady,
                 (true, ..) => PublishReason::NewDecisions,
                 (_, true, _) => PublishReason::BlocksRelease,
                 _ => PublishReason::Idle,
             };
             if let Some(watermark) = self.next_watermark(group, applied, reason) {
                 match reason {
-                    PublishReason::Release => self.drain_releases(group, watermark).await?,
-                    _ => drop(self.send(group, watermark).await?),
+                    PublishReason::ReleaseReady => self.drain_releases(group, watermark).await?,
+                    _ => drop(self.commit_watermark(group, watermark).await?),
                 }
             }
-            blocks_release |= can_release || is_held();
+            has_pending_releases |= can_release || is_blocking_release();
         }
-        Ok(blocks_release)
+        Ok(has_pending_releases)
     }
 
     /// Returns a group's oldest pending release, and its applied index.
-    async fn pending_releases(
+    async fn oldest_pending_release(
         &self,
         group: MetaGroupId,
     ) -> Result<(Option<PendingRelease>, u64), MetadataError> {
         let response = match self.metadata.query(group, IndexQuery::PendingRelease).await {
             // During an upgrade, the cluster may not support this query yet.
-            Err(MetadataError::Level { .. }) => {
+            Err(MetadataError::FeatureLevelTooLow { .. }) => {
                 self.metadata
                     .query(
                         group,
@@ -370,10 +370,10 @@ impl Shared {
         watermark: Watermark,
     ) -> Result<(), MetadataError> {
         for _ in 0..RELEASE_BATCHES_MAX {
-            let elapsed = self.send(group, watermark).await?;
+            let elapsed = self.commit_watermark(group, watermark).await?;
             if elapsed > RELEASE_TIME_MAX.scaled()
                 || !self
-                    .pending_releases(group)
+                    .oldest_pending_release(group)
                     .await?
                     .0
                     .is_some_and(|pending| pending.is_releasable)
@@ -395,32 +395,36 @@ impl Shared {
         let mut state = self.state.lock();
         let (commands_below, stripes_below) =
             (state.commands.watermark(), state.stripes.watermark());
-        let first_read = state.reads.watermark();
+        let oldest_active_read = state.reads.watermark();
         let group_state = state.group(group);
-        let is_held = first_read < group_state.first_read;
-        let floor = if is_held { 0 } else { group_state.read_floor() };
-        group_state.highest_seen = group_state.highest_seen.max(applied);
+        let has_pre_split_reads = oldest_active_read < group_state.first_read_number;
+        let floor = if has_pre_split_reads {
+            0
+        } else {
+            group_state.read_floor()
+        };
+        group_state.highest_applied = group_state.highest_applied.max(applied);
         let watermark = Watermark {
             commands_below,
             stripes_below,
             reads_below: floor
                 .min(group_state.previous_floor)
-                .max(group_state.published.reads_below),
+                .max(group_state.published_watermark.reads_below),
         };
         group_state.previous_floor = floor;
-        let published = group_state.published;
+        let published = group_state.published_watermark;
         let advance = watermark.reads_below - published.reads_below;
         let is_worthwhile = match reason {
-            PublishReason::Release => true,
+            PublishReason::ReleaseReady => true,
             PublishReason::NewDecisions => watermark != published,
             PublishReason::BlocksRelease => advance > 0,
-            PublishReason::Idle => advance >= IDLE_ENTRIES,
+            PublishReason::Idle => advance >= IDLE_ADVANCE_ENTRIES_MIN,
         };
         is_worthwhile.then_some(watermark)
     }
 
     /// Commits a watermark, and returns how long that took.
-    async fn send(
+    async fn commit_watermark(
         &self,
         group: MetaGroupId,
         watermark: Watermark,
@@ -443,10 +447,10 @@ impl Shared {
         let mut state = self.state.lock();
         // The command is idempotent, so decide it regardless of its outcome; otherwise it would
         // hold the watermark back.
-        state.commands.close(sequence);
+        state.commands.release(sequence);
         match result? {
-            Ok(_) => state.group(group).published = watermark,
-            Err(IndexRejection::LeaseEnded) => state.ended = true,
+            Ok(_) => state.group(group).published_watermark = watermark,
+            Err(IndexRejection::LeaseEnded) => state.is_ended = true,
             Err(error) => return Err(MetadataError::Rejected(error.to_string())),
         }
         Ok(elapsed)

@@ -23,18 +23,18 @@ impl Metadata {
     /// Reads the cluster's level, and what prevents raising it. Replicas that predate levels count
     /// as level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
-        match self.query_cluster(ClusterQuery::Level).await {
+        match self.cluster_query_unchecked(ClusterQuery::Level).await {
             Ok(ClusterResponse::Level(mut status)) => {
                 self.shared
                     .level
                     .fetch_max(status.level.0, Ordering::Relaxed);
                 let local_max = Level::process_max();
-                if status.newest < local_max {
-                    status.behind.push(format!(
+                if status.max_supported < local_max {
+                    status.lagging_processes.push(format!(
                         "the metadata leader supports only level {}",
-                        status.newest
+                        status.max_supported
                     ));
-                    status.newest = local_max;
+                    status.max_supported = local_max;
                 }
                 Ok(status)
             }
@@ -44,8 +44,8 @@ impl Metadata {
                     vec!["a metadata replica: its version does not support levels".to_owned()];
                 Ok(LevelStatus {
                     level: Level::FIRST,
-                    newest: Level::process_max(),
-                    behind: blockers,
+                    max_supported: Level::process_max(),
+                    lagging_processes: blockers,
                 })
             }
             Err(error) => Err(error),
@@ -56,11 +56,11 @@ impl Metadata {
     /// names the processes that prevent it.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
-        if !status.behind.is_empty() {
+        if !status.lagging_processes.is_empty() {
             return Err(MetadataError::Rejected(format!(
                 "the cluster stays at level {}: {}",
                 status.level,
-                status.behind.join("; ")
+                status.lagging_processes.join("; ")
             )));
         }
         let id = CommandId {
@@ -68,23 +68,26 @@ impl Metadata {
             sequence: rand::random(),
         };
         let command = ClusterCommand::RaiseLevel {
-            level: status.newest,
+            level: status.max_supported,
         };
-        self.cluster_with_id(Some(id), command)
+        self.cluster_command_with_id(Some(id), command)
             .await?
             .map_err(|error| MetadataError::Rejected(error.to_string()))?;
         Ok(self.refresh_level().await?.level)
     }
 
     /// Fails unless the cluster is at this level, or reaches it shortly.
-    pub async fn require_level(&self, needed: Level) -> Result<(), MetadataError> {
+    pub async fn require_level(&self, required_level: Level) -> Result<(), MetadataError> {
         let deadline = tokio::time::Instant::now() + RAISE_TIMEOUT.scaled();
-        while needed > self.level() {
+        while required_level > self.level() {
             let level = self.refresh_level().await?.level;
-            if needed > level && tokio::time::Instant::now() >= deadline {
-                return Err(MetadataError::Level { needed, level });
+            if required_level > level && tokio::time::Instant::now() >= deadline {
+                return Err(MetadataError::FeatureLevelTooLow {
+                    required: required_level,
+                    current: level,
+                });
             }
-            if needed > level {
+            if required_level > level {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -101,20 +104,20 @@ mod tests {
     use tenfour_types::{ClusterId, HostPort};
 
     #[tokio::test]
-    async fn opening_node_is_not_mistaken_for_serving_level_1_node() {
+    async fn heartbeat_of_starting_node_is_not_sent_at_feature_level_1() {
         let config = MetadataConfig::new(
             ClusterId([9; 16]),
             ClusterKey::from_bytes([7; 32]),
             Vec::<HostPort>::new(),
         );
         let metadata = Metadata::unconnected(&config);
-        let opening = Heartbeat {
+        let opening_heartbeat = Heartbeat {
             is_opening: true,
             ..Heartbeat::default()
         };
-        let result = metadata.heartbeat(opening).await;
+        let result = metadata.heartbeat(opening_heartbeat).await;
         assert!(
-            matches!(result, Err(MetadataError::Level { .. })),
+            matches!(result, Err(MetadataError::FeatureLevelTooLow { .. })),
             "{result:?}"
         );
     }

@@ -12,12 +12,12 @@ impl Metadata {
         &self,
         request: ListRequest,
     ) -> Result<(ConfigVersion, ListPage), MetadataError> {
-        let page = |response| match response {
+        let extract_page = |response| match response {
             IndexResponse::List(page) => Some((page.entries, page.has_more)),
             _ => None,
         };
         let (version, pages) = self
-            .query_pages(&IndexQuery::List(request.clone()), page)
+            .query_pages(&IndexQuery::List(request.clone()), extract_page)
             .await?;
         let (entries, has_more) = merge(pages, request.limit as usize);
         Ok((version, ListPage { entries, has_more }))
@@ -28,12 +28,12 @@ impl Metadata {
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), MetadataError> {
-        let page = |response| match response {
+        let extract_page = |response| match response {
             IndexResponse::Versions(page) => Some((page.entries, page.is_truncated)),
             _ => None,
         };
         let (version, pages) = self
-            .query_pages(&IndexQuery::Versions(request.clone()), page)
+            .query_pages(&IndexQuery::Versions(request.clone()), extract_page)
             .await?;
         let (entries, has_more) = merge(pages, request.limit as usize);
         Ok((
@@ -48,12 +48,12 @@ impl Metadata {
     async fn query_pages<P>(
         &self,
         query: &IndexQuery,
-        page: impl Fn(IndexResponse) -> Option<P>,
+        extract_page: impl Fn(IndexResponse) -> Option<P>,
     ) -> Result<(ConfigVersion, Vec<P>), MetadataError> {
         let (mut version, mut pages) = (ConfigVersion(0), Vec::new());
         for (_, response) in self.query_all(query).await? {
             version = version.max(response.config);
-            pages.push(page(response.response).ok_or_else(invalid_response)?);
+            pages.push(extract_page(response.response).ok_or_else(invalid_response)?);
         }
         Ok((version, pages))
     }
@@ -87,7 +87,7 @@ impl Entry for VersionListEntry {
 /// versions of a key are in one group, so their order is preserved.
 fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // Stop at the earliest end of a truncated page, since that group's later entries are unknown.
-    let bound = pages
+    let last_safe_key = pages
         .iter()
         .filter(|(_, has_more)| *has_more)
         .map(|(entries, _)| {
@@ -100,8 +100,8 @@ fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     let mut entries: Vec<E> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
     entries.sort_by(|a, b| a.sort_key().cmp(b.sort_key()));
     entries.dedup_by(|a, b| a.is_prefix() && a == b);
-    if let Some(bound) = bound {
-        entries.retain(|entry| entry.sort_key() <= bound.as_str());
+    if let Some(last_safe_key) = last_safe_key {
+        entries.retain(|entry| entry.sort_key() <= last_safe_key.as_str());
     }
     if entries.len() > limit {
         entries.truncate(limit);

@@ -5,7 +5,7 @@ use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::{Kind, Members, MembersRequest};
 use std::time::{Duration, Instant};
-use tenfour_types::level::GROUPS_MOVE;
+use tenfour_types::level::MOVABLE_GROUPS;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
 /// Time allowed for a membership change to finish, even one that was interrupted.
@@ -16,7 +16,7 @@ impl Metadata {
     /// Returns which replicas host each metadata group, or `None` if every replica hosts all
     /// groups.
     pub async fn locations(&self) -> Result<Option<Locations>, MetadataError> {
-        if self.refresh_level().await?.level < GROUPS_MOVE {
+        if self.refresh_level().await?.level < MOVABLE_GROUPS {
             return Ok(None);
         }
         match self.cluster_query(ClusterQuery::Locations).await? {
@@ -35,7 +35,7 @@ impl Metadata {
     ) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
             let reply = self
-                .cluster(ClusterCommand::SpreadGroups { is_enabled: true })
+                .cluster_command(ClusterCommand::SpreadGroups { is_enabled: true })
                 .await?;
             reply.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
@@ -47,23 +47,24 @@ impl Metadata {
     /// wherever the old one did. Idempotent.
     pub async fn replace_replica(
         &self,
-        old: u64,
-        new: u64,
+        old_id: u64,
+        new_id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
-            self.add_replica(new, address).await?;
-            return self.change_voters(Some(new), Some(old)).await;
+            self.add_replica(new_id, address).await?;
+            return self.change_voters(Some(new_id), Some(old_id)).await;
         }
-        let (address, mut next) = (address.into(), Some(MetaGroupId(0)));
-        while let Some(group) = next {
+        let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
+        while let Some(group) = next_group {
             let members = self.stable_members_of(group).await?;
-            if members.contains(old) {
-                self.add_learner(new, address.clone(), &[group]).await?;
-                let added = Some(new).filter(|_| members.voters.contains(&old));
-                self.change_voters_of(group, added, Some(old)).await?;
+            if members.contains(old_id) {
+                self.add_learner(new_id, address.clone(), &[group]).await?;
+                let added_voter = Some(new_id).filter(|_| members.voters.contains(&old_id));
+                self.change_voters_of(group, added_voter, Some(old_id))
+                    .await?;
             }
-            next = self.group_after(group).await?;
+            next_group = self.group_after(group).await?;
         }
         Ok(())
     }
@@ -101,14 +102,14 @@ impl Metadata {
     pub async fn change_voters_if_unchanged(
         &self,
         group: MetaGroupId,
-        since: u64,
+        membership_index: u64,
         added: Option<u64>,
         removed: u64,
     ) -> Result<(), MetadataError> {
         self.change_members(
             group,
             &MembersRequest::ChangeVotersIfUnchanged {
-                since,
+                membership_index,
                 added,
                 removed,
             },
@@ -128,6 +129,9 @@ impl Metadata {
 
     /// Returns a group's members, as confirmed by its leader, or `None` during a change.
     pub async fn members_of(&self, group: MetaGroupId) -> Result<Option<Members>, MetadataError> {
-        self.shared.router.read(Kind::Confirm, group, &()).await
+        self.shared
+            .router
+            .read(Kind::ConfirmMembers, group, &())
+            .await
     }
 }

@@ -37,18 +37,24 @@ impl Metadata {
     /// a second to reach the index that the leader reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
-        let known = self.shared.router.links();
+        let initial_links = self.shared.router.links();
         let fetch_status =
             async |link: &Link| (link.address().clone(), fetch_replica_status(link).await);
         let fetch_status_and_discover =
             async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
-        let mut responses =
-            join_all(known.iter().map(|link| fetch_status_and_discover(link))).await;
+        let mut responses = join_all(
+            initial_links
+                .iter()
+                .map(|link| fetch_status_and_discover(link)),
+        )
+        .await;
         let links = self.shared.router.links();
         // Also query the replicas that were just discovered.
-        let discovered = links
-            .iter()
-            .filter(|link| !known.iter().any(|known| Arc::ptr_eq(known, link)));
+        let discovered = links.iter().filter(|link| {
+            !initial_links
+                .iter()
+                .any(|initial_link| Arc::ptr_eq(initial_link, link))
+        });
         responses.extend(join_all(discovered.map(|link| fetch_status(link))).await);
         let mut status = MetadataStatus {
             replicas: Vec::new(),
@@ -62,19 +68,19 @@ impl Metadata {
         }
         // Ignore configured addresses that no longer belong to a member.
         let members = self.shared.replicas.borrow().addresses.clone();
-        status
-            .unreachable
-            .retain(|at| members.is_empty() || members.values().any(|member| member == at));
+        status.unreachable.retain(|address| {
+            members.is_empty() || members.values().any(|member| member == address)
+        });
         status.replicas.sort_by_key(|(_, replica)| replica.replica);
         if status.replicas.is_empty() {
             return Err(MetadataError::Unavailable(
                 "no replica responded".to_owned(),
             ));
         }
-        let target_indexes = status.progress_targets();
+        let leader_progress = status.leader_progress();
         let catch_ups = status.replicas.iter_mut().filter_map(|(address, replica)| {
             let link = links.iter().find(|link| *link.address() == *address)?;
-            Some(await_catch_up(link, replica, &target_indexes, deadline))
+            Some(await_catch_up(link, replica, &leader_progress, deadline))
         });
         join_all(catch_ups.collect::<Vec<_>>()).await;
         Ok(status)
@@ -97,15 +103,15 @@ impl Metadata {
             waits.extend(
                 groups
                     .into_iter()
-                    .map(|(group, waits)| ((status.replica, group), waits)),
+                    .map(|(group, duration)| ((status.replica, group), duration)),
             );
         }
         waits
             .into_iter()
-            .map(|((replica, group), waits)| FlushWait {
+            .map(|((replica, group), duration)| FlushWait {
                 replica,
                 group,
-                duration: waits,
+                duration,
             })
             .collect()
     }
@@ -142,15 +148,15 @@ impl Metadata {
     }
 
     /// Returns the id of the replica at an address, whether or not it is a member.
-    pub async fn replica_at(&self, address: impl Into<HostPort>) -> Result<u64, MetadataError> {
+    pub async fn replica_id_at(&self, address: impl Into<HostPort>) -> Result<u64, MetadataError> {
         let address = address.into();
         let link = self.shared.router.link_to(&address);
-        let unavailable = |reason: String| MetadataError::Unavailable(reason);
+        let unavailable_error = |reason: String| MetadataError::Unavailable(reason);
         match tokio::time::timeout(HELLO_TIMEOUT.scaled(), link.connection()).await {
             Ok(Ok(connection)) => Ok(connection.replica),
             Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
-            Ok(Err(error)) => Err(unavailable(error.to_string())),
-            Err(_) => Err(unavailable(format!("{address} did not respond"))),
+            Ok(Err(error)) => Err(unavailable_error(error.to_string())),
+            Err(_) => Err(unavailable_error(format!("{address} did not respond"))),
         }
     }
 
@@ -161,10 +167,10 @@ impl Metadata {
         id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
-        let (address, mut next) = (address.into(), Some(MetaGroupId(0)));
-        while let Some(group) = next {
+        let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
+        while let Some(group) = next_group {
             self.add_learner(id, address.clone(), &[group]).await?;
-            next = self.group_after(group).await?;
+            next_group = self.group_after(group).await?;
         }
         Ok(())
     }
@@ -179,15 +185,15 @@ impl Metadata {
         let request = match address {
             HostPort::Ip(address) => MembersRequest::AddLearner { id, address },
             address @ HostPort::Name(_) if self.level() >= HOST_NAMES_LEVEL => {
-                MembersRequest::AddLearnerAt { id, address }
+                MembersRequest::AddLearnerByName { id, address }
             }
             HostPort::Name(name) => {
-                let unavailable = |reason: String| MetadataError::Unavailable(reason);
+                let unavailable_error = |reason: String| MetadataError::Unavailable(reason);
                 let resolved = tenfour_rdma::resolve(&name)
                     .await
-                    .map_err(|error| unavailable(error.to_string()))?;
+                    .map_err(|error| unavailable_error(error.to_string()))?;
                 let address = *resolved.first().ok_or_else(|| {
-                    unavailable(format!("{name} does not resolve to any address"))
+                    unavailable_error(format!("{name} does not resolve to any address"))
                 })?;
                 MembersRequest::AddLearner { id, address }
             }
@@ -205,33 +211,33 @@ impl Metadata {
         added: Option<u64>,
         removed: Option<u64>,
     ) -> Result<(), MetadataError> {
-        let mut next = Some(MetaGroupId(0));
-        while let Some(group) = next {
+        let mut next_group = Some(MetaGroupId(0));
+        while let Some(group) = next_group {
             let request = match self.level() {
                 // At feature level 1 the request must list all voters; unlisted members are
                 // removed.
-                Level::FIRST => {
-                    MembersRequest::SetVoters(self.voters_with(group, added, removed).await?)
-                }
+                Level::FIRST => MembersRequest::SetVoters(
+                    self.voters_after_change(group, added, removed).await?,
+                ),
                 _ => MembersRequest::ChangeVoters { added, removed },
             };
             self.change_members(group, &request).await?;
-            next = self.group_after(group).await?;
+            next_group = self.group_after(group).await?;
         }
         Ok(())
     }
 
-    async fn voters_with(
+    async fn voters_after_change(
         &self,
         group: MetaGroupId,
         added: Option<u64>,
         removed: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
-        let unavailable = || {
+        let unavailable_error = || {
             MetadataError::Unavailable(format!("no replica reported the voters of group {group}"))
         };
-        let voters = &status.group(group).ok_or_else(unavailable)?.voters;
+        let voters = &status.group(group).ok_or_else(unavailable_error)?.voters;
         Ok(voters
             .iter()
             .copied()
@@ -253,11 +259,11 @@ impl Metadata {
         &self,
         group: MetaGroupId,
     ) -> Result<Option<MetaGroupId>, MetadataError> {
-        let next = || self.index_groups().into_iter().find(|other| *other > group);
-        if next().is_none() {
+        let next_group = || self.index_groups().into_iter().find(|other| *other > group);
+        if next_group().is_none() {
             self.refresh_config().await?;
         }
-        Ok(next())
+        Ok(next_group())
     }
 
     pub(super) async fn change_members(
@@ -286,12 +292,12 @@ impl Metadata {
 async fn await_catch_up(
     link: &Link,
     replica: &mut ReplicaStatus,
-    target_indexes: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
+    leader_progress: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
     let (id, mut backoff) = (replica.replica, LAG_BACKOFF.scaled());
     let is_lagging = |group_status: &GroupStatus| {
-        target_indexes
+        leader_progress
             .get(&group_status.group)
             .is_some_and(|(index, voters)| {
                 voters.contains(&id) && group_status.applied_index < *index
@@ -299,9 +305,9 @@ async fn await_catch_up(
     };
     while replica.groups.iter().any(is_lagging) {
         tokio::time::sleep(backoff.min(deadline.saturating_duration_since(Instant::now()))).await;
-        let Some(newer) = fetch_replica_status(link)
+        let Some(refreshed_status) = fetch_replica_status(link)
             .await
-            .filter(|newer| newer.replica == id)
+            .filter(|status| status.replica == id)
         else {
             return;
         };
@@ -310,13 +316,15 @@ async fn await_catch_up(
             .iter_mut()
             .filter(|group_status| is_lagging(group_status))
         {
-            if let Some(newer) = newer
+            if let Some(refreshed_group) = refreshed_status
                 .groups
                 .iter()
-                .find(|newer| newer.group == group_status.group)
+                .find(|candidate| candidate.group == group_status.group)
             {
-                (group_status.last_log_index, group_status.applied_index) =
-                    (newer.last_log_index, newer.applied_index);
+                (group_status.last_log_index, group_status.applied_index) = (
+                    refreshed_group.last_log_index,
+                    refreshed_group.applied_index,
+                );
             }
         }
         if Instant::now() >= deadline {

@@ -50,7 +50,7 @@ use tenfour_types::{ClusterId, CommandId, Epoch, HostPort, LeaseId, Level, MetaG
 use thiserror::Error;
 use tokio::sync::{Mutex, watch};
 
-const HEARTBEAT_DEADLINE: Duration = Duration::from_millis(1500);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Configuration of a metadata client.
 #[derive(Clone)]
@@ -60,7 +60,7 @@ pub struct MetadataConfig {
     /// Addresses of replicas. One reachable replica is enough to discover the others.
     pub peers: Vec<HostPort>,
     /// Timeout of a request, including retries.
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
 impl MetadataConfig {
@@ -75,7 +75,7 @@ impl MetadataConfig {
             cluster,
             cluster_key,
             peers,
-            deadline: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
         }
     }
 }
@@ -99,14 +99,14 @@ pub enum MetadataError {
     Rejected(String),
     /// Some process in the cluster does not support the request yet; it had no effect.
     #[error(
-        "this requires level {needed}, but the cluster is at level {level} until its upgrade \
+        "this requires level {required}, but the cluster is at level {current} until its upgrade \
          completes: run `tenfour admin level` to see what it is waiting for"
     )]
-    Level {
+    FeatureLevelTooLow {
         /// The feature level that the request requires.
-        needed: Level,
+        required: Level,
         /// The cluster's feature level.
-        level: Level,
+        current: Level,
     },
     /// A group was split during a request to all groups; it had no effect. The client now knows the
     /// new groups.
@@ -119,7 +119,10 @@ impl MetadataError {
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
-            Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::GroupSplit
+            Self::Unavailable(_)
+                | Self::OutcomeUnknown
+                | Self::FeatureLevelTooLow { .. }
+                | Self::GroupSplit
         )
     }
 }
@@ -157,19 +160,19 @@ impl Metadata {
         scope: ConfigScope,
     ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Box::pin(async move {
-            let this = Self::unconnected_with(&config, scope);
-            this.refresh_config().await?;
-            this.refresh_map().await?;
-            this.refresh_level().await?;
-            tokio::spawn(follow::run(Arc::downgrade(&this.shared)));
-            Ok(this)
+            let metadata = Self::unconnected_with(&config, scope);
+            metadata.refresh_config().await?;
+            metadata.refresh_map().await?;
+            metadata.refresh_level().await?;
+            tokio::spawn(follow::run(Arc::downgrade(&metadata.shared)));
+            Ok(metadata)
         })
     }
 
     /// Creates a handle without contacting the cluster. Its map and config stay empty until
     /// refreshed, and it loads only the part of the config that is needed to route requests.
     pub fn unconnected(config: &MetadataConfig) -> Self {
-        Self::unconnected_with(config, ConfigScope::Slots)
+        Self::unconnected_with(config, ConfigScope::RoutingOnly)
     }
 
     /// Like [`Self::unconnected`], but loads the part of the config that `scope` selects.
@@ -201,21 +204,21 @@ impl Metadata {
             .shared
             .epoch
             .subscribe()
-            .wait_for(|known| *known > epoch)
+            .wait_for(|current_epoch| *current_epoch > epoch)
             .await;
         self.map()
     }
 
     /// Reads the current map linearizably.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, MetadataError> {
-        let Some(map) = self.newer_map().await? else {
+        let Some(map) = self.fetch_newer_map().await? else {
             return Ok(self.map());
         };
         replace_if_newer(&self.shared.map, map, |map| map.epoch);
         let map = self.map();
-        self.shared
-            .epoch
-            .send_if_modified(|known| std::mem::replace(known, map.epoch.max(*known)) < map.epoch);
+        self.shared.epoch.send_if_modified(|current_epoch| {
+            std::mem::replace(current_epoch, map.epoch.max(*current_epoch)) < map.epoch
+        });
         Ok(map)
     }
 
@@ -227,7 +230,10 @@ impl Metadata {
     /// Sends a command to group 0 (the cluster configuration group), and returns once every other
     /// metadata group has committed the resulting fences. If a leader is lost, the command is
     /// retransmitted under the same random id, so it is applied once.
-    pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
+    pub async fn cluster_command(
+        &self,
+        command: ClusterCommand,
+    ) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMANDS.level_of(&command))
             .await?;
         // An oversized document might not fit into a Raft entry, so the state machine could not
@@ -251,12 +257,12 @@ impl Metadata {
             lease: LeaseId(0),
             sequence: rand::random(),
         };
-        self.cluster_with_id(Some(id), command).await
+        self.cluster_command_with_id(Some(id), command).await
     }
 
     /// Sends a command to group 0. With an `id` it is applied at most once, however often it is
     /// sent.
-    pub async fn cluster_with_id(
+    pub async fn cluster_command_with_id(
         &self,
         id: Option<CommandId>,
         command: ClusterCommand,
@@ -264,7 +270,7 @@ impl Metadata {
         let envelope = ClusterEnvelope { id, command };
         self.shared
             .router
-            .command(Kind::Cluster, MetaGroupId(0), &envelope)
+            .command(Kind::ClusterCommand, MetaGroupId(0), &envelope)
             .await
     }
 
@@ -274,10 +280,13 @@ impl Metadata {
         query: ClusterQuery,
     ) -> Result<ClusterResponse, MetadataError> {
         self.require_level(CLUSTER_QUERIES.level_of(&query)).await?;
-        self.query_cluster(query).await
+        self.cluster_query_unchecked(query).await
     }
 
-    async fn query_cluster(&self, query: ClusterQuery) -> Result<ClusterResponse, MetadataError> {
+    async fn cluster_query_unchecked(
+        &self,
+        query: ClusterQuery,
+    ) -> Result<ClusterResponse, MetadataError> {
         self.shared
             .router
             .read(Kind::ClusterQuery, MetaGroupId(0), &query)
@@ -295,18 +304,14 @@ impl Metadata {
     ) -> Result<HeartbeatResponse, MetadataError> {
         let level = self.level();
         if heartbeat.is_opening && level == Level::FIRST {
-            return Err(MetadataError::Level {
-                needed: Level(2),
-                level,
+            return Err(MetadataError::FeatureLevelTooLow {
+                required: Level(2),
+                current: level,
             });
         }
         let timeout_error =
             MetadataError::Unavailable("timed out waiting for a response".to_owned());
-        let time_limit = self
-            .shared
-            .router
-            .deadline()
-            .min(HEARTBEAT_DEADLINE.scaled());
+        let timeout = self.shared.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
         let heartbeat = AtLevel(level, &heartbeat);
         self.shared
             .router
@@ -314,7 +319,7 @@ impl Metadata {
                 Kind::Heartbeat,
                 MetaGroupId(0),
                 &heartbeat,
-                time_limit,
+                timeout,
                 timeout_error,
             )
             .await
@@ -322,18 +327,18 @@ impl Metadata {
 
     /// Acquires a lease, and ends the earlier leases of `holder`, a gateway name that is unique and
     /// stable across restarts. If `holder` is empty, no earlier lease is ended.
-    pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
+    pub async fn acquire_lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }
 }
 
 /// Stores `new` in the cache, unless the cached value is at least as new.
 fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn(&T) -> V) {
-    cache.rcu(|known| {
-        if version(known) < version(&new) {
+    cache.rcu(|cached| {
+        if version(cached) < version(&new) {
             Arc::clone(&new)
         } else {
-            Arc::clone(known)
+            Arc::clone(cached)
         }
     });
 }

@@ -34,7 +34,7 @@ impl Metadata {
             .router
             .links()
             .iter()
-            .filter(|link| link.connected().is_some())
+            .filter(|link| link.current_connection().is_some())
         {
             self.discover_from(link).await;
         }
@@ -46,13 +46,13 @@ impl Metadata {
         let Ok(connection) = link.connection().await else {
             return;
         };
-        let time_limit = STATUS_TIMEOUT.scaled();
-        let reported: Option<VersionedMembers> =
+        let timeout = STATUS_TIMEOUT.scaled();
+        let response: Option<VersionedMembers> =
             if connection.max_feature_level < MEMBERSHIP_LOG_ID_LEVEL {
                 let members =
-                    query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
+                    query_replica(link, Kind::Members, 0, &MembersRequest::List, timeout).await;
                 members.map(|members| VersionedMembers {
-                    since: (0, 0),
+                    membership_log_id: (0, 0),
                     members,
                 })
             } else {
@@ -61,28 +61,34 @@ impl Metadata {
                     Kind::Members,
                     0,
                     &MembersRequest::ListVersioned,
-                    time_limit,
+                    timeout,
                 )
                 .await
             };
-        let Some(VersionedMembers { since, members }) = reported else {
+        let Some(VersionedMembers {
+            membership_log_id: since,
+            members,
+        }) = response
+        else {
             return;
         };
         let addresses = members
             .into_iter()
             .filter_map(|(id, address)| Some((id, address.parse().ok()?)));
-        let reported = Replicas {
+        let reported_replicas = Replicas {
             membership_log_id: since,
             addresses: addresses.collect(),
         };
-        self.shared.router.reserve(reported.addresses.len());
-        for address in reported.addresses.values() {
+        self.shared
+            .router
+            .reserve_addresses(reported_replicas.addresses.len());
+        for address in reported_replicas.addresses.values() {
             self.shared.router.add_address(address);
         }
-        self.shared.replicas.send_if_modified(|known| {
-            let is_newer = known.membership_log_id < reported.membership_log_id;
+        self.shared.replicas.send_if_modified(|current| {
+            let is_newer = current.membership_log_id < reported_replicas.membership_log_id;
             if is_newer {
-                *known = reported;
+                *current = reported_replicas;
             }
             is_newer
         });

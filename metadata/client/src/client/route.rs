@@ -29,15 +29,15 @@ const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// with jitter, since all clients wait for the same leader.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
 /// Default limit on the addresses remembered beyond the configured ones.
-const LEARNED_MAX: usize = 16;
+const LEARNED_ADDRESSES_MAX: usize = 16;
 /// Limit on learned addresses while all of them are connected, since each may lead a group.
-const CONNECTED_MAX: usize = 128;
+const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Number of groups whose leaders are cached.
 const GROUPS_MAX: usize = 128;
 
 pub(super) struct Router {
     identity: Identity,
-    deadline: Duration,
+    timeout: Duration,
     links: RwLock<Vec<Arc<Link>>>,
     configured_count: usize,
     /// Current limit on learned addresses.
@@ -45,7 +45,7 @@ pub(super) struct Router {
     /// The next learned address to evict unless it is connected; approximately the oldest.
     eviction_cursor: AtomicUsize,
     /// Position in `links` of each group's likely leader.
-    leaders: Vec<AtomicUsize>,
+    leader_positions: Vec<AtomicUsize>,
 }
 
 /// The result of sending a request to one replica.
@@ -73,12 +73,12 @@ impl Router {
         let links: Vec<_> = links.collect();
         Self {
             identity,
-            deadline: config.deadline.scaled(),
+            timeout: config.timeout.scaled(),
             configured_count: links.len(),
             links: RwLock::new(links),
-            learned_max: AtomicUsize::new(LEARNED_MAX),
+            learned_max: AtomicUsize::new(LEARNED_ADDRESSES_MAX),
             eviction_cursor: AtomicUsize::new(0),
-            leaders: (0..GROUPS_MAX).map(|_| AtomicUsize::new(0)).collect(),
+            leader_positions: (0..GROUPS_MAX).map(|_| AtomicUsize::new(0)).collect(),
         }
     }
 
@@ -93,7 +93,7 @@ impl Router {
             kind,
             group,
             request,
-            self.deadline,
+            self.timeout,
             MetadataError::OutcomeUnknown,
         )
         .await
@@ -108,7 +108,7 @@ impl Router {
     ) -> Result<T, MetadataError> {
         let timeout_error =
             MetadataError::Unavailable("timed out waiting for a response".to_owned());
-        self.request(kind, group, request, self.deadline, timeout_error)
+        self.request(kind, group, request, self.timeout, timeout_error)
             .await
     }
 
@@ -130,14 +130,14 @@ impl Router {
             String::new(),
         );
         let is_command = timeout_error == MetadataError::OutcomeUnknown;
-        let (mut position, mut attempt_count) = (self.leader(group), 0);
+        let (mut position, mut attempt_count) = (self.leader_position(group), 0);
         if is_planted(Bug::FollowerRead) && !is_command {
             position = rand::random_range(0..self.replica_count());
         }
-        let first = position;
+        let first_position = position;
         // Replicas that have failed in this round; redirects to them are ignored.
         let mut failed_replicas = Vec::new();
-        let mut wrong_peers = 0;
+        let mut wrong_peer_count = 0;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
@@ -152,7 +152,7 @@ impl Router {
                 .await
             {
                 Ok(Attempt::Response(frame)) => {
-                    self.set_leader(group, position);
+                    self.set_leader_position(group, position);
                     // A command that got a reply was applied, even if the reply cannot be decoded.
                     return frame.decode_extensible().ok_or(if is_command {
                         timeout_error
@@ -168,9 +168,9 @@ impl Router {
                         error
                     });
                 }
-                Ok(Attempt::Redirect(hint, text)) => {
+                Ok(Attempt::Redirect(hint, message)) => {
                     failed_replicas.push(position);
-                    reason = text;
+                    reason = message;
                     if let Some(leader) = hint.filter(|leader| !failed_replicas.contains(leader)) {
                         position = leader;
                         continue;
@@ -180,20 +180,20 @@ impl Router {
                     failed_replicas.push(position);
                     may_have_been_sent = true;
                 }
-                Ok(Attempt::WrongPeer(text)) => {
+                Ok(Attempt::WrongPeer(message)) => {
                     failed_replicas.push(position);
-                    wrong_peers += 1;
-                    reason = text;
+                    wrong_peer_count += 1;
+                    reason = message;
                 }
             }
             attempt_count += 1;
-            let replicas = self.replica_count();
-            position = (first + attempt_count) % replicas;
-            if attempt_count % replicas == 0 {
-                if wrong_peers >= replicas && !may_have_been_sent {
+            let replica_count = self.replica_count();
+            position = (first_position + attempt_count) % replica_count;
+            if attempt_count % replica_count == 0 {
+                if wrong_peer_count >= replica_count && !may_have_been_sent {
                     return Err(MetadataError::ClusterMismatch(reason));
                 }
-                wrong_peers = 0;
+                wrong_peer_count = 0;
                 failed_replicas.clear();
                 tokio::time::sleep(backoff.next_delay(rand::random()).min(remaining)).await;
             }
@@ -210,7 +210,7 @@ impl Router {
         remaining: Duration,
     ) -> Result<Attempt, MetadataError> {
         let attempt_timeout = remaining.min(match kind {
-            Kind::Cluster => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
+            Kind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
             Kind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
             Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
             _ => ATTEMPT_TIMEOUT.scaled(),
@@ -243,7 +243,7 @@ impl Router {
             Kind::Done => Attempt::Response(frame),
             Kind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
-                let position = leader.and_then(|(id, address)| self.find_replica(id, &address));
+                let position = leader.and_then(|(id, address)| self.replica_position(id, &address));
                 Attempt::Redirect(position, "the group has no leader".to_owned())
             }
             Kind::OutcomeUnknown => Attempt::OutcomeUnknown,
@@ -253,22 +253,23 @@ impl Router {
     }
 
     /// Returns a replica's position, by its id if it is connected, or else by learning its address.
-    fn find_replica(&self, id: u64, address: &str) -> Option<usize> {
+    fn replica_position(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
-        let by_id = links.iter().position(|link| {
-            link.connected()
+        let position_by_id = links.iter().position(|link| {
+            link.current_connection()
                 .is_some_and(|connection| connection.replica == id)
         });
-        if by_id.is_some() {
-            return by_id;
+        if position_by_id.is_some() {
+            return position_by_id;
         }
         drop(links);
         Some(self.add_address(&address.parse().ok()?))
     }
 
     /// Raises the limit on learned addresses to fit this many replicas.
-    pub(super) fn reserve(&self, replicas: usize) {
-        self.learned_max.fetch_max(2 * replicas, Ordering::Relaxed);
+    pub(super) fn reserve_addresses(&self, replica_count: usize) {
+        self.learned_max
+            .fetch_max(2 * replica_count, Ordering::Relaxed);
     }
 
     /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is
@@ -284,21 +285,24 @@ impl Router {
         if let Some(position) = position_in(&links) {
             return position;
         }
-        let new = Arc::new(self.link_to(address));
-        let learned = links.get_mut(self.configured_count..).unwrap_or_default();
-        let (count, is_idle) = (learned.len(), |link: &Arc<Link>| link.connected().is_none());
+        let new_link = Arc::new(self.link_to(address));
+        let learned_links = links.get_mut(self.configured_count..).unwrap_or_default();
+        let (count, is_idle) = (learned_links.len(), |link: &Arc<Link>| {
+            link.current_connection().is_none()
+        });
         let has_space = count < self.learned_max.load(Ordering::Relaxed);
-        if has_space || (count < CONNECTED_MAX && !learned.iter().any(is_idle)) {
-            links.push(new);
+        if has_space || (count < CONNECTED_ADDRESSES_MAX && !learned_links.iter().any(is_idle)) {
+            links.push(new_link);
             return links.len() - 1;
         }
-        let oldest = self.eviction_cursor.load(Ordering::Relaxed) % count;
-        let mut by_age = (oldest..oldest + count).map(|position| position % count);
-        let position = by_age
-            .find(|position| learned.get(*position).is_some_and(is_idle))
-            .unwrap_or(oldest);
-        if let Some(link) = learned.get_mut(position) {
-            *link = new;
+        let oldest_position = self.eviction_cursor.load(Ordering::Relaxed) % count;
+        let mut positions_by_age =
+            (oldest_position..oldest_position + count).map(|position| position % count);
+        let position = positions_by_age
+            .find(|position| learned_links.get(*position).is_some_and(is_idle))
+            .unwrap_or(oldest_position);
+        if let Some(link) = learned_links.get_mut(position) {
+            *link = new_link;
         }
         self.eviction_cursor
             .store((position + 1) % count, Ordering::Relaxed);
@@ -318,8 +322,8 @@ impl Router {
         self.links.read().clone()
     }
 
-    pub(super) fn deadline(&self) -> Duration {
-        self.deadline
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     fn replica_count(&self) -> usize {
@@ -339,15 +343,15 @@ impl Router {
         }
     }
 
-    fn leader(&self, group: MetaGroupId) -> usize {
-        self.leaders
+    fn leader_position(&self, group: MetaGroupId) -> usize {
+        self.leader_positions
             .get(usize::from(group.0))
             .map_or(0, |leader| leader.load(Ordering::Relaxed))
     }
 
-    fn set_leader(&self, group: MetaGroupId, position: usize) {
+    fn set_leader_position(&self, group: MetaGroupId, position: usize) {
         let position = position % self.replica_count();
-        if let Some(leader) = self.leaders.get(usize::from(group.0))
+        if let Some(leader) = self.leader_positions.get(usize::from(group.0))
             && leader.load(Ordering::Relaxed) != position
         {
             leader.store(position, Ordering::Relaxed);
@@ -368,7 +372,7 @@ mod tests {
 
     /// Starts a mock replica that responds to every request with `response`, or disconnects if it
     /// is `None`.
-    async fn replica(id: u64, response: Option<Kind>) -> SocketAddr {
+    async fn spawn_mock_replica(id: u64, response: Option<Kind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -391,7 +395,7 @@ mod tests {
     }
 
     /// Starts a mock replica that accepts connections but never responds.
-    async fn silent_replica() -> SocketAddr {
+    async fn spawn_silent_replica() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -416,20 +420,23 @@ mod tests {
 
     #[tokio::test]
     async fn heartbeat_fails_over_from_unresponsive_leader() {
-        let peers = vec![silent_replica().await, replica(2, Some(Kind::Done)).await];
+        let peers = vec![
+            spawn_silent_replica().await,
+            spawn_mock_replica(2, Some(Kind::Done)).await,
+        ];
         let router = Router::new(&MetadataConfig::new(
             CLUSTER,
             ClusterKey::from_bytes([7; 32]),
             peers,
         ));
         let timeout_error = MetadataError::Unavailable("late".to_owned());
-        let timeout = crate::client::HEARTBEAT_DEADLINE;
+        let timeout = crate::client::HEARTBEAT_TIMEOUT;
         let response = router
             .request::<String>(Kind::Heartbeat, MetaGroupId(0), &1, timeout, timeout_error)
             .await;
         assert_eq!(response, Ok("no".to_owned()));
         assert_eq!(
-            router.leader(MetaGroupId(0)),
+            router.leader_position(MetaGroupId(0)),
             1,
             "the next request starts at the new leader"
         );
@@ -440,8 +447,8 @@ mod tests {
         timeout_error: MetadataError,
     ) -> MetadataError {
         let peers = vec![
-            replica(1, responses[0]).await,
-            replica(2, responses[1]).await,
+            spawn_mock_replica(1, responses[0]).await,
+            spawn_mock_replica(2, responses[1]).await,
         ];
         let router = Router::new(&MetadataConfig::new(
             CLUSTER,
@@ -457,41 +464,45 @@ mod tests {
 
     #[tokio::test]
     async fn possibly_delivered_command_stays_outcome_unknown() {
-        let unknown = || MetadataError::OutcomeUnknown;
-        let rejected = MetadataError::Rejected("no".to_owned());
+        let outcome_unknown = || MetadataError::OutcomeUnknown;
+        let rejected_error = MetadataError::Rejected("no".to_owned());
         assert_eq!(
-            request_error([None, Some(Kind::Rejected)], unknown()).await,
-            unknown()
+            request_error([None, Some(Kind::Rejected)], outcome_unknown()).await,
+            outcome_unknown()
         );
         assert_eq!(
-            request_error([Some(Kind::Rejected), None], unknown()).await,
-            rejected
+            request_error([Some(Kind::Rejected), None], outcome_unknown()).await,
+            rejected_error
         );
         // A reply means that the command was applied, although it cannot be decoded as a `bool`.
         assert_eq!(
-            request_error([Some(Kind::NotLeader), Some(Kind::Done)], unknown()).await,
-            unknown()
+            request_error([Some(Kind::NotLeader), Some(Kind::Done)], outcome_unknown()).await,
+            outcome_unknown()
         );
         // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         assert_eq!(
             request_error([None, Some(Kind::Rejected)], timeout_error).await,
-            rejected
+            rejected_error
         );
     }
 
     #[tokio::test]
     async fn learning_addresses_keeps_newest_and_connected_replicas() {
-        let connected = replica(1, Some(Kind::Done)).await;
-        let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![connected]);
+        let connected_address = spawn_mock_replica(1, Some(Kind::Done)).await;
+        let config = MetadataConfig::new(
+            CLUSTER,
+            ClusterKey::from_bytes([7; 32]),
+            vec![connected_address],
+        );
         let router = Router::new(&config);
-        let retained = HostPort::from(replica(2, Some(Kind::Done)).await);
+        let retained_address = HostPort::from(spawn_mock_replica(2, Some(Kind::Done)).await);
         let connection = router
-            .link(router.add_address(&retained))
+            .link(router.add_address(&retained_address))
             .connection()
             .await
             .unwrap();
-        for port in 1..=3 * LEARNED_MAX as u16 {
+        for port in 1..=3 * LEARNED_ADDRESSES_MAX as u16 {
             let address = HostPort::from(([127, 0, 0, 1], port));
             assert_eq!(
                 *router.link(router.add_address(&address)).address(),
@@ -499,17 +510,17 @@ mod tests {
             );
             assert_eq!(
                 router
-                    .link(router.add_address(&retained))
-                    .connected()
+                    .link(router.add_address(&retained_address))
+                    .current_connection()
                     .unwrap()
                     .replica,
                 connection.replica
             );
         }
-        let all = router.links();
+        let links = router.links();
         assert_eq!(
-            (all.len(), all[0].address()),
-            (1 + LEARNED_MAX, &connected.into())
+            (links.len(), links[0].address()),
+            (1 + LEARNED_ADDRESSES_MAX, &connected_address.into())
         );
     }
 }

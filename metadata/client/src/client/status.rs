@@ -70,11 +70,11 @@ impl MetadataStatus {
     }
 
     /// For each group that has a leader: the index that the leader has applied, and the voters.
-    pub(super) fn progress_targets(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
-        let with_leader = self
+    pub(super) fn leader_progress(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
+        let groups_with_leader = self
             .groups()
             .filter(|group_status| self.leader(group_status.group).is_some());
-        with_leader
+        groups_with_leader
             .map(|group_status| {
                 (
                     group_status.group,
@@ -106,7 +106,7 @@ impl MetadataStatus {
     pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups()
             .map(|group_status| {
-                self.voters(group_status)
+                self.count_voters(group_status)
                     .0
                     .checked_sub(group_status.voters.len() / 2 + 1)
             })
@@ -117,16 +117,16 @@ impl MetadataStatus {
     ///
     /// A voter lags if it lacks any entry that the leader had applied;
     /// [`Metadata::status`](crate::Metadata::status) has already given it a second to catch up.
-    pub fn voters(&self, leader: &GroupStatus) -> (usize, usize) {
+    pub fn count_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
         // Without a leader, replicas do not learn the commit index, so small differences are
         // meaningless.
-        let required_index = if self.leader(leader.group).is_some() {
-            leader.applied_index
+        let required_index = if self.leader(leader_status.group).is_some() {
+            leader_status.applied_index
         } else {
             0
         };
         // A replica with several addresses appears several times; use the first.
-        let applied = |voter: &u64| {
+        let applied_index_of = |voter: &u64| {
             let (_, replica) = self
                 .replicas
                 .iter()
@@ -134,19 +134,19 @@ impl MetadataStatus {
             let group_status = replica
                 .groups
                 .iter()
-                .find(|group_status| group_status.group == leader.group)?;
+                .find(|group_status| group_status.group == leader_status.group)?;
             // A replica that knows no voters has lost its store.
             (!group_status.voters.is_empty()).then_some(group_status.applied_index)
         };
         // A replica behind the leader's purged index needs a full snapshot.
         let is_caught_up = |applied: &u64| {
-            applied + LAG_ENTRIES_MAX >= leader.last_log_index
-                && *applied >= leader.purged_index.max(required_index)
+            applied + LAG_ENTRIES_MAX >= leader_status.last_log_index
+                && *applied >= leader_status.purged_index.max(required_index)
         };
-        let (caught_up, lagging): (Vec<u64>, Vec<u64>) = leader
+        let (caught_up, lagging): (Vec<u64>, Vec<u64>) = leader_status
             .voters
             .iter()
-            .filter_map(applied)
+            .filter_map(applied_index_of)
             .partition(is_caught_up);
         (caught_up.len(), lagging.len())
     }
@@ -168,7 +168,7 @@ mod tests {
             applied_index,
             purged_index: 0,
         };
-        let replicas = |applied: [u64; 3]| {
+        let status_with = |applied: [u64; 3]| {
             let replica = |(applied, replica)| {
                 (
                     ([127, 0, 0, 1], 1).into(),
@@ -187,39 +187,42 @@ mod tests {
                 unreachable: Vec::new(),
             }
         };
-        let caught_up = replicas([90_000, 90_002, 90_000]);
+        let caught_up_status = status_with([90_000, 90_002, 90_000]);
         assert_eq!(
             (
-                caught_up.voters(&group_status(90_000)),
-                caught_up.tolerated_failures()
+                caught_up_status.count_voters(&group_status(90_000)),
+                caught_up_status.tolerated_failures()
             ),
             ((3, 0), Some(1))
         );
-        let lagging = replicas([90_000, 90_000, 89_999]);
+        let lagging_status = status_with([90_000, 90_000, 89_999]);
         assert_eq!(
             (
-                lagging.voters(&group_status(90_000)),
-                lagging.tolerated_failures()
+                lagging_status.count_voters(&group_status(90_000)),
+                lagging_status.tolerated_failures()
             ),
             ((2, 1), Some(0))
         );
-        let purged = GroupStatus {
+        let purged_status = GroupStatus {
             purged_index: 89_500,
             ..group_status(90_000)
         };
-        let mut leaderless = replicas([90_000, 89_000, 89_999]);
-        leaderless
+        let mut leaderless_status = status_with([90_000, 89_000, 89_999]);
+        leaderless_status
             .replicas
             .iter_mut()
             .for_each(|(_, replica)| replica.groups[0].leader = None);
-        assert_eq!(leaderless.voters(&group_status(90_000)), (3, 0));
         assert_eq!(
-            leaderless.voters(&purged),
+            leaderless_status.count_voters(&group_status(90_000)),
+            (3, 0)
+        );
+        assert_eq!(
+            leaderless_status.count_voters(&purged_status),
             (2, 1),
             "one replica needs a snapshot"
         );
-        let mut with_lost_store = replicas([9, 9, 9]);
-        let (_, third) = with_lost_store.replicas.last_mut().unwrap();
+        let mut lost_store_status = status_with([9, 9, 9]);
+        let (_, third) = lost_store_status.replicas.last_mut().unwrap();
         third.groups = vec![GroupStatus {
             term: 0,
             voters: Vec::new(),
@@ -227,8 +230,8 @@ mod tests {
         }];
         assert_eq!(
             (
-                with_lost_store.voters(&group_status(9)),
-                with_lost_store.tolerated_failures()
+                lost_store_status.count_voters(&group_status(9)),
+                lost_store_status.tolerated_failures()
             ),
             ((2, 0), Some(0)),
             "a replica with a new store does not count"

@@ -20,7 +20,7 @@ impl Metadata {
     }
 
     /// Waits up to a second for the time in `group` to reach `time_ms`. Returns whether it did.
-    pub async fn wait_for_time(&self, group: MetaGroupId, at_ms: u64) -> bool {
+    pub async fn wait_for_time(&self, group: MetaGroupId, time_ms: u64) -> bool {
         let wait = async {
             loop {
                 match self
@@ -28,7 +28,7 @@ impl Metadata {
                     .await
                     .map(|reply| reply.response)
                 {
-                    Ok(IndexResponse::Time(now_ms)) if now_ms >= at_ms => return true,
+                    Ok(IndexResponse::Time(now_ms)) if now_ms >= time_ms => return true,
                     Ok(_) if self.refresh_time().await => sleep(POLL_INTERVAL).await,
                     _ => return false,
                 }

@@ -34,11 +34,11 @@ pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
     let Some(path) = newest_journal(database)? else {
         return Ok(0);
     };
-    let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
+    let intact_len = intact_prefix_bytes(BufReader::new(File::open(&path)?))?;
     let file = OpenOptions::new().write(true).open(&path)?;
-    let torn_bytes = file.metadata()?.len().saturating_sub(intact);
+    let torn_bytes = file.metadata()?.len().saturating_sub(intact_len);
     if torn_bytes > 0 {
-        file.set_len(intact)?;
+        file.set_len(intact_len)?;
         file.sync_all()?;
     }
     Ok(torn_bytes)
@@ -79,13 +79,13 @@ pub fn first_missing_sequence(database: &Path) -> io::Result<Option<u64>> {
 }
 
 /// Returns the offset of the first batch that is not intact.
-pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
+pub fn intact_prefix_bytes(input: impl Read) -> io::Result<u64> {
     let mut reader = CountingReader { input, offset: 0 };
-    let mut intact = 0;
+    let mut intact_len = 0;
     while let Some(()) = read_batch(&mut reader, &mut None)? {
-        intact = reader.offset;
+        intact_len = reader.offset;
     }
-    Ok(intact)
+    Ok(intact_len)
 }
 
 /// Reads one batch, or returns `None` if it is not intact. Sets `sequence` to its sequence number,
@@ -94,43 +94,44 @@ fn read_batch(
     reader: &mut CountingReader<impl Read>,
     sequence: &mut Option<u64>,
 ) -> io::Result<Option<()>> {
-    let Some([START]) = reader.take()? else {
+    let Some([START]) = reader.read_array()? else {
         return Ok(None);
     };
-    let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else {
+    let Some(count) = reader.read_array::<4>()?.map(u32::from_le_bytes) else {
         return Ok(None);
     };
-    *sequence = reader.take::<8>()?.map(u64::from_le_bytes);
+    *sequence = reader.read_array::<8>()?.map(u64::from_le_bytes);
     let mut hasher = Xxh3::new();
     for _ in 0..count {
         if read_item(reader, &mut hasher)?.is_none() {
             return Ok(None);
         }
     }
-    let Some([END]) = reader.take()? else {
+    let Some([END]) = reader.read_array()? else {
         return Ok(None);
     };
-    let (Some(checksum), Some(magic)) = (reader.take::<8>()?, reader.take::<4>()?) else {
+    let (Some(checksum), Some(magic)) = (reader.read_array::<8>()?, reader.read_array::<4>()?)
+    else {
         return Ok(None);
     };
-    let intact = u64::from_le_bytes(checksum) == hasher.digest() && magic == MAGIC;
-    Ok(intact.then_some(()))
+    let is_intact = u64::from_le_bytes(checksum) == hasher.digest() && magic == MAGIC;
+    Ok(is_intact.then_some(()))
 }
 
 fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::Result<Option<()>> {
-    let Some([tag]) = reader.take()? else {
+    let Some([tag]) = reader.read_array()? else {
         return Ok(None);
     };
     hasher.update(&[tag]);
     if tag == CLEAR {
-        let Some(keyspace) = reader.take::<8>()? else {
+        let Some(keyspace) = reader.read_array::<8>()? else {
             return Ok(None);
         };
         hasher.update(&keyspace);
         return Ok(Some(()));
     }
     let header = if tag == ITEM {
-        reader.take::<20>()?
+        reader.read_array::<20>()?
     } else {
         None
     };
@@ -144,7 +145,7 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
         return Ok(None);
     }
     let mut body = vec![0; usize::from(u16::from_le_bytes([k0, k1])) + stored_bytes as usize];
-    if !reader.fill(&mut body)? {
+    if !reader.try_read_exact(&mut body)? {
         return Ok(None);
     }
     hasher.update(&body);
@@ -158,13 +159,13 @@ struct CountingReader<R> {
 }
 
 impl<R: Read> CountingReader<R> {
-    fn take<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
+    fn read_array<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         let mut bytes = [0; N];
-        Ok(self.fill(&mut bytes)?.then_some(bytes))
+        Ok(self.try_read_exact(&mut bytes)?.then_some(bytes))
     }
 
     /// Fills `bytes`, or returns `false` at the end of the input.
-    fn fill(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
+    fn try_read_exact(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
         match self.input.read_exact(bytes) {
             Ok(()) => {
                 self.offset += bytes.len() as u64;

@@ -31,25 +31,25 @@ const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 /// Unlisted tables are ignored: a power cut leaves them half written, and fjall removes them.
 /// Blocking.
 pub fn check_tables(database: &Path) -> io::Result<()> {
-    for keyspace in entries(&database.join("keyspaces"))? {
-        let table_ids = check_list(&keyspace)?;
+    for keyspace in list_dir(&database.join("keyspaces"))? {
+        let table_ids = check_table_list(&keyspace)?;
         let is_listed = |table: &&PathBuf| {
             let number = table
                 .file_name()
                 .and_then(|name| name.to_str()?.parse().ok());
             number.is_some_and(|number| table_ids.contains(&number))
         };
-        let tables = entries(&keyspace.join("tables"))?;
+        let tables = list_dir(&keyspace.join("tables"))?;
         tables
             .iter()
             .filter(is_listed)
-            .try_for_each(|table| check_contents(table))?;
+            .try_for_each(|table| check_table_of_contents(table))?;
     }
     Ok(())
 }
 
 /// Lists a directory; empty if it does not exist.
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
@@ -57,7 +57,7 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Verifies a keyspace's table list, and returns the table ids in it.
-fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
+fn check_table_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
     let current = match fs::read(keyspace.join("current")) {
         // The keyspace was still being created.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
@@ -89,12 +89,12 @@ fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
         .get(u64::from_le_bytes(*start) as usize..)?
         .strip_prefix(b"TOC!")?;
     let mut tables: &[u8] = &[];
-    for _ in 0..u32::from_le_bytes(take(&mut sections)?) {
+    for _ in 0..u32::from_le_bytes(take_array(&mut sections)?) {
         let (start, length) = (
-            u64::from_le_bytes(take(&mut sections)?),
-            u64::from_le_bytes(take(&mut sections)?),
+            u64::from_le_bytes(take_array(&mut sections)?),
+            u64::from_le_bytes(take_array(&mut sections)?),
         );
-        let name_bytes = u16::from_le_bytes(take(&mut sections)?);
+        let name_bytes = u16::from_le_bytes(take_array(&mut sections)?);
         let (name, rest) = sections.split_at_checked(name_bytes.into())?;
         if name == b"tables" {
             tables = list.get(start as usize..)?.get(..length as usize)?;
@@ -102,26 +102,26 @@ fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
         sections = rest;
     }
     let mut table_ids = BTreeSet::new();
-    let [levels] = take(&mut tables)?;
-    for _ in 0..levels {
-        let [runs] = take(&mut tables)?;
-        for _ in 0..runs {
-            for _ in 0..u32::from_le_bytes(take(&mut tables)?) {
-                table_ids.insert(u64::from_le_bytes(take(&mut tables)?));
-                take::<25>(&mut tables)?;
+    let [level_count] = take_array(&mut tables)?;
+    for _ in 0..level_count {
+        let [run_count] = take_array(&mut tables)?;
+        for _ in 0..run_count {
+            for _ in 0..u32::from_le_bytes(take_array(&mut tables)?) {
+                table_ids.insert(u64::from_le_bytes(take_array(&mut tables)?));
+                take_array::<25>(&mut tables)?;
             }
         }
     }
     Some(table_ids)
 }
 
-fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+fn take_array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (first, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(*first)
 }
 
-fn check_contents(table: &Path) -> io::Result<()> {
+fn check_table_of_contents(table: &Path) -> io::Result<()> {
     let file = File::open(table)?;
     let Some(end) = file.metadata()?.len().checked_sub(TRAILER_BYTES) else {
         return Ok(());
@@ -184,18 +184,18 @@ mod tests {
         let keyspace = dir.path().join("keyspaces/1");
         let current = fs::read(keyspace.join("current")).unwrap();
         let list = keyspace.join(format!("v{}", current[0]));
-        let table = entries(&keyspace.join("tables")).unwrap().remove(0);
+        let table = list_dir(&keyspace.join("tables")).unwrap().remove(0);
         for (path, tail_bytes) in [(&list, 0), (&table, 60)] {
-            let intact = fs::read(path).unwrap();
-            let first = if tail_bytes == 0 {
+            let original_bytes = fs::read(path).unwrap();
+            let first_offset = if tail_bytes == 0 {
                 0
             } else {
-                intact.len() - tail_bytes
+                original_bytes.len() - tail_bytes
             };
-            for offset in (first..intact.len()).filter(|offset| {
-                tail_bytes == 0 || !is_unchecked_trailer_byte(intact.len() - offset)
+            for offset in (first_offset..original_bytes.len()).filter(|offset| {
+                tail_bytes == 0 || !is_unchecked_trailer_byte(original_bytes.len() - offset)
             }) {
-                let mut flipped = intact.clone();
+                let mut flipped = original_bytes.clone();
                 flipped[offset] ^= 1;
                 fs::write(path, flipped).unwrap();
                 assert!(
@@ -204,11 +204,11 @@ mod tests {
                     path.display()
                 );
             }
-            fs::write(path, intact).unwrap();
+            fs::write(path, original_bytes).unwrap();
         }
         let mut half_written = fs::read(&table).unwrap();
-        let contents = half_written.len() - 60;
-        half_written[contents..contents + 8].fill(0);
+        let contents_offset = half_written.len() - 60;
+        half_written[contents_offset..contents_offset + 8].fill(0);
         fs::write(table.with_file_name("77"), half_written).unwrap();
         check_tables(dir.path()).expect("unlisted tables are ignored");
     }

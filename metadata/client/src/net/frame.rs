@@ -19,7 +19,7 @@ const HEADER_BYTES: usize = 11;
 /// the body with this many zeros.
 const EXTENSION_BYTES_MAX: usize = 256;
 /// Minimum growth of the read buffer.
-const READ_BYTES: usize = 32 << 10;
+const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// The type of a request or response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +48,7 @@ pub enum Kind {
     /// A read of one of metadata groups 1..n.
     Query = 17,
     /// A command for the cluster configuration group (group 0).
-    Cluster = 18,
+    ClusterCommand = 18,
     /// A read of the cluster configuration group (group 0).
     ClusterQuery = 19,
     /// A node's heartbeat.
@@ -58,7 +58,7 @@ pub enum Kind {
     /// Requests this replica's status.
     Status = 22,
     /// Requests this replica's identity and what it knows of the cluster.
-    Greet = 23,
+    Identify = 23,
     /// Lists or changes a group's members.
     Members = 24,
     /// Requests the digest of a group's tables on this replica.
@@ -68,7 +68,7 @@ pub enum Kind {
     /// A join request from a machine that has a token but no key.
     Join = 27,
     /// Requests a group's members, as confirmed by a majority. Requires feature level 3.
-    Confirm = 28,
+    ConfirmMembers = 28,
     /// A successful response, whose body depends on the request.
     Done = 64,
     /// This replica does not lead the group; the request had no effect.
@@ -95,17 +95,17 @@ impl Kind {
             Kind::ConfirmLeader,
             Kind::Commit,
             Kind::Query,
-            Kind::Cluster,
+            Kind::ClusterCommand,
             Kind::ClusterQuery,
             Kind::Heartbeat,
             Kind::Watch,
             Kind::Status,
-            Kind::Greet,
+            Kind::Identify,
             Kind::Members,
             Kind::Digest,
             Kind::Export,
             Kind::Join,
-            Kind::Confirm,
+            Kind::ConfirmMembers,
             Kind::Done,
             Kind::NotLeader,
             Kind::OutcomeUnknown,
@@ -144,7 +144,7 @@ impl Frame {
         group: u16,
         value: &T,
     ) -> io::Result<()> {
-        Self::write_up_to(
+        Self::write_with_limit(
             RESPONSE_BYTES_MAX,
             out,
             (id, Kind::Done, group),
@@ -158,33 +158,33 @@ impl Frame {
         id: u64,
         kind: Kind,
         group: u16,
-        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        Self::write_up_to(MESSAGE_BYTES_MAX, out, (id, kind, group), fill)
+        Self::write_with_limit(MESSAGE_BYTES_MAX, out, (id, kind, group), write_body)
     }
 
-    fn write_up_to(
+    fn write_with_limit(
         max_bytes: usize,
         out: &mut Vec<u8>,
         (id, kind, group): (u64, Kind, u16),
-        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         let start = out.len();
         out.extend_from_slice(&[0; LENGTH_BYTES]);
         out.extend_from_slice(&id.to_le_bytes());
         out.push(kind as u8);
         out.extend_from_slice(&group.to_le_bytes());
-        let result = fill(out).and_then(|()| {
-            let bytes = out.len() - start - LENGTH_BYTES;
-            u32::try_from(bytes)
+        let result = write_body(out).and_then(|()| {
+            let frame_len = out.len() - start - LENGTH_BYTES;
+            u32::try_from(frame_len)
                 .ok()
-                .filter(|_| bytes <= max_bytes)
+                .filter(|_| frame_len <= max_bytes)
                 .ok_or_else(frame_too_large)
         });
         match result {
-            Ok(bytes) => {
+            Ok(frame_len) => {
                 if let Some(length_field) = out.get_mut(start..start + LENGTH_BYTES) {
-                    length_field.copy_from_slice(&bytes.to_le_bytes());
+                    length_field.copy_from_slice(&frame_len.to_le_bytes());
                 }
                 Ok(())
             }
@@ -249,7 +249,7 @@ impl FrameReader {
         Self {
             read_half,
             opener,
-            buffer: BytesMut::with_capacity(READ_BYTES),
+            buffer: BytesMut::with_capacity(READ_BUFFER_BYTES),
             max_bytes: MESSAGE_BYTES_MAX,
         }
     }
@@ -288,13 +288,13 @@ impl FrameReader {
             ..
         } = self;
         let Some(opener) = opener else {
-            buffer.reserve(READ_BYTES);
+            buffer.reserve(READ_BUFFER_BYTES);
             return read_half.read_buf(buffer).await;
         };
         loop {
-            let append = |plain: &[u8]| {
-                buffer.extend_from_slice(plain);
-                plain.len()
+            let append = |plaintext: &[u8]| {
+                buffer.extend_from_slice(plaintext);
+                plaintext.len()
             };
             match opener.read_with(|records| read_half.try_read(records), append) {
                 Ok(bytes) => return Ok(bytes),
@@ -312,15 +312,15 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
     };
-    let bytes = u32::from_le_bytes(*length) as usize;
-    if !(HEADER_BYTES..=max_bytes).contains(&bytes) {
+    let frame_len = u32::from_le_bytes(*length) as usize;
+    if !(HEADER_BYTES..=max_bytes).contains(&frame_len) {
         return Err(frame_too_large());
     }
-    if buffer.len() < LENGTH_BYTES + bytes {
-        buffer.reserve(LENGTH_BYTES + bytes - buffer.len());
+    if buffer.len() < LENGTH_BYTES + frame_len {
+        buffer.reserve(LENGTH_BYTES + frame_len - buffer.len());
         return Ok(None);
     }
-    let mut frame = buffer.split_to(LENGTH_BYTES + bytes).freeze();
+    let mut frame = buffer.split_to(LENGTH_BYTES + frame_len).freeze();
     frame.advance(LENGTH_BYTES);
     let (id, kind, group) = (frame.get_u64_le(), frame.get_u8(), frame.get_u16_le());
     let kind = Kind::from_byte(kind)
@@ -347,7 +347,7 @@ mod tests {
             .unwrap();
         assert_eq!(frame.decode::<(u8, String)>(), None);
         assert_eq!(frame.decode_extensible(), Some((7u8, "name".to_owned())));
-        let newer = (
+        let extended_value = (
             7u8,
             "name".to_owned(),
             vec![3u64],
@@ -355,12 +355,12 @@ mod tests {
             None::<u32>,
             Vec::<u8>::new(),
         );
-        assert_eq!(frame.decode_extensible(), Some(newer));
+        assert_eq!(frame.decode_extensible(), Some(extended_value));
     }
 
     proptest! {
         #[test]
-        fn frames_survive_any_cut(id: u64, group: u16, body in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..230) {
+        fn frame_parses_when_split_at_any_offset(id: u64, group: u16, body in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..230) {
             let mut bytes = Vec::new();
             Frame::write_with(&mut bytes, id, Kind::Commit, group, |out| { out.extend_from_slice(&body); Ok(()) }).unwrap();
             let cut = cut.min(bytes.len());
@@ -375,7 +375,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = take_frame(&mut BytesMut::from(&bytes[..]), MESSAGE_BYTES_MAX);
         }
     }

@@ -5,7 +5,7 @@ use tenfour_rdma::EncryptionOffer;
 use tenfour_types::{ClusterId, Level};
 
 /// Version of the wire protocol. It must match at both ends.
-pub(crate) const PROTOCOL: u16 = 1;
+pub(crate) const PROTOCOL_VERSION: u16 = 1;
 
 /// Identifies one end of a connection. Authenticated by the handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -38,20 +38,20 @@ pub enum HelloError {
     #[error("failed to decode the peer's hello")]
     Malformed,
     /// The protocol versions differ.
-    #[error("the peer uses protocol version {theirs}, but this process uses version {ours}")]
+    #[error("the peer uses protocol version {peer}, but this process uses version {local}")]
     Protocol {
         /// The peer's version.
-        theirs: u16,
+        peer: u16,
         /// This process's version.
-        ours: u16,
+        local: u16,
     },
     /// The cluster IDs differ.
-    #[error("the peer belongs to cluster {theirs}, but this process belongs to {ours}")]
+    #[error("the peer belongs to cluster {peer}, but this process belongs to {local}")]
     Cluster {
         /// The peer's cluster.
-        theirs: ClusterId,
+        peer: ClusterId,
         /// This process's cluster.
-        ours: ClusterId,
+        local: ClusterId,
     },
 }
 
@@ -59,7 +59,7 @@ impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
         let (max_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
         Self {
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             cluster,
             role,
             max_feature_level: max_level,
@@ -84,28 +84,28 @@ impl Hello {
     }
 
     /// Decodes the peer's hello, and checks that its cluster and protocol match ours.
-    pub fn check(&self, theirs: &[u8]) -> Result<Self, HelloError> {
-        let (mut theirs, rest): (Self, _) =
-            postcard::take_from_bytes(theirs).map_err(|_| HelloError::Malformed)?;
+    pub fn check(&self, encoded: &[u8]) -> Result<Self, HelloError> {
+        let (mut peer_hello, rest): (Self, _) =
+            postcard::take_from_bytes(encoded).map_err(|_| HelloError::Malformed)?;
         let (max_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let encryption = rest
             .first()
             .copied()
             .map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
-        (theirs.max_feature_level, theirs.encryption) = (max_level, encryption);
-        if theirs.protocol != self.protocol {
+        (peer_hello.max_feature_level, peer_hello.encryption) = (max_level, encryption);
+        if peer_hello.protocol != self.protocol {
             return Err(HelloError::Protocol {
-                theirs: theirs.protocol,
-                ours: self.protocol,
+                peer: peer_hello.protocol,
+                local: self.protocol,
             });
         }
-        if theirs.cluster != self.cluster {
+        if peer_hello.cluster != self.cluster {
             return Err(HelloError::Cluster {
-                theirs: theirs.cluster,
-                ours: self.cluster,
+                peer: peer_hello.cluster,
+                local: self.cluster,
             });
         }
-        Ok(theirs)
+        Ok(peer_hello)
     }
 }
 
@@ -115,31 +115,38 @@ mod tests {
 
     /// Decodes a hello as release d270f17 does.
     fn decode_as_old_release(hello: &[u8]) -> Option<(Hello, Level)> {
-        let (theirs, rest) = postcard::take_from_bytes(hello).ok()?;
-        Some((theirs, postcard::from_bytes(rest).unwrap_or_default()))
+        let (peer_hello, rest) = postcard::take_from_bytes(hello).ok()?;
+        Some((peer_hello, postcard::from_bytes(rest).unwrap_or_default()))
     }
 
     #[test]
     fn peer_without_encryption_support_decodes_hello() {
-        let ours = Hello::new(ClusterId([7; 16]), Role::Client);
+        let local_hello = Hello::new(ClusterId([7; 16]), Role::Client);
         for offer in [
             EncryptionOffer::PlainText,
             EncryptionOffer::Supported,
             EncryptionOffer::Preferred,
         ] {
-            let sent = ours.with_encryption(offer);
-            assert_eq!(ours.check(&sent.to_bytes()), Ok(sent.clone()));
+            let sent_hello = local_hello.with_encryption(offer);
+            assert_eq!(
+                local_hello.check(&sent_hello.to_bytes()),
+                Ok(sent_hello.clone())
+            );
             let (old_hello, level) =
-                decode_as_old_release(&sent.to_bytes()).expect("a Hello message");
+                decode_as_old_release(&sent_hello.to_bytes()).expect("a Hello message");
             assert_eq!(
                 (old_hello.cluster, old_hello.role, level),
-                (ours.cluster, ours.role, ours.max_feature_level)
+                (
+                    local_hello.cluster,
+                    local_hello.role,
+                    local_hello.max_feature_level
+                )
             );
         }
-        let old_hello = postcard::to_stdvec(&(&ours, Level(2))).expect("a Hello message");
-        let received = ours.check(&old_hello).expect("a Hello message");
+        let old_hello = postcard::to_stdvec(&(&local_hello, Level(2))).expect("a Hello message");
+        let received_hello = local_hello.check(&old_hello).expect("a Hello message");
         assert_eq!(
-            (received.max_feature_level, received.encryption),
+            (received_hello.max_feature_level, received_hello.encryption),
             (Level(2), EncryptionOffer::PlainText)
         );
     }

@@ -7,7 +7,7 @@ use tenfour_rdma::{HandshakeError, Opener, PlainTextRejected, Sealer};
 use tokio::net::TcpStream;
 
 /// A connection's session keys; `None` for plaintext.
-pub struct Keys(Option<(Sealer, Opener)>);
+pub struct ConnectionKeys(Option<(Sealer, Opener)>);
 
 /// Why the encryption of a connection cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -27,15 +27,15 @@ impl KeysError {
     }
 }
 
-impl Keys {
+impl ConnectionKeys {
     /// Derives keys if the offers call for encryption. Fails if the offers are incompatible.
     pub async fn negotiate(
         session: Session,
         stream: &mut TcpStream,
-        ours: &Hello,
-        theirs: &Hello,
+        local_hello: &Hello,
+        peer_hello: &Hello,
     ) -> Result<Self, KeysError> {
-        match ours.encryption.negotiate(theirs.encryption)? {
+        match local_hello.encryption.negotiate(peer_hello.encryption)? {
             true => Self::always_encrypted(session, stream).await,
             false => Ok(Self(None)),
         }
@@ -66,11 +66,14 @@ mod tests {
     use tenfour_types::WireEncryption::{self, Always, Auto, Never};
     use tokio::net::TcpListener;
 
-    type End = Result<(Outbox, FrameReader), KeysError>;
+    type ConnectionEnd = Result<(Outbox, FrameReader), KeysError>;
 
     /// Connects two ends as links and listeners do. Also returns whether the connection is
     /// encrypted.
-    async fn connect_pair(initiator: WireEncryption, acceptor: WireEncryption) -> (End, End, bool) {
+    async fn connect_pair(
+        initiator: WireEncryption,
+        acceptor: WireEncryption,
+    ) -> (ConnectionEnd, ConnectionEnd, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap())
             .await
@@ -85,17 +88,17 @@ mod tests {
         });
         let encoded = hellos.each_ref().map(Hello::to_bytes);
         let (mut client, mut server) = (client, server);
-        let (initiated, accepted) = tokio::join!(
+        let (client_session, server_session) = tokio::join!(
             handshake::initiate_session(&mut client, &key, &encoded[0]),
             handshake::accept_session(&mut server, &key, &encoded[1]),
         );
-        let negotiate = async |session: Session, stream: &mut TcpStream, ours: &Hello| {
-            let theirs = ours.check(session.peer_hello()).unwrap();
-            Keys::negotiate(session, stream, ours, &theirs).await
+        let negotiate = async |session: Session, stream: &mut TcpStream, local_hello: &Hello| {
+            let peer_hello = local_hello.check(session.peer_hello()).unwrap();
+            ConnectionKeys::negotiate(session, stream, local_hello, &peer_hello).await
         };
         let (client_keys, server_keys) = tokio::join!(
-            negotiate(initiated.unwrap(), &mut client, &hellos[0]),
-            negotiate(accepted.unwrap(), &mut server, &hellos[1]),
+            negotiate(client_session.unwrap(), &mut client, &hellos[0]),
+            negotiate(server_session.unwrap(), &mut server, &hellos[1]),
         );
         let is_encrypted = client_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
         (

@@ -5,7 +5,7 @@
 //! enforce their own deadlines. A connection is closed if several requests are abandoned while
 //! nothing is received, so that a peer that vanished silently does not block later requests.
 
-use crate::net::{Frame, FrameReader, Hello, Keys, Kind, Outbox, Role};
+use crate::net::{ConnectionKeys, Frame, FrameReader, Hello, Kind, Outbox, Role};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
@@ -107,7 +107,7 @@ pub struct Link {
 /// Failed connection attempts since the last success.
 #[derive(Default)]
 struct ConnectFailures {
-    last: Option<(Instant, LinkError)>,
+    last_failure: Option<(Instant, LinkError)>,
     /// Number of consecutive attempts that reached the wrong peer.
     wrong_peer_count: u32,
 }
@@ -115,19 +115,19 @@ struct ConnectFailures {
 impl ConnectFailures {
     /// Returns the last error if its backoff has not elapsed.
     fn error_in_backoff(&self, now: Instant) -> Option<LinkError> {
-        let (failed_at, error) = self.last.as_ref()?;
+        let (failed_at, error) = self.last_failure.as_ref()?;
         (now.saturating_duration_since(*failed_at) < self.backoff()).then(|| error.clone())
     }
 
     fn backoff(&self) -> Duration {
-        let doubled =
+        let backoff =
             RECONNECT_DELAY.saturating_mul(1 << self.wrong_peer_count.saturating_sub(1).min(16));
-        doubled.min(WRONG_PEER_BACKOFF_MAX).scaled()
+        backoff.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
     /// Records a failure. A wrong peer is logged only from the second consecutive failure: the
     /// first error is returned to the caller, which may not retry.
-    fn add(&mut self, error: LinkError, now: Instant) {
+    fn record(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
         } else {
@@ -136,7 +136,7 @@ impl ConnectFailures {
         if self.wrong_peer_count > 1 {
             error.log(now);
         }
-        self.last = Some((now, error));
+        self.last_failure = Some((now, error));
     }
 }
 
@@ -160,7 +160,7 @@ impl Link {
     }
 
     /// The live connection, if there is one.
-    pub fn connected(&self) -> Option<Arc<Connection>> {
+    pub fn current_connection(&self) -> Option<Arc<Connection>> {
         self.current
             .lock()
             .as_ref()
@@ -171,11 +171,11 @@ impl Link {
     /// Returns the live connection, connecting if needed. One caller connects while the others
     /// wait, and a failure is cached for the backoff period.
     pub async fn connection(&self) -> Result<Arc<Connection>, LinkError> {
-        if let Some(connection) = self.connected() {
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
         let mut failures = self.connect_lock.lock().await;
-        if let Some(connection) = self.connected() {
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
         if let Some(error) = failures.error_in_backoff(Instant::now()) {
@@ -188,7 +188,7 @@ impl Link {
                 Ok(connection)
             }
             Err(error) => {
-                failures.add(error.clone(), Instant::now());
+                failures.record(error.clone(), Instant::now());
                 Err(error)
             }
         }
@@ -208,48 +208,48 @@ impl Link {
     }
 
     async fn connect(&self) -> Result<Arc<Connection>, LinkError> {
-        let unreachable =
+        let unreachable_error =
             |error: io::Error| LinkError::Unreachable(self.address.clone(), error.to_string());
-        let wrong_peer = |text: String| LinkError::WrongPeer(self.address.clone(), text);
+        let wrong_peer_error = |reason: String| LinkError::WrongPeer(self.address.clone(), reason);
         let mut stream = connect_stream(&self.address, CONNECT_TIMEOUT.scaled())
             .await
-            .map_err(unreachable)?;
-        prepare_stream(&stream).map_err(unreachable)?;
+            .map_err(unreachable_error)?;
+        prepare_stream(&stream).map_err(unreachable_error)?;
         let Identity {
             key,
             hello,
             encryption,
         } = &self.identity;
-        let ours = hello.with_encryption(
-            EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable)?,
+        let local_hello = hello.with_encryption(
+            EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable_error)?,
         );
         let handshake_result =
-            handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
+            handshake::initiate_session(&mut stream, key, &local_hello.to_bytes()).await;
         let session = handshake_result.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
-            false => wrong_peer(error.to_string()),
+            false => wrong_peer_error(error.to_string()),
         })?;
-        let theirs = ours
+        let peer_hello = local_hello
             .check(session.peer_hello())
-            .map_err(|error| wrong_peer(error.to_string()))?;
-        let keys = Keys::negotiate(session, &mut stream, &ours, &theirs).await;
+            .map_err(|error| wrong_peer_error(error.to_string()))?;
+        let keys = ConnectionKeys::negotiate(session, &mut stream, &local_hello, &peer_hello).await;
         let keys = keys.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
-            false => wrong_peer(error.to_string()),
+            false => wrong_peer_error(error.to_string()),
         })?;
-        let Role::Replica { id, incarnation } = theirs.role else {
-            return Err(wrong_peer(
+        let Role::Replica { id, incarnation } = peer_hello.role else {
+            return Err(wrong_peer_error(
                 "the peer is not a replica of the metadata service".to_owned(),
             ));
         };
         match self.expected_peer {
-            ExpectedPeer::Replica { id: expected, .. } if expected != id => Err(wrong_peer(
+            ExpectedPeer::Replica { id: expected, .. } if expected != id => Err(wrong_peer_error(
                 format!("found replica {id} at the address of replica {expected}"),
             )),
             ExpectedPeer::Replica {
                 incarnation: expected,
                 ..
-            } if expected != incarnation => Err(wrong_peer(format!(
+            } if expected != incarnation => Err(wrong_peer_error(format!(
                 "replica {id} lost its store and created a new one; it must not rejoin under its \
                  old id"
             ))),
@@ -257,7 +257,7 @@ impl Link {
                 stream,
                 keys,
                 (id, incarnation),
-                theirs.max_feature_level,
+                peer_hello.max_feature_level,
             )),
         }
     }
@@ -297,7 +297,7 @@ struct Shared {
 impl Connection {
     fn start(
         stream: TcpStream,
-        keys: Keys,
+        keys: ConnectionKeys,
         (replica, incarnation): (u64, u128),
         max_level: Level,
     ) -> Arc<Self> {
@@ -321,7 +321,7 @@ impl Connection {
         let reader = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
-                shared.read(frames).await;
+                shared.read_responses(frames).await;
                 shared.shut_down();
                 outbox.close();
             }
@@ -436,7 +436,7 @@ impl Drop for PendingRequest {
 }
 
 impl Shared {
-    async fn read(&self, mut frames: FrameReader) {
+    async fn read_responses(&self, mut frames: FrameReader) {
         while let Ok(Some(frame)) = frames.next().await {
             self.last_received_ms
                 .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
@@ -476,7 +476,7 @@ mod tests {
             listener.local_addr().unwrap(),
             Arc::<AtomicUsize>::default(),
         );
-        let count = Arc::clone(&attempts);
+        let server_attempts = Arc::clone(&attempts);
         tokio::spawn(async move {
             let hello = Hello::new(
                 ClusterId([3; 16]),
@@ -486,7 +486,7 @@ mod tests {
                 },
             );
             while let Ok((mut stream, _)) = listener.accept().await {
-                count.fetch_add(1, Ordering::Relaxed);
+                server_attempts.fetch_add(1, Ordering::Relaxed);
                 let key = ClusterKey::from_bytes([7; 32]);
                 let _ = handshake::accept(&mut stream, &key, &hello.to_bytes()).await;
             }
@@ -513,13 +513,13 @@ mod tests {
     fn backoff_is_short_for_unreachable_peer_and_bounded_for_wrong_peer() {
         let (mut failures, now) = (ConnectFailures::default(), Instant::now());
         let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
-        let mut backoffs = |error: fn(HostPort) -> LinkError| {
+        let mut backoffs = |make_error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {
-                failures.add(error(address.clone()), now);
+                failures.record(make_error(address.clone()), now);
                 failures.backoff().as_millis()
             })
         };
-        let wrong_peer = |at| LinkError::WrongPeer(at, String::new());
+        let wrong_peer = |address| LinkError::WrongPeer(address, String::new());
         assert_eq!(
             backoffs(wrong_peer),
             [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]

@@ -17,7 +17,7 @@ mod token;
 
 pub use frame::{Frame, FrameReader, Kind};
 pub use hello::{Hello, HelloError, Role};
-pub use keys::{Keys, KeysError};
+pub use keys::{ConnectionKeys, KeysError};
 pub use link::{Connection, ExpectedPeer, Identity, Link, LinkError};
 pub use outbox::Outbox;
 pub use requests::{

@@ -33,8 +33,8 @@ struct State {
     /// Encrypted bytes that are not sent yet. They go out before `queued`.
     sealed: Vec<u8>,
     /// Whether a write is in progress outside the lock.
-    writing: bool,
-    closed: bool,
+    is_writing: bool,
+    is_closed: bool,
 }
 
 impl Outbox {
@@ -53,11 +53,11 @@ impl Outbox {
     /// or encoding fails.
     pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
-        !state.closed && encode(&mut state.queued).is_ok()
+        !state.is_closed && encode(&mut state.queued).is_ok()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.state.lock().closed
+        self.state.lock().is_closed
     }
 
     /// Wakes the connection's task to send everything that is queued by then.
@@ -70,29 +70,29 @@ impl Outbox {
         let Some(bytes) = self.begin_write() else {
             return;
         };
-        let mut sent = 0;
-        while sent < bytes.len() {
-            match self.write_half.try_write(&bytes[sent..]) {
+        let mut sent_bytes = 0;
+        while sent_bytes < bytes.len() {
+            match self.write_half.try_write(&bytes[sent_bytes..]) {
                 Ok(0) => break,
-                Ok(count) => sent += count,
+                Ok(count) => sent_bytes += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
-        let is_fully_sent = sent == bytes.len();
-        self.finish_write(bytes, sent);
+        let is_fully_sent = sent_bytes == bytes.len();
+        self.finish_write(bytes, sent_bytes);
         if !is_fully_sent {
             self.writer_wakeup.notify_one();
         }
     }
 
     /// Waits until the unsent bytes are at most `QUEUED_BYTES_HIGH`, or the connection is closed.
-    pub async fn ready(&self) {
+    pub async fn wait_for_capacity(&self) {
         loop {
             let drained = self.drained.notified();
             {
                 let state = self.state.lock();
-                if state.closed || state.queued.len() + state.sealed.len() <= QUEUED_BYTES_HIGH {
+                if state.is_closed || state.queued.len() + state.sealed.len() <= QUEUED_BYTES_HIGH {
                     return;
                 }
             }
@@ -103,7 +103,7 @@ impl Outbox {
     /// Closes the outbox and discards queued data.
     pub fn close(&self) {
         let mut state = self.state.lock();
-        state.closed = true;
+        state.is_closed = true;
         (state.queued, state.sealed) = (Vec::new(), Vec::new());
         drop(state);
         self.writer_wakeup.notify_one();
@@ -122,7 +122,7 @@ impl Outbox {
                     Err(_) => return self.close(),
                 }
             }
-            if self.state.lock().closed {
+            if self.state.lock().is_closed {
                 return;
             }
         }
@@ -144,10 +144,13 @@ impl Outbox {
 
     fn begin_write(&self) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
-        if state.writing || state.closed || (state.queued.is_empty() && state.sealed.is_empty()) {
+        if state.is_writing
+            || state.is_closed
+            || (state.queued.is_empty() && state.sealed.is_empty())
+        {
             return None;
         }
-        state.writing = true;
+        state.is_writing = true;
         if !state.sealed.is_empty() {
             return Some(std::mem::take(&mut state.sealed));
         }
@@ -162,12 +165,12 @@ impl Outbox {
     }
 
     /// Requeues unsent bytes ahead of those queued during the write.
-    fn finish_write(&self, mut bytes: Vec<u8>, sent: usize) {
+    fn finish_write(&self, mut bytes: Vec<u8>, sent_bytes: usize) {
         let mut state = self.state.lock();
-        state.writing = false;
-        if !state.closed {
-            if sent < bytes.len() {
-                bytes.drain(..sent);
+        state.is_writing = false;
+        if !state.is_closed {
+            if sent_bytes < bytes.len() {
+                bytes.drain(..sent_bytes);
                 if self.sealer.is_some() {
                     state.sealed = bytes;
                 } else {

@@ -34,14 +34,14 @@ pub enum MembersRequest {
         removed: Option<u64>,
     },
     /// Like `AddLearner`, but the address may be a host name. Requires level 3.
-    AddLearnerAt { id: u64, address: HostPort },
+    AddLearnerByName { id: u64, address: HostPort },
     /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen.
     /// Requires level 3.
     ListVersioned,
     /// Like `ChangeVoters`, but only if the membership has not changed since `membership_index`, so
     /// that a delayed or duplicate request has no effect. Requires level 3.
     ChangeVotersIfUnchanged {
-        since: u64,
+        membership_index: u64,
         added: Option<u64>,
         removed: u64,
     },
@@ -51,7 +51,7 @@ pub enum MembersRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionedMembers {
     /// Term and index of the membership's log entry.
-    pub since: (u64, u64),
+    pub membership_log_id: (u64, u64),
     /// Ids and addresses.
     pub members: Vec<(u64, String)>,
 }
@@ -60,7 +60,7 @@ pub struct VersionedMembers {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
     /// Index of the membership's log entry.
-    pub since: u64,
+    pub membership_index: u64,
     pub voters: BTreeSet<u64>,
     pub learners: BTreeSet<u64>,
 }
@@ -81,7 +81,7 @@ pub enum ExportRequest {
     /// Cancels the rest of this export.
     End(u64),
     /// Like `Begin`, but on any replica of one of groups 1..n. Requires level 3.
-    BeginAt(ExportOptions),
+    BeginWithOptions(ExportOptions),
     /// Discards the change log up to this log index. Requires level 3.
     TrimChangeLog(u64),
 }
@@ -101,18 +101,18 @@ pub struct ExportOptions {
 /// The response to starting an export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportStarted {
-    pub export: u64,
+    pub export_id: u64,
     /// The last log index applied to the exported state.
     pub applied: u64,
     /// The last fence that the group committed or, for group 0, issued.
-    pub fence: u64,
+    pub last_fence: u64,
 }
 
 impl ExportStarted {
     /// No export was started, because this replica does not know all of the requested changes.
     pub const CHANGES_UNKNOWN: Self = Self {
-        export: 0,
+        export_id: 0,
         applied: 0,
-        fence: 0,
+        last_fence: 0,
     };
 }

@@ -13,10 +13,10 @@ use thiserror::Error;
 /// Prefix of a joining machine's hello. A member's hello starts with the protocol version, which is
 /// a small number.
 const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
-const CONTEXT: &str = "tenfour token to join v1";
+const TOKEN_CONTEXT: &str = "tenfour token to join v1";
 const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
 const ID_DIGITS: usize = 16;
-const DIGITS: usize = ID_DIGITS + 32;
+const TOKEN_DIGITS: usize = ID_DIGITS + 32;
 
 /// A malformed token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -35,7 +35,7 @@ pub struct JoinToken {
 impl JoinToken {
     /// Derives the token with this id from the cluster key.
     pub fn new(key: &ClusterKey, id: u64) -> Self {
-        let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
+        let mut hasher = blake3::Hasher::new_derive_key(TOKEN_CONTEXT);
         let digest = *hasher
             .update(key.expose())
             .update(&id.to_le_bytes())
@@ -81,7 +81,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
-        if text.len() != DIGITS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if text.len() != TOKEN_DIGITS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(TokenError);
         }
         let (id, secret) = text.split_at(ID_DIGITS);
@@ -105,12 +105,12 @@ mod tests {
 
     #[test]
     fn token_round_trips_and_is_cluster_specific() {
-        let [key, other] = [7, 8].map(|byte| ClusterKey::from_bytes([byte; 32]));
+        let [key, other_key] = [7, 8].map(|byte| ClusterKey::from_bytes([byte; 32]));
         let token = JoinToken::new(&key, 0xab);
         let text = token.reveal();
         assert_eq!((text.len(), text.parse()), (48, Ok(token.clone())));
         assert_eq!(JoinToken::new(&key, 0xab), token);
-        assert_ne!(JoinToken::new(&other, 0xab), token);
+        assert_ne!(JoinToken::new(&other_key, 0xab), token);
         assert_ne!(
             JoinToken::new(&key, 0xac).key().expose(),
             token.key().expose()

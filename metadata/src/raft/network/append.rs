@@ -9,7 +9,7 @@
 //! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue
 //!   behind them.
 
-use super::{CallError, Client, Peer, TimeoutLogger, encode, response};
+use super::{CallError, Client, Peer, TimeoutLogger, decode_response, encode};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -21,10 +21,10 @@ use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
 /// Bounds of a [`SizeLimit`], in bytes.
-const LIMIT_MIN: usize = 32 << 10;
-const LIMIT_MAX: usize = 2 << 20;
+const SIZE_LIMIT_MIN: usize = 32 << 10;
+const SIZE_LIMIT_MAX: usize = 2 << 20;
 /// Requests larger than this many bytes use the bulk connection.
-const BULK_BYTES: usize = 16 << 10;
+const BULK_THRESHOLD_BYTES: usize = 16 << 10;
 /// A request times out after this, plus the time that its bytes take at [`BYTES_PER_SECOND_MIN`].
 const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: f64 = 16_384.0;
@@ -41,7 +41,7 @@ pub(super) struct SizeLimit(AtomicUsize);
 
 impl Default for SizeLimit {
     fn default() -> Self {
-        Self(AtomicUsize::new(LIMIT_MIN))
+        Self(AtomicUsize::new(SIZE_LIMIT_MIN))
     }
 }
 
@@ -61,34 +61,42 @@ impl SizeLimit {
 
     /// Moves the limit towards the size that could be sent within `target_latency`. The limit grows
     /// only after it has truncated a request, and at most doubles.
-    fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
+    fn adapt(
+        &self,
+        bytes: usize,
+        was_truncated: bool,
+        elapsed: Duration,
+        target_latency: Duration,
+    ) {
         let limit = self.0.load(Ordering::Relaxed);
-        let target_bytes = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;
-        let adapted = if elapsed > target {
+        let target_bytes = (bytes as f64 * target_latency.div_duration_f64(elapsed)) as usize;
+        let new_limit = if elapsed > target_latency {
             target_bytes.min(limit)
         } else if was_truncated {
             target_bytes.clamp(limit, 2 * limit)
         } else {
             return;
         };
-        self.0
-            .store(adapted.clamp(LIMIT_MIN, LIMIT_MAX), Ordering::Relaxed);
+        self.0.store(
+            new_limit.clamp(SIZE_LIMIT_MIN, SIZE_LIMIT_MAX),
+            Ordering::Relaxed,
+        );
     }
 
     fn reset(&self) {
-        self.0.store(LIMIT_MIN, Ordering::Relaxed);
+        self.0.store(SIZE_LIMIT_MIN, Ordering::Relaxed);
     }
 }
 
 /// A request whose response openraft has not received yet. Dropping it cancels the request.
-pub(super) struct InFlight {
+pub(super) struct InFlightAppend {
     vote: Vote,
-    prev: Option<LogId>,
-    last: Option<LogId>,
+    prev_log_id: Option<LogId>,
+    last_log_id: Option<LogId>,
     task: JoinSet<Result<Frame, LinkError>>,
 }
 
-impl InFlight {
+impl InFlightAppend {
     fn start(
         peer: Arc<Peer>,
         group: u16,
@@ -116,8 +124,8 @@ impl InFlight {
         });
         Self {
             vote,
-            prev,
-            last,
+            prev_log_id: prev,
+            last_log_id: last,
             task,
         }
     }
@@ -125,7 +133,8 @@ impl InFlight {
     /// Whether this request carries the first entries of `rpc`. A leader never changes its own log,
     /// so comparing positions is enough.
     fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
-        (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id) && self.last <= last_log_id(rpc)
+        (self.vote, self.prev_log_id) == (rpc.vote, rpc.prev_log_id)
+            && self.last_log_id <= last_log_id(rpc)
     }
 }
 
@@ -140,16 +149,17 @@ async fn send(
     bytes: usize,
     timeout: Duration,
 ) -> Result<Frame, LinkError> {
-    let (control, is_bulk) = (peer.link.connection().await?, bytes > BULK_BYTES);
+    let (control_connection, is_bulk) =
+        (peer.link.connection().await?, bytes > BULK_THRESHOLD_BYTES);
     let connection = if is_bulk {
         peer.bulk_link.connection().await?
     } else {
-        Arc::clone(&control)
+        Arc::clone(&control_connection)
     };
     let outcome = tokio::select! {
         biased;
         outcome = connection.request_with_timeout(transfer_timeout(bytes), Kind::Append, group, encode(rpc)) => outcome,
-        () = keep_alive(&control, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
+        () = keep_alive(&control_connection, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
         connection.close();
@@ -159,7 +169,7 @@ async fn send(
 
 /// Sends heartbeats, which openraft suspends while entries are in flight. Returns when the
 /// connection closes, as it does if heartbeats get no response.
-async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Duration) {
+async fn keep_alive(control_connection: &Connection, group: u16, vote: Vote, interval: Duration) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
         prev_log_id: None,
@@ -167,9 +177,13 @@ async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Dura
         leader_commit: None,
     };
     tokio::time::sleep(interval).await;
-    while control.is_open() {
-        let request =
-            control.request_with_timeout(interval, Kind::Append, group, encode(&heartbeat));
+    while control_connection.is_open() {
+        let request = control_connection.request_with_timeout(
+            interval,
+            Kind::Append,
+            group,
+            encode(&heartbeat),
+        );
         let _ = futures::future::join(request, tokio::time::sleep(interval)).await;
     }
 }
@@ -182,7 +196,7 @@ impl Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let (peer, group, requested) = (
+        let (peer, group, requested_last) = (
             Arc::clone(self.connections()?),
             self.shared.group,
             last_log_id(&rpc),
@@ -192,16 +206,16 @@ impl Client {
             .take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
         let in_flight = self
             .in_flight
-            .get_or_insert_with(|| InFlight::start(peer, group, rpc, timeout));
-        let (last, join_result) = (in_flight.last, in_flight.task.join_next().await);
+            .get_or_insert_with(|| InFlightAppend::start(peer, group, rpc, timeout));
+        let (last_sent, join_result) = (in_flight.last_log_id, in_flight.task.join_next().await);
         self.in_flight = None;
         drop(timeout_logger);
         let frame = join_result
             .and_then(Result::ok)
             .unwrap_or(Err(LinkError::ConnectionLost))?;
-        Ok(match response(&frame)? {
-            AppendEntriesResponse::Success if last < requested => {
-                AppendEntriesResponse::PartialSuccess(last)
+        Ok(match decode_response(&frame)? {
+            AppendEntriesResponse::Success if last_sent < requested_last => {
+                AppendEntriesResponse::PartialSuccess(last_sent)
             }
             other => other,
         })
@@ -212,7 +226,7 @@ impl Client {
 mod tests {
     use super::*;
 
-    const TARGET: Duration = Duration::from_millis(200);
+    const TARGET_LATENCY: Duration = Duration::from_millis(200);
 
     /// The limit after twenty full requests over a link of this speed.
     fn converged_limit(limit: &SizeLimit, bytes_per_second: f64) -> usize {
@@ -222,7 +236,7 @@ mod tests {
                 bytes,
                 true,
                 Duration::from_secs_f64(bytes as f64 / bytes_per_second),
-                TARGET,
+                TARGET_LATENCY,
             );
         }
         limit.0.load(Ordering::Relaxed)
@@ -231,13 +245,13 @@ mod tests {
     #[test]
     fn size_limit_follows_the_speed_of_the_link() {
         let limit = SizeLimit::default();
-        assert_eq!(converged_limit(&limit, 1e9), LIMIT_MAX);
+        assert_eq!(converged_limit(&limit, 1e9), SIZE_LIMIT_MAX);
         assert!(converged_limit(&limit, 1e6).abs_diff(200_000) < 100);
-        assert_eq!(converged_limit(&limit, 1e4), LIMIT_MIN);
-        limit.adapt(100, false, Duration::from_micros(1), TARGET);
+        assert_eq!(converged_limit(&limit, 1e4), SIZE_LIMIT_MIN);
+        limit.adapt(100, false, Duration::from_micros(1), TARGET_LATENCY);
         assert_eq!(
             limit.0.load(Ordering::Relaxed),
-            LIMIT_MIN,
+            SIZE_LIMIT_MIN,
             "small requests say nothing about bandwidth"
         );
     }

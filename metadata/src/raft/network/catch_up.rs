@@ -76,7 +76,7 @@ impl Client {
     ) -> Result<Vote, StreamingError<TypeConfig, Fatal<u64>>> {
         match self.transfer(vote, snapshot, copy).await {
             Ok(()) => Ok(vote),
-            Err(TransferError::Deposed(newer)) => Ok(newer),
+            Err(TransferError::Deposed(newer_vote)) => Ok(newer_vote),
             Err(TransferError::Call(error)) => {
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
@@ -101,15 +101,15 @@ impl Client {
         // A replica that is installing a snapshot ignores that group's heartbeats, which repeatedly
         // closes the shared connection.
         let connection = &*link.dedicated_connection().await.map_err(CallError::from)?;
-        let last = snapshot.meta.last_log_id;
-        if self.send_log(connection, vote, last).await? {
+        let last_log_id = snapshot.meta.last_log_id;
+        if self.send_log(connection, vote, last_log_id).await? {
             return Ok(());
         }
         *copy = self
             .shared
             .links
             .transfers
-            .take(self.shared.group, self.peer, vote);
+            .take_interrupted(self.shared.group, self.peer, vote);
         if let Some(table_copy) = copy
             && self.resume(connection, table_copy).await?
         {
@@ -119,12 +119,12 @@ impl Client {
             // The peer's status may lag behind its response, and acting on it could start another
             // full copy.
             self.wait_until_applied(connection, vote, index).await?;
-            if self.send_log(connection, vote, last).await? {
+            if self.send_log(connection, vote, last_log_id).await? {
                 return Ok(());
             }
         }
         *copy = None;
-        let table_copy = copy.insert(self.begin_copy(connection, vote, snapshot).await?);
+        let table_copy = copy.insert(self.start_copy(connection, vote, snapshot).await?);
         self.send_tables(connection, table_copy).await?;
         *copy = None;
         Ok(())
@@ -137,9 +137,9 @@ impl Client {
         link: &Link,
         vote: Vote,
     ) -> Result<SemaphorePermit<'_>, TransferError> {
-        let mut acquire = pin!(self.shared.links.transfers.permits.acquire());
+        let mut permit_future = pin!(self.shared.links.transfers.permits.acquire());
         loop {
-            match timeout(HEARTBEAT_INTERVAL.scaled(), &mut acquire).await {
+            match timeout(HEARTBEAT_INTERVAL.scaled(), &mut permit_future).await {
                 Ok(permit) => return Ok(permit.map_err(io::Error::other)?),
                 Err(_) => {
                     let connection = link.connection().await.map_err(CallError::from)?;
@@ -155,42 +155,44 @@ impl Client {
         &self,
         connection: &Connection,
         vote: Vote,
-        last: Option<LogId>,
+        last_log_id: Option<LogId>,
     ) -> Result<bool, TransferError> {
         // Start from the applied index: applied entries are committed and so match ours, but later
         // ones may not.
-        let (Some(last), Some(applied)) = (last, self.peer_applied_index(connection).await?) else {
+        let (Some(last_log_id), Some(peer_applied_index)) =
+            (last_log_id, self.peer_applied_index(connection).await?)
+        else {
             return Ok(false);
         };
-        if applied < last.index {
+        if peer_applied_index < last_log_id.index {
             let (mut source, started) = (LogSource::new(self), Instant::now());
             let Some(mut prev) = source
-                .read(applied, applied + 1)
+                .read(peer_applied_index, peer_applied_index + 1)
                 .await?
                 .pop()
                 .map(|entry| entry.log_id)
             else {
                 return Ok(false);
             };
-            let mut messages = 0;
-            while prev.index < last.index {
+            let mut message_count = 0;
+            while prev.index < last_log_id.index {
                 let step_started = Instant::now();
-                let entries = source.read(prev.index + 1, last.index + 1).await?;
-                let Some(batch_last) = entries.last().map(|entry| entry.log_id) else {
+                let entries = source.read(prev.index + 1, last_log_id.index + 1).await?;
+                let Some(batch_last_log_id) = entries.last().map(|entry| entry.log_id) else {
                     return Ok(false);
                 };
                 if !self.append(connection, vote, Some(prev), entries).await? {
                     return Ok(false);
                 }
-                prev = batch_last;
-                messages += 1;
-                if messages % UNAPPLIED_MESSAGES_MAX == 0 {
+                prev = batch_last_log_id;
+                message_count += 1;
+                if message_count % UNAPPLIED_MESSAGES_MAX == 0 {
                     self.wait_until_applied(connection, vote, prev.index)
                         .await?;
                 }
                 throttle(step_started).await;
             }
-            let (entries, elapsed) = (last.index - applied, started.elapsed());
+            let (entries, elapsed) = (last_log_id.index - peer_applied_index, started.elapsed());
             tracing::info!(
                 group = self.shared.group,
                 peer = self.peer,
@@ -199,20 +201,21 @@ impl Client {
                 "a lagging replica caught up from the log"
             );
         }
-        self.append(connection, vote, Some(last), Vec::new()).await
+        self.append(connection, vote, Some(last_log_id), Vec::new())
+            .await
     }
 
     /// Returns the peer's applied index, or `None` if its tables are empty.
     async fn peer_applied_index(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
-        let status =
+        let status_request =
             self.call_on::<ReplicaStatus>(connection, STEP_TIMEOUT.scaled(), Kind::Status, |_| {
                 Ok(())
             });
-        let groups = status.await?.groups;
+        let groups = status_request.await?.groups;
         let applied = groups
             .iter()
-            .find(|view| view.group.0 == self.shared.group)
-            .map(|view| view.applied_index);
+            .find(|group_status| group_status.group.0 == self.shared.group)
+            .map(|group_status| group_status.applied_index);
         Ok(applied.filter(|index| *index > 0))
     }
 
@@ -252,7 +255,7 @@ impl Client {
     ) -> Result<bool, TransferError> {
         self.ensure_leader(vote)?;
         let leader_commit = entries.last().map(|entry| entry.log_id).or(prev);
-        let time_limit = transfer_timeout(entries.iter().map(entry_bytes).sum());
+        let timeout = transfer_timeout(entries.iter().map(entry_bytes).sum());
         let rpc = AppendEntriesRequest::<TypeConfig> {
             vote,
             prev_log_id: prev,
@@ -260,17 +263,19 @@ impl Client {
             leader_commit,
         };
         match self
-            .call_on(connection, time_limit, Kind::Append, encode(&rpc))
+            .call_on(connection, timeout, Kind::Append, encode(&rpc))
             .await?
         {
             AppendEntriesResponse::Success => Ok(true),
             AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => Ok(false),
-            AppendEntriesResponse::HigherVote(newer) => Err(TransferError::Deposed(newer)),
+            AppendEntriesResponse::HigherVote(newer_vote) => {
+                Err(TransferError::Deposed(newer_vote))
+            }
         }
     }
 
     /// Starts a copy of the tables.
-    async fn begin_copy(
+    async fn start_copy(
         &self,
         connection: &Connection,
         vote: Vote,
@@ -294,8 +299,8 @@ impl Client {
             meta,
             stream: *snapshot,
             session,
-            acknowledged: 0,
-            pending: None,
+            acknowledged_bytes: 0,
+            pending_chunk: None,
             is_fully_sent: false,
         };
         Ok(copy)
@@ -317,9 +322,9 @@ impl Client {
             encode(&copy.session),
         );
         match response.await {
-            Ok((session, received)) => {
+            Ok((session, received_bytes)) => {
                 copy.session = session;
-                Ok(copy.resume(received))
+                Ok(copy.resume(received_bytes))
             }
             Err(CallError::Rejected(_)) => Ok(false),
             Err(error) => Err(error.into()),
@@ -333,14 +338,14 @@ impl Client {
         copy: &mut TableCopy,
     ) -> Result<(), TransferError> {
         self.shared
-            .catching_up
-            .begin(self.peer, copy.meta.last_log_id.map_or(0, |id| id.index));
+            .catch_up_tracker
+            .start_tracking(self.peer, copy.meta.last_log_id.map_or(0, |id| id.index));
         let mut last_heartbeat = Instant::now();
         loop {
-            if copy.pending.is_none() {
-                copy.pending = copy.stream.next_chunk().await?;
+            if copy.pending_chunk.is_none() {
+                copy.pending_chunk = copy.stream.next_chunk().await?;
             }
-            let Some(chunk) = copy.pending.clone() else {
+            let Some(chunk) = copy.pending_chunk.clone() else {
                 break;
             };
             // openraft sends no heartbeats meanwhile, so in an idle group the peer would start an
@@ -349,7 +354,7 @@ impl Client {
                 self.append(connection, copy.vote, None, Vec::new()).await?;
                 last_heartbeat = Instant::now();
             }
-            let with_session = |out: &mut Vec<u8>| {
+            let encode_chunk = |out: &mut Vec<u8>| {
                 out.extend_from_slice(&copy.session.to_le_bytes());
                 out.extend_from_slice(&chunk);
                 Ok(())
@@ -360,21 +365,21 @@ impl Client {
                     connection,
                     transfer_timeout(chunk.len()),
                     Kind::SnapshotChunk,
-                    with_session,
+                    encode_chunk,
                 )
                 .await?;
-            copy.acknowledged += chunk.len() as u64;
-            copy.pending = None;
+            copy.acknowledged_bytes += chunk.len() as u64;
+            copy.pending_chunk = None;
             throttle(step_started).await;
         }
         copy.is_fully_sent = true;
-        let installed = self.call_on(
+        let install_request = self.call_on(
             connection,
             INSTALL_TIMEOUT.scaled(),
             Kind::SnapshotEnd,
             encode(&copy.session),
         );
-        let peer_vote: Vote = installed.await?;
+        let peer_vote: Vote = install_request.await?;
         if peer_vote > copy.vote {
             Err(TransferError::Deposed(peer_vote))
         } else {

@@ -78,7 +78,7 @@ enum HeartbeatReply {
 pub(crate) type FallbackGroups = Vec<(u16, bool)>;
 
 /// Links by replica id.
-type Peers = Vec<(u64, Arc<Link>)>;
+type PeerLinkList = Vec<(u64, Arc<Link>)>;
 
 /// The liveness state of each group in this process.
 #[derive(Default)]
@@ -92,12 +92,12 @@ pub(crate) struct GroupLiveness {
     applied: watch::Receiver<u64>,
     heartbeat_interval: Duration,
     /// How long the leader's lease lasts after each heartbeat.
-    lease: Duration,
+    lease_duration: Duration,
     /// Delay after the lease expires, randomized per replica so that they do not all campaign at
     /// once.
     election_delay: Duration,
     /// When this follower last heard from its leader.
-    last_heard: Mutex<Option<Instant>>,
+    last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
     leadership: Mutex<Option<Leadership>>,
 }
@@ -119,53 +119,58 @@ impl GroupLiveness {
         applied: watch::Receiver<u64>,
         timing: RaftTiming,
     ) -> Arc<Self> {
-        let (heartbeat, lease) = (timing.heartbeat.scaled(), timing.election_max.scaled());
-        let election_delay = rand::random_range(timing.election_min.scaled()..=lease);
-        let (last_heard, leadership, group) = (Mutex::default(), Mutex::default(), network.group);
-        let this = Arc::new(Self {
+        let (heartbeat_interval, lease_duration) = (
+            timing.heartbeat_interval.scaled(),
+            timing.election_max.scaled(),
+        );
+        let election_delay = rand::random_range(timing.election_min.scaled()..=lease_duration);
+        let (last_heartbeat_at, leadership, group) =
+            (Mutex::default(), Mutex::default(), network.group);
+        let liveness = Arc::new(Self {
             raft,
             network,
             applied,
-            heartbeat_interval: heartbeat,
-            lease,
+            heartbeat_interval,
+            lease_duration,
             election_delay,
-            last_heard,
+            last_heartbeat_at,
             leadership,
         });
-        this.network
+        liveness
+            .network
             .links
             .liveness
             .0
             .lock()
-            .insert(group, Arc::downgrade(&this));
-        this
+            .insert(group, Arc::downgrade(&liveness));
+        liveness
     }
 
     /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader
     /// or the leader sends no combined heartbeats.
     pub(crate) fn leader_silence(&self) -> Option<Duration> {
         let has_leader = self.network.vote.lock().is_some_and(|vote| vote.committed);
-        self.last_heard
+        self.last_heartbeat_at
             .lock()
             .filter(|_| has_leader)
-            .map(|last_heard| last_heard.elapsed())
+            .map(|heartbeat_at| heartbeat_at.elapsed())
     }
 
     /// Whether a follower should campaign after this much silence.
-    pub(crate) fn is_overdue(&self, leader_silence: Duration) -> bool {
-        leader_silence > self.lease + self.election_delay
+    pub(crate) fn is_election_due(&self, leader_silence: Duration) -> bool {
+        leader_silence > self.lease_duration + self.election_delay
     }
 
     /// Hands timing back to openraft's own timers.
-    pub(crate) fn reset(&self) {
-        *self.last_heard.lock() = None;
+    pub(crate) fn resume_openraft_timers(&self) {
+        *self.last_heartbeat_at.lock() = None;
         self.raft.runtime_config().tick(true);
     }
 
     /// Returns the rejection for a candidate while the leader's lease is valid.
     pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
         self.leader_silence()
-            .filter(|leader_silence| *leader_silence <= self.lease)?;
+            .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
         let last_log_id = self.raft.data_metrics().borrow().last_log;
         let vote = (*self.network.vote.lock())?;
         Some(VoteResponse {
@@ -181,7 +186,7 @@ impl GroupLiveness {
         let metrics = self.raft.server_metrics().borrow().clone();
         let leadership = self.leadership.lock();
         let leadership = leadership.as_ref()?;
-        let follows = |id: &u64| {
+        let has_recent_ack = |id: &u64| {
             *id == metrics.id
                 || leadership
                     .acknowledged_at
@@ -192,21 +197,22 @@ impl GroupLiveness {
         };
         Some(has_majority(
             metrics.membership_config.membership(),
-            follows,
+            has_recent_ack,
         ))
     }
 
     /// Whether `leader_vote` is a committed vote that equals this replica's persisted vote.
-    pub(crate) fn follows(&self, leader: Vote) -> bool {
-        leader.committed && *self.network.vote.lock() == Some(leader)
+    pub(crate) fn follows(&self, leader_vote: Vote) -> bool {
+        leader_vote.committed && *self.network.vote.lock() == Some(leader_vote)
     }
 
     /// Handles a leader's heartbeat.
-    fn on_heartbeat(&self, from: u64, heartbeat: &GroupHeartbeat) -> HeartbeatReply {
-        if heartbeat.vote.leader_id.voted_for() != Some(from) || !self.follows(heartbeat.vote) {
+    fn on_heartbeat(&self, sender_id: u64, heartbeat: &GroupHeartbeat) -> HeartbeatReply {
+        if heartbeat.vote.leader_id.voted_for() != Some(sender_id) || !self.follows(heartbeat.vote)
+        {
             return HeartbeatReply::NotFollowing;
         }
-        *self.last_heard.lock() = Some(Instant::now());
+        *self.last_heartbeat_at.lock() = Some(Instant::now());
         self.raft.runtime_config().tick(false);
         if *self.applied.borrow() < heartbeat.applied {
             HeartbeatReply::Behind
@@ -244,7 +250,7 @@ impl GroupLiveness {
     /// Returns the heartbeat and its recipients, if this replica leads and all connected members
     /// support combined heartbeats. Enables openraft's own heartbeats and ticks when they are
     /// needed.
-    fn next_heartbeat(&self) -> Option<(GroupHeartbeat, Peers)> {
+    fn next_heartbeat(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
         if self.failure().is_some() {
             // The core may have outlived the failed task. Without ticks it sends no heartbeats and
             // starts no election.
@@ -276,14 +282,14 @@ impl GroupLiveness {
             });
         }
         let applied = *self.applied.borrow();
-        let last = self
+        let last_index = self
             .raft
             .data_metrics()
             .borrow()
             .last_log
             .map_or(0, |last| last.index);
-        let is_quiet =
-            last <= applied && is_stable(metrics.membership_config.membership(), metrics.id);
+        let is_quiet = last_index <= applied
+            && has_stable_membership(metrics.membership_config.membership(), metrics.id);
         self.raft.runtime_config().heartbeat(!is_quiet);
         self.raft.runtime_config().tick(!is_quiet);
         Some((
@@ -297,17 +303,17 @@ impl GroupLiveness {
     }
 
     /// Returns the other members, or `None` if one of them does not support combined heartbeats.
-    fn peers(&self, metrics: &RaftServerMetrics<u64, Replica>) -> Option<Peers> {
-        let others = metrics
+    fn peers(&self, metrics: &RaftServerMetrics<u64, Replica>) -> Option<PeerLinkList> {
+        let other_members = metrics
             .membership_config
             .membership()
             .nodes()
             .filter(|(id, _)| **id != metrics.id);
-        let links = others
+        let links = other_members
             .filter_map(|(id, replica)| Some((*id, self.network.links.link(*id, replica).ok()?)));
-        let links: Peers = links.collect();
+        let links: PeerLinkList = links.collect();
         let lacks_group_heartbeats = |link: &Link| {
-            link.connected()
+            link.current_connection()
                 .is_some_and(|connection| connection.max_feature_level < GROUP_HEARTBEATS)
         };
         (!links.iter().any(|(_, link)| lacks_group_heartbeats(link))).then_some(links)
@@ -330,23 +336,27 @@ fn is_leader(metrics: &RaftServerMetrics<u64, Replica>) -> bool {
 }
 
 /// Whether no membership change is in progress and the leader is a voter.
-fn is_stable(membership: &Membership<u64, Replica>, leader: u64) -> bool {
+fn has_stable_membership(membership: &Membership<u64, Replica>, leader: u64) -> bool {
     matches!(&membership.get_joint_config()[..], [voters] if voters.contains(&leader))
 }
 
 /// During a joint configuration, requires a majority of each voter set.
 fn has_majority(membership: &Membership<u64, Replica>, is_present: impl Fn(&u64) -> bool) -> bool {
-    let mut sets = membership.get_joint_config().iter();
-    sets.all(|voters| voters.iter().filter(|id| is_present(id)).count() > voters.len() / 2)
+    let mut voter_sets = membership.get_joint_config().iter();
+    voter_sets.all(|voters| voters.iter().filter(|id| is_present(id)).count() > voters.len() / 2)
 }
 
 impl PeerLinks {
     /// Handles the combined heartbeats from another process.
-    pub(crate) fn on_heartbeats(&self, from: u64, heartbeats: &[GroupHeartbeat]) -> FallbackGroups {
+    pub(crate) fn on_heartbeats(
+        &self,
+        sender_id: u64,
+        heartbeats: &[GroupHeartbeat],
+    ) -> FallbackGroups {
         let fallbacks = heartbeats.iter().filter_map(|heartbeat| {
             let reply = self
                 .liveness(heartbeat.group)
-                .map(|liveness| liveness.on_heartbeat(from, heartbeat));
+                .map(|liveness| liveness.on_heartbeat(sender_id, heartbeat));
             let is_up_to_date = reply == Some(HeartbeatReply::UpToDate);
             (!is_up_to_date).then_some((heartbeat.group, reply == Some(HeartbeatReply::Behind)))
         });
@@ -359,7 +369,7 @@ impl PeerLinks {
 
     /// Groups the heartbeats by peer and address, since groups may temporarily disagree on a
     /// member's address.
-    fn heartbeats(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
+    fn heartbeats_by_peer(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
         let groups: Vec<Arc<GroupLiveness>> = self
             .liveness
             .0
@@ -384,7 +394,13 @@ impl PeerLinks {
         messages
     }
 
-    async fn send(&self, peer: u64, link: &Link, heartbeats: &[GroupHeartbeat], timeout: Duration) {
+    async fn send_to_peer(
+        &self,
+        peer: u64,
+        link: &Link,
+        heartbeats: &[GroupHeartbeat],
+        timeout: Duration,
+    ) {
         let connection = match link.connection().await {
             Ok(connection) if connection.max_feature_level >= GROUP_HEARTBEATS => connection,
             Ok(_) => return,
@@ -404,7 +420,7 @@ impl PeerLinks {
                 continue;
             };
             let fallback = fallbacks.get(&heartbeat.group);
-            if fallback.is_none_or(|follows| *follows) {
+            if fallback.is_none_or(|is_following| *is_following) {
                 liveness.record_ack(peer, heartbeat.vote, sent_at);
             }
             if fallback.is_some() {
@@ -427,17 +443,19 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     if Level::process_max() < GROUP_HEARTBEATS {
         return std::future::pending().await;
     }
-    let timeout = timing.heartbeat.scaled();
+    let timeout = timing.heartbeat_interval.scaled();
     let mut in_flight: BTreeMap<(u64, HostPort), JoinHandle<()>> = BTreeMap::new();
     let mut ticks = tokio::time::interval(timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         in_flight.retain(|_, task| !task.is_finished());
-        for (destination, (link, heartbeats)) in links.heartbeats() {
+        for (destination, (link, heartbeats)) in links.heartbeats_by_peer() {
             let (peer, links) = (destination.0, Arc::clone(&links));
             in_flight.entry(destination).or_insert_with(|| {
-                tokio::spawn(async move { links.send(peer, &link, &heartbeats, timeout).await })
+                tokio::spawn(
+                    async move { links.send_to_peer(peer, &link, &heartbeats, timeout).await },
+                )
             });
         }
     }
@@ -448,21 +466,24 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn membership(sets: &[&[u64]]) -> Membership<u64, Replica> {
-        let sets: Vec<BTreeSet<u64>> = sets
+    fn membership(voter_sets: &[&[u64]]) -> Membership<u64, Replica> {
+        let voter_sets: Vec<BTreeSet<u64>> = voter_sets
             .iter()
             .map(|set| set.iter().copied().collect())
             .collect();
-        let all: BTreeSet<u64> = sets.iter().flatten().copied().collect();
-        let nodes: BTreeMap<u64, Replica> =
-            all.into_iter().map(|id| (id, Replica::default())).collect();
-        Membership::new(sets, nodes)
+        let member_ids: BTreeSet<u64> = voter_sets.iter().flatten().copied().collect();
+        let nodes: BTreeMap<u64, Replica> = member_ids
+            .into_iter()
+            .map(|id| (id, Replica::default()))
+            .collect();
+        Membership::new(voter_sets, nodes)
     }
 
     #[test]
     fn joint_membership_needs_majority_of_each_voter_set() {
-        let has_quorum =
-            |sets: &[&[u64]], ids: &[u64]| has_majority(&membership(sets), |id| ids.contains(id));
+        let has_quorum = |voter_sets: &[&[u64]], ids: &[u64]| {
+            has_majority(&membership(voter_sets), |id| ids.contains(id))
+        };
         assert!(
             has_quorum(&[&[1, 2, 3]], &[1, 2])
                 && !has_quorum(&[&[1, 2, 3]], &[1])
@@ -475,7 +496,8 @@ mod tests {
 
     #[test]
     fn membership_is_unstable_during_change() {
-        let is_membership_stable = |sets: &[&[u64]], leader| is_stable(&membership(sets), leader);
+        let is_membership_stable =
+            |voter_sets: &[&[u64]], leader| has_stable_membership(&membership(voter_sets), leader);
         assert!(is_membership_stable(&[&[1, 2, 3]], 1));
         assert!(
             !is_membership_stable(&[&[2, 3]], 1),

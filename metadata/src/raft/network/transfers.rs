@@ -24,9 +24,9 @@ pub(super) struct TableCopy {
     /// The receiver's id for this transfer.
     pub(super) session: u64,
     /// Bytes that the replica is known to have.
-    pub(super) acknowledged: u64,
+    pub(super) acknowledged_bytes: u64,
     /// The next chunk, which the replica may already have.
-    pub(super) pending: Option<Bytes>,
+    pub(super) pending_chunk: Option<Bytes>,
     /// Everything was sent and may have been installed, so the copy cannot be resumed.
     pub(super) is_fully_sent: bool,
 }
@@ -34,15 +34,15 @@ pub(super) struct TableCopy {
 impl TableCopy {
     /// Resumes at the offset that the replica reports. Returns `false` if that offset is not
     /// usable.
-    pub(super) fn resume(&mut self, received: u64) -> bool {
-        let pending = self
-            .pending
+    pub(super) fn resume(&mut self, received_bytes: u64) -> bool {
+        let pending_bytes = self
+            .pending_chunk
             .as_ref()
             .map_or(0, |pending| pending.len() as u64);
-        if received == self.acknowledged + pending {
-            (self.acknowledged, self.pending) = (received, None);
+        if received_bytes == self.acknowledged_bytes + pending_bytes {
+            (self.acknowledged_bytes, self.pending_chunk) = (received_bytes, None);
         }
-        received == self.acknowledged
+        received_bytes == self.acknowledged_bytes
     }
 }
 
@@ -69,17 +69,17 @@ impl Transfers {
     /// Keeps an interrupted copy for up to `RESUME_TIMEOUT`.
     pub(super) fn suspend(self: &Arc<Self>, group: u16, peer: u64, copy: TableCopy) {
         let mut interrupted = self.interrupted.lock();
-        let Some(suspended) = &mut *interrupted else {
+        let Some(copies) = &mut *interrupted else {
             return;
         };
-        suspended.insert((group, peer), (Instant::now(), copy));
-        if suspended.len() > INTERRUPTED_MAX
-            && let Some(oldest) = suspended
+        copies.insert((group, peer), (Instant::now(), copy));
+        if copies.len() > INTERRUPTED_MAX
+            && let Some(oldest) = copies
                 .iter()
                 .min_by_key(|(_, (suspended_at, _))| *suspended_at)
                 .map(|(key, _)| *key)
         {
-            suspended.remove(&oldest);
+            copies.remove(&oldest);
         }
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -91,7 +91,7 @@ impl Transfers {
     }
 
     /// Takes the interrupted copy for a peer, if it was started under the same vote.
-    pub(super) fn take(&self, group: u16, peer: u64, vote: Vote) -> Option<TableCopy> {
+    pub(super) fn take_interrupted(&self, group: u16, peer: u64, vote: Vote) -> Option<TableCopy> {
         let (_, copy) = self.interrupted.lock().as_mut()?.remove(&(group, peer))?;
         (copy.vote == vote).then_some(copy)
     }
@@ -102,8 +102,8 @@ impl Transfers {
     }
 
     fn expire(&self, now: Instant) {
-        if let Some(suspended) = &mut *self.interrupted.lock() {
-            suspended.retain(|_, (suspended_at, _)| {
+        if let Some(copies) = &mut *self.interrupted.lock() {
+            copies.retain(|_, (suspended_at, _)| {
                 now.saturating_duration_since(*suspended_at) < RESUME_TIMEOUT.scaled()
             });
         }
@@ -114,51 +114,53 @@ impl Transfers {
 mod tests {
     use super::*;
 
-    fn copy(session: u64) -> TableCopy {
+    fn table_copy(session: u64) -> TableCopy {
         let (_, chunks) = tokio::sync::mpsc::channel(1);
         TableCopy {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
             stream: SnapshotStream::from_chunks(chunks),
             session,
-            acknowledged: 100,
-            pending: Some(Bytes::from_static(b"next")),
+            acknowledged_bytes: 100,
+            pending_chunk: Some(Bytes::from_static(b"next")),
             is_fully_sent: false,
         }
     }
 
     #[test]
     fn copy_resumes_from_received_offset() {
-        let mut interrupted = copy(1);
-        assert!(interrupted.resume(100) && interrupted.pending.is_some());
-        assert!(interrupted.resume(104) && interrupted.pending.is_none());
-        assert_eq!(interrupted.acknowledged, 104);
-        assert!(!copy(1).resume(99) && !copy(1).resume(103) && !copy(1).resume(0));
+        let mut interrupted_copy = table_copy(1);
+        assert!(interrupted_copy.resume(100) && interrupted_copy.pending_chunk.is_some());
+        assert!(interrupted_copy.resume(104) && interrupted_copy.pending_chunk.is_none());
+        assert_eq!(interrupted_copy.acknowledged_bytes, 104);
+        assert!(
+            !table_copy(1).resume(99) && !table_copy(1).resume(103) && !table_copy(1).resume(0)
+        );
     }
 
     #[tokio::test]
     async fn interrupted_copies_are_bounded_and_expire() {
         let transfers = Arc::<Transfers>::default();
-        let peers = INTERRUPTED_MAX as u64 + 1;
-        (1..=peers).for_each(|peer| transfers.suspend(1, peer, copy(peer)));
+        let peer_count = INTERRUPTED_MAX as u64 + 1;
+        (1..=peer_count).for_each(|peer| transfers.suspend(1, peer, table_copy(peer)));
         assert!(
-            transfers.take(1, 1, Vote::new(1, 1)).is_none(),
+            transfers.take_interrupted(1, 1, Vote::new(1, 1)).is_none(),
             "the oldest copy must be evicted"
         );
         assert!(
-            transfers.take(1, 2, Vote::new(2, 1)).is_none(),
+            transfers.take_interrupted(1, 2, Vote::new(2, 1)).is_none(),
             "a copy from another term must not resume"
         );
         assert_eq!(
             transfers
-                .take(1, 3, Vote::new(1, 1))
+                .take_interrupted(1, 3, Vote::new(1, 1))
                 .map(|copy| copy.session),
             Some(3)
         );
         transfers.expire(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
-        assert!(transfers.take(1, 4, Vote::new(1, 1)).is_none());
+        assert!(transfers.take_interrupted(1, 4, Vote::new(1, 1)).is_none());
         transfers.close();
-        transfers.suspend(1, 5, copy(5));
-        assert!(transfers.take(1, 5, Vote::new(1, 1)).is_none());
+        transfers.suspend(1, 5, table_copy(5));
+        assert!(transfers.take_interrupted(1, 5, Vote::new(1, 1)).is_none());
     }
 }

@@ -12,7 +12,7 @@
 //! Neither rule helps if the only replicas that still have the entries are down when the
 //! rolled-back replica starts.
 
-use super::{GroupNetwork, encode, response};
+use super::{GroupNetwork, decode_response, encode};
 use crate::raft::timing::RaftTiming;
 use crate::raft_types::{LogId, Raft, Replica, Vote};
 use futures::future::join_all;
@@ -36,7 +36,7 @@ struct PeerLogs {
     /// The highest commit position that a leader has sent since startup.
     committed: Option<LogId>,
     /// The highest last log id that polling the other voters (`survey_peer_logs`) has found.
-    surveyed: Option<LogId>,
+    newest_peer_log_id: Option<LogId>,
     has_surveyed: bool,
 }
 
@@ -55,25 +55,25 @@ impl VoteGuard {
         vote: Vote,
     ) -> Option<VoteResponse<u64>> {
         let logs = self.0.lock();
-        let required = logs.committed.or(logs.surveyed);
-        let is_informed = logs.has_surveyed || logs.committed.is_some();
-        (!is_informed || request.last_log_id < required).then_some(VoteResponse {
+        let required_log_id = logs.committed.or(logs.newest_peer_log_id);
+        let knows_peer_logs = logs.has_surveyed || logs.committed.is_some();
+        (!knows_peer_logs || request.last_log_id < required_log_id).then_some(VoteResponse {
             vote,
             vote_granted: false,
-            last_log_id: required,
+            last_log_id: required_log_id,
         })
     }
 }
 
 /// Polls the other voters for the ends of their logs, from startup until the group has a leader or
 /// the deferral period ends. Never returns.
-pub(in crate::raft) async fn survey(
+pub(in crate::raft) async fn survey_peer_logs(
     raft: Raft,
     network: Arc<GroupNetwork>,
     id: u64,
     timing: RaftTiming,
 ) {
-    let (guard, interval) = (&network.vote_guard, timing.heartbeat.scaled());
+    let (guard, interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
     let deadline = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
     while Instant::now() < deadline
         && guard.0.lock().committed.is_none()
@@ -93,13 +93,14 @@ pub(in crate::raft) async fn survey(
         let newest_log_id = join_all(probes).await.into_iter().max().flatten();
         {
             let mut logs = guard.0.lock();
-            (logs.surveyed, logs.has_surveyed) = (logs.surveyed.max(newest_log_id), true);
+            (logs.newest_peer_log_id, logs.has_surveyed) =
+                (logs.newest_peer_log_id.max(newest_log_id), true);
         }
         tokio::time::sleep(interval).await;
     }
     {
         let mut logs = guard.0.lock();
-        (logs.surveyed, logs.has_surveyed) = (None, true);
+        (logs.newest_peer_log_id, logs.has_surveyed) = (None, true);
     }
     std::future::pending::<()>().await;
 }
@@ -122,7 +123,9 @@ async fn fetch_last_log_id(
             .request_with_timeout(timeout, Kind::Vote, network.group, encode(&request))
             .await
             .ok()?;
-        response::<VoteResponse<u64>>(&frame).ok()?.last_log_id
+        decode_response::<VoteResponse<u64>>(&frame)
+            .ok()?
+            .last_log_id
     };
     tokio::time::timeout(timeout, probe).await.ok()?
 }

@@ -25,7 +25,7 @@ const BATCH_ROWS: u32 = 512;
 struct Backfill {
     is_done: fn(&dyn Table) -> Result<bool, TableError>,
     /// Builds the command that processes the next batch of rows.
-    command: fn(u32) -> IndexCommand,
+    make_command: fn(u32) -> IndexCommand,
 }
 
 const BACKFILLS: [(&str, Backfill); 2] = [
@@ -33,14 +33,14 @@ const BACKFILLS: [(&str, Backfill); 2] = [
         "stripe listing backfill",
         Backfill {
             is_done: is_stripe_index_complete,
-            command: |most| IndexCommand::IndexStripes { limit: most },
+            make_command: |max_rows| IndexCommand::IndexStripes { limit: max_rows },
         },
     ),
     (
         "bucket usage backfill",
         Backfill {
             is_done: is_usage_counted,
-            command: |most| IndexCommand::CountUsage { limit: most },
+            make_command: |max_rows| IndexCommand::CountUsage { limit: max_rows },
         },
     ),
 ];
@@ -56,13 +56,13 @@ pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
 
 impl Backfill {
     async fn run(self, core: Arc<Core>, group_id: u16) {
-        let level = INDEX_COMMANDS.level_of(&(self.command)(0));
+        let required_level = INDEX_COMMANDS.level_of(&(self.make_command)(0));
         loop {
             // Older replicas cannot decode the command.
             let is_supported = || {
                 core.cluster
                     .local_view()
-                    .is_ok_and(|view| view.overview.level >= level)
+                    .is_ok_and(|view| view.overview.level >= required_level)
             };
             // The group may have moved to other replicas, and may move back.
             let Some(group) = core
@@ -90,7 +90,7 @@ impl Backfill {
     /// Returns whether the backfill is complete according to the local table, which may lag; a
     /// redundant command is harmless. Returns `None` if the table cannot be read.
     async fn is_done_in(self, group: &Group) -> Option<bool> {
-        let machine = group.machine.clone();
+        let machine = group.state_machine.clone();
         let read = move || machine.read(|table, _| (self.is_done)(table));
         tokio::task::spawn_blocking(read).await.ok()?.ok()
     }
@@ -102,7 +102,7 @@ impl Backfill {
                 sequence: 0,
             },
             config: ConfigVersion(u64::MAX),
-            command: (self.command)(BATCH_ROWS),
+            command: (self.make_command)(BATCH_ROWS),
         };
         let Ok(envelope) = postcard::to_stdvec(&envelope) else {
             return false;

@@ -23,41 +23,44 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLOTS_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
-    let mut balanced_inputs = None;
+    let mut last_balanced_state = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            (balanced_inputs, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
+            (last_balanced_state, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
             continue;
         }
         {
             let heartbeats = core.cluster.heartbeats.lock();
-            let rebuilt = heartbeats
+            let bytes_rebuilt = heartbeats
                 .iter()
-                .map(|(node, heartbeats)| (*node, heartbeats.repair.bytes_rebuilt));
+                .map(|(node, heartbeat)| (*node, heartbeat.repair.bytes_rebuilt));
             core.cluster
                 .repair_rate
                 .lock()
-                .sample(Instant::now(), rebuilt);
+                .record_sample(Instant::now(), bytes_rebuilt);
         }
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
-        let inputs = Some((view.map.epoch, view.rebalance_rate));
+        let current_state = Some((view.map.epoch, view.rebalance_rate));
         // An older replica would not support the command, and its map would diverge.
-        let is_too_old = view.overview.level == Level::FIRST;
-        if balanced_inputs == inputs || is_too_old || !view.overview.fences_pending.is_empty() {
+        let is_feature_level_too_low = view.overview.level == Level::FIRST;
+        if last_balanced_state == current_state
+            || is_feature_level_too_low
+            || !view.overview.groups_with_pending_fences.is_empty()
+        {
             continue;
         }
         let (map, rate) = (Arc::clone(&view.map), view.rebalance_rate);
         // Planning a large table takes a while.
-        let Ok(command) = tokio::task::spawn_blocking(move || step(&map, rate)).await else {
+        let Ok(command) = tokio::task::spawn_blocking(move || plan_step(&map, rate)).await else {
             continue;
         };
         let Some(command) = command else {
-            balanced_inputs = inputs;
+            last_balanced_state = current_state;
             continue;
         };
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -72,7 +75,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 
 /// Plans the next moves, if any. While most earlier moves are incomplete, only a few extra ones are
 /// allowed.
-fn step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
+fn plan_step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
     let concurrency = rate.slots.map_or_else(
         || map.max_concurrent_moves(),
         |slots| (slots as usize).min(SLOTS_PER_STEP_MAX),
@@ -89,11 +92,11 @@ fn step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
     let moves: Vec<SlotMove> = plan
         .next
         .iter()
-        .map(|step| SlotMove {
-            group: step.group,
-            index: step.index,
-            from: step.from,
-            to: step.to,
+        .map(|planned_move| SlotMove {
+            group: planned_move.group,
+            index: planned_move.index,
+            from: planned_move.from,
+            to: planned_move.to,
         })
         .collect();
     if moves.is_empty() {
@@ -115,8 +118,8 @@ fn step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
 mod tests {
     use super::*;
     use crate::raft_types::ENVELOPE_BYTES_MAX;
-    use tenfour_placement::{Node, NodeState, PlacementGroup, Slot, Target, TargetState};
-    use tenfour_types::{Epoch, NodeId, TargetId};
+    use tenfour_placement::{Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
+    use tenfour_types::{DiskId, Epoch, NodeId};
 
     #[test]
     fn step_fits_log_entry_at_any_rate() {
@@ -125,30 +128,30 @@ mod tests {
             rack: "r".to_owned(),
             state,
         };
-        let target = |id: u32, state| {
+        let disk = |id: u32, state| {
             (
-                TargetId(id),
-                Target {
+                DiskId(id),
+                Disk {
                     node: NodeId(id),
                     weight: 1,
                     state,
                 },
             )
         };
-        let old = (1..=14).map(|index| target(u32::MAX - index, TargetState::Draining));
-        let new = (1..=14).map(|index| target(u32::MAX / 2 - index, TargetState::Up));
-        let targets: std::collections::BTreeMap<_, _> = old.chain(new).collect();
+        let draining_disks = (1..=14).map(|index| disk(u32::MAX - index, DiskState::Draining));
+        let new_disks = (1..=14).map(|index| disk(u32::MAX / 2 - index, DiskState::Up));
+        let disks: std::collections::BTreeMap<_, _> = draining_disks.chain(new_disks).collect();
         let slot = |index: usize| Slot {
-            target: TargetId(u32::MAX - 1 - index as u32),
+            disk: DiskId(u32::MAX - 1 - index as u32),
             sources: Vec::new(),
         };
         let map = ClusterMap {
             epoch: Epoch(u64::MAX),
-            nodes: targets
+            nodes: disks
                 .values()
-                .map(|target| (target.node, node(NodeState::Up)))
+                .map(|disk| (disk.node, node(NodeState::Up)))
                 .collect(),
-            targets,
+            disks,
             groups: vec![
                 PlacementGroup {
                     slots: std::array::from_fn(slot)
@@ -156,7 +159,7 @@ mod tests {
                 8192
             ],
         };
-        let command = step(
+        let command = plan_step(
             &map,
             RebalanceRate {
                 slots: Some(u32::MAX),

@@ -31,26 +31,26 @@ use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
-use tenfour_placement::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
+use tenfour_placement::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 use tenfour_types::limits::DATA_SHARDS;
-use tenfour_types::{LeaseId, Level, NodeId, Scaled, TargetId};
+use tenfour_types::{DiskId, LeaseId, Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Multiplies the out timeout for a node that is opening its disks and reports no per-disk status:
 /// one of its disks may hang.
-const OPENING_FACTOR: u32 = 6;
+const OPENING_TIMEOUT_FACTOR: u32 = 6;
 /// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
-const NO_HEARTBEAT_FACTOR: u32 = 2;
+const NO_HEARTBEAT_TIMEOUT_FACTOR: u32 = 2;
 
 /// Heartbeat timeouts. The suspect timeout is not here, since it only affects status reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) struct SilenceLimits {
+pub(in crate::server) struct HeartbeatTimeouts {
     /// Silence after which a node is marked down.
-    pub(in crate::server) down: Duration,
+    pub(in crate::server) down_after: Duration,
     /// Silence after which a node is marked out; `None` disables this.
-    pub(in crate::server) out: Option<Duration>,
+    pub(in crate::server) out_after: Option<Duration>,
     /// Silence after which a gateway's lease is ended; `None` disables this.
-    pub(in crate::server) gateway_out: Option<Duration>,
+    pub(in crate::server) gateway_out_after: Option<Duration>,
 }
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -65,7 +65,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             core.cluster.lease_heartbeats.lock().clear();
             continue;
         }
-        let since = *leading_since.get_or_insert_with(Instant::now);
+        let leader_since = *leading_since.get_or_insert_with(Instant::now);
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
@@ -75,16 +75,16 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                 &view.map,
                 &Observations {
                     heartbeats: &heartbeats,
-                    since,
+                    leader_since,
                     now: Instant::now(),
                 },
-                core.silence_limits,
+                core.heartbeat_timeouts,
             )
         };
         // At the first cluster feature level, gateways send no heartbeats.
         let lease_timeout = core
-            .silence_limits
-            .gateway_out
+            .heartbeat_timeouts
+            .gateway_out_after
             .filter(|_| view.overview.level > Level::FIRST);
         commands.extend(expire_leases(
             &mut core.cluster.lease_heartbeats.lock(),
@@ -109,66 +109,71 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 struct Observations<'a> {
     heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
     /// When this replica became the leader.
-    since: Instant,
+    leader_since: Instant,
     now: Instant,
 }
 
 impl Observations<'_> {
-    fn since(&self, last_seen: Option<Instant>) -> Duration {
+    fn elapsed_since(&self, last_seen: Option<Instant>) -> Duration {
         self.now
-            .saturating_duration_since(last_seen.unwrap_or(self.since))
+            .saturating_duration_since(last_seen.unwrap_or(self.leader_since))
     }
 }
 
 fn node_commands(
     map: &ClusterMap,
     observations: &Observations<'_>,
-    limits: SilenceLimits,
+    timeouts: HeartbeatTimeouts,
 ) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
     // Scans every placement group, so it is evaluated at most once for all overdue nodes.
     let has_enough_shards = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
     // Both maps are sorted by node id.
     let mut heartbeats = observations.heartbeats.iter().peekable();
-    for (&node, info) in &map.nodes {
+    for (&node, node_info) in &map.nodes {
         while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
         let last_heartbeat = heartbeats
             .next_if(|(other, _)| **other == node)
             .map(|(_, last_heartbeat)| last_heartbeat);
-        let last_serving = last_heartbeat.and_then(|heartbeats| heartbeats.last_serving);
+        let last_serving = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving);
         let (silence, time_not_serving) = (
-            observations.since(last_heartbeat.map(|heartbeats| heartbeats.received_at)),
-            observations.since(last_serving),
+            observations.elapsed_since(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
+            observations.elapsed_since(last_serving),
         );
         let reports_disks =
-            last_heartbeat.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
-        let is_stuck_opening =
-            |out: Duration| !reports_disks && time_not_serving > out * OPENING_FACTOR;
-        let is_overdue = limits
-            .out
-            .is_some_and(|out| silence > out || is_stuck_opening(out));
-        let down_timeout = if last_heartbeat.is_some() {
-            limits.down
-        } else {
-            limits.down * NO_HEARTBEAT_FACTOR
+            last_heartbeat.is_some_and(|heartbeat| !heartbeat.offline_disks.is_empty());
+        let is_stuck_opening = |out_timeout: Duration| {
+            !reports_disks && time_not_serving > out_timeout * OPENING_TIMEOUT_FACTOR
         };
-        let state = match info.state {
+        let is_overdue = timeouts
+            .out_after
+            .is_some_and(|out_timeout| silence > out_timeout || is_stuck_opening(out_timeout));
+        let down_timeout = if last_heartbeat.is_some() {
+            timeouts.down_after
+        } else {
+            timeouts.down_after * NO_HEARTBEAT_TIMEOUT_FACTOR
+        };
+        let new_state = match node_info.state {
             NodeState::Up if time_not_serving > down_timeout => Some(NodeState::Down),
-            NodeState::Down if time_not_serving <= limits.down && last_serving.is_some() => {
+            NodeState::Down
+                if time_not_serving <= timeouts.down_after && last_serving.is_some() =>
+            {
                 Some(NodeState::Up)
             }
             NodeState::Down if is_overdue && *has_enough_shards => Some(NodeState::Out),
             _ => None,
         };
-        commands.extend(state.map(|state| ClusterCommand::SetNodeState { node, state }));
-        let poisoned = last_heartbeat
+        commands.extend(new_state.map(|state| ClusterCommand::SetNodeState { node, state }));
+        let poisoned_disks = last_heartbeat
             .into_iter()
-            .flat_map(|heartbeats| &heartbeats.poisoned)
-            .filter(|target| {
-                let info = map.targets.get(target);
-                info.is_some_and(|info| info.node == node && info.state != TargetState::Poisoned)
+            .flat_map(|heartbeat| &heartbeat.poisoned_disks)
+            .filter(|disk| {
+                let disk_info = map.disks.get(disk);
+                disk_info.is_some_and(|disk_info| {
+                    disk_info.node == node && disk_info.state != DiskState::Poisoned
+                })
             });
-        commands.extend(poisoned.map(|&target| ClusterCommand::PoisonTarget { target }));
+        commands.extend(poisoned_disks.map(|&disk| ClusterCommand::PoisonDisk { disk }));
     }
     commands
 }
@@ -178,17 +183,17 @@ fn node_commands(
 pub(in crate::server) fn detect(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
-    (since, now): (Instant, Instant),
-    limits: SilenceLimits,
+    (leader_since, now): (Instant, Instant),
+    timeouts: HeartbeatTimeouts,
 ) -> Vec<ClusterCommand> {
     node_commands(
         map,
         &Observations {
             heartbeats,
-            since,
+            leader_since,
             now,
         },
-        limits,
+        timeouts,
     )
 }
 
@@ -215,48 +220,48 @@ fn expire_leases(
 /// Returns whether every placement group has ten shards in service, not counting down nodes or
 /// disks that are reported unhealthy.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
-    let serving_disks = serving_targets(map, heartbeats);
+    let serving_disks = serving_disks(map, heartbeats);
     // Shards written since a slot moved are only on its new disk; older shards may be on any of its
     // source disks.
     let is_available = |slot: &&Slot| {
-        iter::once(&slot.target)
+        iter::once(&slot.disk)
             .chain(&slot.sources)
-            .all(|target| serving_disks.contains(target))
+            .all(|disk| serving_disks.contains(disk))
     };
-    let available = |placement_group: &PlacementGroup| {
+    let available_shards = |placement_group: &PlacementGroup| {
         placement_group.slots.iter().filter(is_available).count()
     };
     map.groups
         .iter()
-        .all(|placement_group| available(placement_group) >= DATA_SHARDS)
+        .all(|placement_group| available_shards(placement_group) >= DATA_SHARDS)
 }
 
 /// Returns the reachable disks. Computed once, since there are a hundred times as many slots as
 /// disks. A node that has sent this leader no heartbeat by now is assumed to have failed with the
 /// previous leader, even if the map still shows it as up.
-fn serving_targets(
+fn serving_disks(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
-) -> HashSet<TargetId> {
-    let reported = heartbeats
-        .values()
-        .flat_map(|heartbeats| &heartbeats.targets);
-    let unhealthy: HashSet<TargetId> = reported
-        .filter(|target| !target.healthy)
-        .map(|target| target.target)
+) -> HashSet<DiskId> {
+    let reported_disks = heartbeats.values().flat_map(|heartbeat| &heartbeat.disks);
+    let unhealthy_disks: HashSet<DiskId> = reported_disks
+        .filter(|disk| !disk.healthy)
+        .map(|disk| disk.disk)
         .collect();
     let is_available =
         |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heartbeats.contains_key(id);
-    let nodes: HashSet<NodeId> = map
+    let available_nodes: HashSet<NodeId> = map
         .nodes
         .iter()
         .filter(is_available)
         .map(|(id, _)| *id)
         .collect();
-    let is_served = |(id, target): &(&TargetId, &Target)| {
-        target.state.is_in_service() && nodes.contains(&target.node) && !unhealthy.contains(id)
+    let is_served = |(id, disk): &(&DiskId, &Disk)| {
+        disk.state.is_in_service()
+            && available_nodes.contains(&disk.node)
+            && !unhealthy_disks.contains(id)
     };
-    map.targets
+    map.disks
         .iter()
         .filter(is_served)
         .map(|(id, _)| *id)
@@ -270,64 +275,64 @@ mod tests {
         GcProgress, OfflineDisk, RepairProgress, ScrubProgress,
     };
     use tenfour_placement::{plan, rebalance};
-    use tenfour_types::shard_service::TargetStatus;
+    use tenfour_types::shard_service::DiskStatus;
 
-    const LIMITS: SilenceLimits = SilenceLimits {
-        down: Duration::from_secs(3),
-        out: Some(Duration::from_secs(60)),
-        gateway_out: None,
+    const TIMEOUTS: HeartbeatTimeouts = HeartbeatTimeouts {
+        down_after: Duration::from_secs(3),
+        out_after: Some(Duration::from_secs(60)),
+        gateway_out_after: None,
     };
 
     /// A leader with a manual clock, whose commands are applied immediately.
     struct MockLeader {
         map: ClusterMap,
         heartbeats: BTreeMap<NodeId, LastHeartbeat>,
-        since: Instant,
+        leader_since: Instant,
         now: Instant,
     }
 
     impl MockLeader {
-        fn new(nodes: u32) -> Self {
+        fn new(node_count: u32) -> Self {
             let mut map = ClusterMap::default();
-            for id in 1..=nodes {
+            for id in 1..=node_count {
                 let node = Node {
                     endpoints: Vec::new(),
                     rack: "r".to_owned(),
                     state: NodeState::Up,
                 };
                 map.nodes.insert(NodeId(id), node);
-                let target = Target {
+                let disk = Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state: TargetState::Up,
+                    state: DiskState::Up,
                 };
-                map.targets.insert(TargetId(id), target);
+                map.disks.insert(DiskId(id), disk);
             }
             map.groups = plan(&map, 16);
             let now = Instant::now();
             Self {
                 map,
                 heartbeats: BTreeMap::new(),
-                since: now,
+                leader_since: now,
                 now,
             }
         }
 
-        fn heartbeat(&mut self, node: u32, poisoned: &[u32]) {
-            let poisoned = poisoned.iter().map(|id| TargetId(*id)).collect();
+        fn heartbeat(&mut self, node: u32, poisoned_disks: &[u32]) {
+            let poisoned_disks = poisoned_disks.iter().map(|id| DiskId(*id)).collect();
             let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
-            let (at, last_serving, targets, offline_disks) =
+            let (received_at, last_serving, disks, offline_disks) =
                 (self.now, Some(self.now), Vec::new(), Vec::new());
             let clock = None;
             let heartbeat = LastHeartbeat {
-                received_at: at,
+                received_at,
                 last_serving,
-                poisoned,
+                poisoned_disks,
                 repair,
                 gc,
                 scrub,
-                targets,
+                disks,
                 offline_disks,
                 metrics: Vec::new(),
                 clock,
@@ -346,13 +351,13 @@ mod tests {
         }
 
         /// Advances the clock while all nodes except `silent_nodes` send heartbeats.
-        fn advance(&mut self, seconds: u64, silent: &[u32]) {
+        fn advance(&mut self, seconds: u64, silent_nodes: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);
                 let nodes: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
                 nodes
                     .into_iter()
-                    .filter(|node| !silent.contains(node))
+                    .filter(|node| !silent_nodes.contains(node))
                     .for_each(|node| self.heartbeat(node, &[]));
                 self.detect();
             }
@@ -361,21 +366,21 @@ mod tests {
         fn detect(&mut self) {
             let observations = Observations {
                 heartbeats: &self.heartbeats,
-                since: self.since,
+                leader_since: self.leader_since,
                 now: self.now,
             };
-            for command in node_commands(&self.map, &observations, LIMITS) {
+            for command in node_commands(&self.map, &observations, TIMEOUTS) {
                 match command {
                     ClusterCommand::SetNodeState { node, state } => {
                         let entry = self.map.nodes.get_mut(&node).unwrap();
-                        let moves = state == NodeState::Out;
+                        let moves_slots = state == NodeState::Out;
                         entry.state = state;
-                        if moves {
+                        if moves_slots {
                             self.map.groups = rebalance(&self.map.groups, &self.map);
                         }
                     }
-                    ClusterCommand::PoisonTarget { target } => {
-                        self.map.targets.get_mut(&target).unwrap().state = TargetState::Poisoned;
+                    ClusterCommand::PoisonDisk { disk } => {
+                        self.map.disks.get_mut(&disk).unwrap().state = DiskState::Poisoned;
                     }
                     other => panic!("{other:?}"),
                 }
@@ -386,7 +391,7 @@ mod tests {
             self.map.nodes[&NodeId(node)].state
         }
 
-        fn count(&self, state: NodeState) -> usize {
+        fn count_in_state(&self, state: NodeState) -> usize {
             self.map
                 .nodes
                 .values()
@@ -399,7 +404,7 @@ mod tests {
     fn silent_node_is_marked_down_then_out() {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[]);
-        assert_eq!(leader.count(NodeState::Up), 14);
+        assert_eq!(leader.count_in_state(NodeState::Up), 14);
         leader.advance(3, &[5]);
         assert_eq!(leader.state(5), NodeState::Up);
         leader.advance(1, &[5]);
@@ -448,8 +453,8 @@ mod tests {
             7200,
             5,
             &[OfflineDisk {
-                target: TargetId(5),
-                is_late: true,
+                disk: DiskId(5),
+                is_opening: true,
                 ..OfflineDisk::default()
             }],
         );
@@ -467,12 +472,15 @@ mod tests {
         let mut leader = MockLeader::new(14);
         leader.advance(120, &[1, 2, 3, 4, 5]);
         assert_eq!(
-            (leader.count(NodeState::Down), leader.count(NodeState::Out)),
+            (
+                leader.count_in_state(NodeState::Down),
+                leader.count_in_state(NodeState::Out)
+            ),
             (5, 0)
         );
         leader.advance(1, &[1, 2, 3, 4]);
         assert_eq!(
-            (leader.state(5), leader.count(NodeState::Out)),
+            (leader.state(5), leader.count_in_state(NodeState::Out)),
             (NodeState::Up, 4),
             "ten shards remain"
         );
@@ -492,22 +500,25 @@ mod tests {
 
     #[test]
     fn offline_disk_is_not_a_repair_source() {
-        let late = TargetStatus {
-            target: TargetId(14),
+        let unhealthy_disk = DiskStatus {
+            disk: DiskId(14),
             healthy: false,
             shards: 9,
             used_bytes: 9,
             capacity_bytes: 9,
             flushes: 0,
         };
-        for (targets, state) in [(vec![], NodeState::Out), (vec![late], NodeState::Down)] {
+        for (disks, state) in [
+            (vec![], NodeState::Out),
+            (vec![unhealthy_disk], NodeState::Down),
+        ] {
             let mut leader = MockLeader::new(14);
             leader.advance(10, &[1, 2, 3, 4]);
-            let silent = leader.now;
+            let silent_since = leader.now;
             leader.now += Duration::from_secs(61);
             (5..=14).for_each(|node| leader.heartbeat(node, &[]));
-            leader.heartbeats.get_mut(&NodeId(14)).unwrap().targets = targets;
-            assert!(leader.heartbeats[&NodeId(13)].received_at > silent);
+            leader.heartbeats.get_mut(&NodeId(14)).unwrap().disks = disks;
+            assert!(leader.heartbeats[&NodeId(13)].received_at > silent_since);
             leader.detect();
             assert!((1..=4).all(|node| leader.state(node) == state), "{state:?}");
         }
@@ -517,12 +528,15 @@ mod tests {
     fn node_lost_with_previous_leader_is_not_a_repair_source() {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[1, 2, 3, 4]);
-        (leader.since, leader.heartbeats) = (leader.now, BTreeMap::new());
+        (leader.leader_since, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.now += Duration::from_secs(61);
         (6..=14).for_each(|node| leader.heartbeat(node, &[]));
         leader.detect();
         assert_eq!(
-            (leader.count(NodeState::Down), leader.count(NodeState::Out)),
+            (
+                leader.count_in_state(NodeState::Down),
+                leader.count_in_state(NodeState::Out)
+            ),
             (5, 0),
             "only nine shards remain"
         );
@@ -539,13 +553,13 @@ mod tests {
     fn sole_holder_of_writes_to_moved_slots_is_not_marked_out() {
         let mut leader = MockLeader::new(14);
         let placement_group = &mut leader.map.groups[0];
-        let source = placement_group.slots[13].target;
-        let new = placement_group.slots[0].target;
+        let source = placement_group.slots[13].disk;
+        let new_disk = placement_group.slots[0].disk;
         for slot in &mut placement_group.slots[..5] {
-            (slot.target, slot.sources) = (new, vec![source]);
+            (slot.disk, slot.sources) = (new_disk, vec![source]);
         }
-        leader.advance(120, &[new.0]);
-        assert_eq!(leader.state(new.0), NodeState::Down);
+        leader.advance(120, &[new_disk.0]);
+        assert_eq!(leader.state(new_disk.0), NodeState::Down);
     }
 
     #[test]
@@ -553,7 +567,7 @@ mod tests {
         let mut leader = MockLeader::new(14);
         leader.advance(59, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
-        (leader.since, leader.heartbeats) = (leader.now, BTreeMap::new());
+        (leader.leader_since, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.detect();
         assert_eq!(
             leader.state(5),
@@ -569,12 +583,12 @@ mod tests {
     #[test]
     fn new_leader_waits_for_discovery_before_marking_nodes_down() {
         let mut leader = MockLeader::new(14);
-        let all: Vec<u32> = (1..=14).collect();
-        leader.advance(5, &all);
-        assert_eq!(leader.count(NodeState::Up), 14);
+        let all_nodes: Vec<u32> = (1..=14).collect();
+        leader.advance(5, &all_nodes);
+        assert_eq!(leader.count_in_state(NodeState::Up), 14);
         leader.advance(2, &[5]);
         assert_eq!(
-            (leader.state(5), leader.count(NodeState::Up)),
+            (leader.state(5), leader.count_in_state(NodeState::Up)),
             (NodeState::Down, 13),
             "the node failed with the previous leader"
         );
@@ -589,40 +603,40 @@ mod tests {
     #[test]
     fn only_silent_gateway_loses_its_lease() {
         let (started, timeout) = (Instant::now(), Some(Duration::from_secs(60)));
-        let at = |seconds| started + Duration::from_secs(seconds);
+        let instant_at = |seconds| started + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
         let mut last_heartbeats = BTreeMap::from([(LeaseId(9), started)]);
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, at(0), timeout),
+            expire_leases(&mut last_heartbeats, &leases, instant_at(0), timeout),
             []
         );
         assert_eq!(last_heartbeats.len(), 2, "ended leases are forgotten");
-        last_heartbeats.insert(LeaseId(2), at(50));
+        last_heartbeats.insert(LeaseId(2), instant_at(50));
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, at(60), timeout),
+            expire_leases(&mut last_heartbeats, &leases, instant_at(60), timeout),
             []
         );
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, at(61), None),
+            expire_leases(&mut last_heartbeats, &leases, instant_at(61), None),
             []
         );
-        let ended = [ClusterCommand::EndLease { lease: LeaseId(1) }];
+        let expected = [ClusterCommand::EndLease { lease: LeaseId(1) }];
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, at(61), timeout),
-            ended
+            expire_leases(&mut last_heartbeats, &leases, instant_at(61), timeout),
+            expected
         );
     }
 
     #[test]
-    fn node_can_report_only_its_own_targets() {
+    fn node_can_report_only_its_own_disks() {
         let mut leader = MockLeader::new(14);
         leader.heartbeat(5, &[5, 6, 99]);
         leader.detect();
-        let poisoned = leader
+        let poisoned_disks = leader
             .map
-            .targets
+            .disks
             .iter()
-            .filter(|(_, target)| target.state == TargetState::Poisoned);
-        assert_eq!(poisoned.map(|(id, _)| id.0).collect::<Vec<_>>(), [5]);
+            .filter(|(_, disk)| disk.state == DiskState::Poisoned);
+        assert_eq!(poisoned_disks.map(|(id, _)| id.0).collect::<Vec<_>>(), [5]);
     }
 }

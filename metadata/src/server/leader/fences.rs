@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of fences per batch.
 const BATCH_FENCES: usize = 64;
 /// Timeout for committing one fence, after which it is retried.
-const FENCE_DEADLINE: Duration = Duration::from_secs(5);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
     let metadata = metadata_client(core);
@@ -41,15 +41,16 @@ fn metadata_client(core: &Core) -> Metadata {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: FENCE_DEADLINE,
+        timeout: FENCE_TIMEOUT,
     })
 }
 
 async fn run_driver(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
-    let mut applied = core.cluster_group().machine.applied();
+    let mut applied = core.cluster_group().state_machine.subscribe_applied();
     loop {
         applied.mark_unchanged();
-        let made_progress = core.is_leader(0) && propagate(&core, &metadata, group).await;
+        let made_progress =
+            core.is_leader(0) && commit_pending_fences(&core, &metadata, group).await;
         if !made_progress {
             let _ = tokio::time::timeout(RETRY_INTERVAL, applied.changed()).await;
         }
@@ -57,8 +58,8 @@ async fn run_driver(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
 }
 
 /// Commits a batch of the group's pending fences. Returns whether it made progress.
-async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
-    let machine = core.cluster_group().machine.clone();
+async fn commit_pending_fences(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
+    let machine = core.cluster_group().state_machine.clone();
     let pending = tokio::task::spawn_blocking(move || {
         machine.read(|table, _| pending_fences(table, group, BATCH_FENCES))
     });

@@ -20,9 +20,9 @@ const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// For each group in joint consensus, the log id of the joint configuration and when it was first
 /// seen.
 #[derive(Default)]
-pub(in crate::server) struct JointConsensus(BTreeMap<u16, (LogId, Instant)>);
+pub(in crate::server) struct JointConsensusMonitor(BTreeMap<u16, (LogId, Instant)>);
 
-impl JointConsensus {
+impl JointConsensusMonitor {
     /// Spawns the second step for groups in which it is overdue. Does not block.
     pub(in crate::server) fn poll(&mut self, core: &Arc<Core>, now: Instant) {
         for group in core.groups.iter() {
@@ -89,9 +89,9 @@ mod tests {
 
     /// Takes only the first step of removing the current leader. Returns the leader and the other
     /// replica.
-    async fn begin_leader_removal([one, other]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
+    async fn start_leader_removal([first, second]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
         loop {
-            for [leader, other] in [[one, other], [other, one]] {
+            for [leader, other] in [[first, second], [second, first]] {
                 let raft = &leader.core.cluster_group().raft;
                 let is_ready = {
                     let metrics = raft.metrics();
@@ -135,8 +135,9 @@ mod tests {
     async fn interrupted_leader_removal_is_completed_and_reported() {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let (one, two) = futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
-        let [removed, remaining] = timeout(TIMEOUT, begin_leader_removal([&one, &two]))
+        let (first, second) =
+            futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
+        let [removed, remaining] = timeout(TIMEOUT, start_leader_removal([&first, &second]))
             .await
             .unwrap();
 
@@ -145,8 +146,11 @@ mod tests {
         assert!(!complete_membership_change(Arc::clone(&removed.core), MetaGroupId(0)).await);
         drop(guard);
 
-        let wait_for_completion = async {
-            let mut monitors = [JointConsensus::default(), JointConsensus::default()];
+        let completion = async {
+            let mut monitors = [
+                JointConsensusMonitor::default(),
+                JointConsensusMonitor::default(),
+            ];
             let voters = || {
                 let metrics = remaining.core.cluster_group().raft.metrics();
                 metrics
@@ -168,7 +172,7 @@ mod tests {
             }
         };
         // Every command gets a response, including those in flight while the leader steps down.
-        let redirect = async {
+        let redirect_probe = async {
             let command = ClusterCommand::RemoveUser {
                 access_key: "nobody".to_owned(),
             };
@@ -184,18 +188,18 @@ mod tests {
                 }
             }
         };
-        let redirect = timeout(TIMEOUT, async {
-            futures::join!(wait_for_completion, redirect).1
+        let redirect_leader = timeout(TIMEOUT, async {
+            futures::join!(completion, redirect_probe).1
         })
         .await
         .unwrap();
-        assert_ne!(redirect, Some(removed.core.id));
-        let stepped_down = async {
+        assert_ne!(redirect_leader, Some(removed.core.id));
+        let step_down = async {
             while removed.core.is_leader(0) {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, stepped_down).await.unwrap();
-        futures::join!(one.shutdown(), two.shutdown());
+        timeout(TIMEOUT, step_down).await.unwrap();
+        futures::join!(first.shutdown(), second.shutdown());
     }
 }

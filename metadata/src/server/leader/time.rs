@@ -39,7 +39,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// up after clocks were behind.
 const SPEEDUP_MAX: u32 = 2;
 /// The start of 2025, in Unix milliseconds. An earlier clock is considered unset.
-const EARLIEST_MS: u64 = 1_735_689_600_000;
+const CLOCK_VALID_FROM_MS: u64 = 1_735_689_600_000;
 /// A warning is logged if node clocks are ahead of cluster time by more than this.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
 /// The name prefix of encryption keys among the identity documents, and the field that only keys
@@ -51,19 +51,19 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     let (mut tracker, mut log_limiter) = (TimeTracker::default(), LogLimiter::default());
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut next_request = tokio::time::Instant::now();
+    let mut next_request_allowed_at = tokio::time::Instant::now();
     loop {
-        let requested = async {
-            sleep_until(next_request).await;
+        let time_request = async {
+            sleep_until(next_request_allowed_at).await;
             core.cluster.time_requested.notified().await;
         };
         let is_requested = tokio::select! {
             biased;
-            () = requested => true,
+            () = time_request => true,
             _ = ticks.tick() => false,
         };
         if is_requested {
-            next_request = tokio::time::Instant::now() + REQUEST_INTERVAL;
+            next_request_allowed_at = tokio::time::Instant::now() + REQUEST_INTERVAL;
         }
         let Ok(view) = core.cluster.local_view() else {
             continue;
@@ -80,17 +80,20 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             &view.map,
             &core.cluster.heartbeats.lock(),
             now,
-            core.silence_limits.down,
+            core.heartbeat_timeouts.down_after,
         );
         let Some(now_ms) =
             majority_ms.and_then(|majority_ms| tracker.next_commit_time(majority_ms, now))
         else {
             continue;
         };
-        let ahead = Duration::from_millis(majority_ms.unwrap_or(now_ms).saturating_sub(now_ms));
-        if ahead > SKEW_WARNING_THRESHOLD && log_limiter.admit("clocks are ahead", now).is_some() {
+        let clock_skew =
+            Duration::from_millis(majority_ms.unwrap_or(now_ms).saturating_sub(now_ms));
+        if clock_skew > SKEW_WARNING_THRESHOLD
+            && log_limiter.admit("clocks are ahead", now).is_some()
+        {
             tracing::warn!(
-                ahead_s = ahead.as_secs(),
+                ahead_s = clock_skew.as_secs(),
                 "the clocks of most nodes are ahead of the cluster time, which is catching up at \
                  twice real time. Check the clocks; if they are correct, restart all metadata \
                  replicas at the same time to adopt their time immediately"
@@ -136,19 +139,19 @@ fn majority_time(
     now: Instant,
     max_age: Duration,
 ) -> Option<u64> {
-    let clock = |node: &NodeId| {
-        let (clock_ms, at) = heartbeats
+    let clock_of = |node: &NodeId| {
+        let (clock_ms, reported_at) = heartbeats
             .get(node)?
             .clock
-            .filter(|(clock_ms, _)| *clock_ms >= EARLIEST_MS)?;
-        let age = now.saturating_duration_since(at);
+            .filter(|(clock_ms, _)| *clock_ms >= CLOCK_VALID_FROM_MS)?;
+        let age = now.saturating_duration_since(reported_at);
         (age <= max_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
     };
     let members = map
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let mut clocks: Vec<Option<u64>> = members.map(|(node, _)| clock(node)).collect();
+    let mut clocks: Vec<Option<u64>> = members.map(|(node, _)| clock_of(node)).collect();
     clocks.sort_unstable();
     let majority = clocks.len() / 2 + 1;
     clocks.iter().rev().nth(majority - 1).copied().flatten()
@@ -160,21 +163,21 @@ struct TimeTracker {
     /// The latest cluster time, and when this replica learned of it.
     latest: Option<(u64, Instant)>,
     /// Whether the time was seen advancing live, rather than replayed from a log or snapshot.
-    is_fresh: bool,
+    has_seen_live_advance: bool,
 }
 
 impl TimeTracker {
     /// Records the committed cluster time.
     fn observe(&mut self, time_ms: u64, now: Instant) {
         match self.latest {
-            Some((known_ms, _)) if time_ms <= known_ms => {}
-            Some((known_ms, observed_at)) => {
+            Some((latest_ms, _)) if time_ms <= latest_ms => {}
+            Some((latest_ms, observed_at)) => {
                 // During log replay, the time advances much faster than the limit.
                 let elapsed =
                     now.saturating_duration_since(observed_at) + 2 * POLL_INTERVAL.scaled();
                 // The flag stays set: a commit observed late followed by one observed on time must
                 // not lift the rate limit.
-                self.is_fresh |= time_ms - known_ms <= max_advance_ms(elapsed);
+                self.has_seen_live_advance |= time_ms - latest_ms <= max_advance_ms(elapsed);
                 self.latest = Some((time_ms, now));
             }
             None => self.latest = Some((time_ms, now)),
@@ -183,7 +186,7 @@ impl TimeTracker {
 
     /// Records a time that this replica has committed.
     fn record_commit(&mut self, time_ms: u64, now: Instant) {
-        (self.latest, self.is_fresh) = (Some((time_ms, now)), true);
+        (self.latest, self.has_seen_live_advance) = (Some((time_ms, now)), true);
     }
 
     fn is_due(&self, now: Instant) -> bool {
@@ -196,13 +199,13 @@ impl TimeTracker {
     /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not
     /// advance.
     fn next_commit_time(&self, majority_ms: u64, now: Instant) -> Option<u64> {
-        let (known_ms, observed_at) = self.latest?;
-        let max_ms = if self.is_fresh {
-            known_ms.saturating_add(max_advance_ms(now.saturating_duration_since(observed_at)))
+        let (latest_ms, observed_at) = self.latest?;
+        let max_ms = if self.has_seen_live_advance {
+            latest_ms.saturating_add(max_advance_ms(now.saturating_duration_since(observed_at)))
         } else {
             u64::MAX
         };
-        Some(majority_ms.min(max_ms)).filter(|next| *next > known_ms)
+        Some(majority_ms.min(max_ms)).filter(|next_ms| *next_ms > latest_ms)
     }
 }
 
@@ -221,7 +224,7 @@ mod tests {
     use tenfour_types::{BucketId, Versioning};
 
     /// Noon on an arbitrary day.
-    const NOON_MS: u64 = EARLIEST_MS + 400 * DAY_MS + DAY_MS / 2;
+    const NOON_MS: u64 = CLOCK_VALID_FROM_MS + 400 * DAY_MS + DAY_MS / 2;
     const DAY_MS: u64 = 86_400_000;
     const MAX_AGE: Duration = Duration::from_secs(3);
 
@@ -230,7 +233,7 @@ mod tests {
     }
 
     /// Returns the majority time for these node clocks; `None` is a silent node.
-    fn reached(clocks: &[Option<u64>]) -> Option<u64> {
+    fn majority_time_of(clocks: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
         for (id, clock) in (1..).map(NodeId).zip(clocks) {
@@ -240,77 +243,94 @@ mod tests {
                 state: NodeState::Up,
             };
             map.nodes.insert(id, node);
-            let at = if clock.is_some() {
+            let received_at = if clock.is_some() {
                 now - secs(2)
             } else {
                 now - secs(4)
             };
-            let last = LastHeartbeat {
-                received_at: at,
-                last_serving: Some(at),
-                poisoned: Vec::new(),
+            let heartbeat = LastHeartbeat {
+                received_at,
+                last_serving: Some(received_at),
+                poisoned_disks: Vec::new(),
                 repair: RepairProgress::default(),
                 gc: GcProgress::default(),
                 scrub: ScrubProgress::default(),
-                targets: Vec::new(),
+                disks: Vec::new(),
                 offline_disks: Vec::new(),
                 metrics: Vec::new(),
-                clock: Some((clock.unwrap_or(NOON_MS), at)),
+                clock: Some((clock.unwrap_or(NOON_MS), received_at)),
             };
-            heartbeats.insert(id, last);
+            heartbeats.insert(id, heartbeat);
         }
         majority_time(&map, &heartbeats, now, MAX_AGE)
     }
 
     #[test]
     fn single_clock_cannot_move_cluster_time() {
-        let correct = Some(NOON_MS);
+        let correct_clock = Some(NOON_MS);
         // Each clock was reported two seconds ago.
-        let noon = Some(NOON_MS + 2000);
-        assert_eq!(reached(&[correct; 5]), noon);
-        for wrong in [
+        let expected = Some(NOON_MS + 2000);
+        assert_eq!(majority_time_of(&[correct_clock; 5]), expected);
+        for wrong_clock_ms in [
             0,
             1,
-            EARLIEST_MS,
+            CLOCK_VALID_FROM_MS,
             NOON_MS - DAY_MS,
             NOON_MS + 3650 * DAY_MS,
             u64::MAX,
         ] {
-            assert_eq!(reached(&[correct, Some(wrong), correct]), noon, "{wrong}");
             assert_eq!(
-                reached(&[correct, Some(wrong), correct, correct, Some(wrong)]),
-                noon,
-                "{wrong}"
+                majority_time_of(&[correct_clock, Some(wrong_clock_ms), correct_clock]),
+                expected,
+                "{wrong_clock_ms}"
+            );
+            assert_eq!(
+                majority_time_of(&[
+                    correct_clock,
+                    Some(wrong_clock_ms),
+                    correct_clock,
+                    correct_clock,
+                    Some(wrong_clock_ms)
+                ]),
+                expected,
+                "{wrong_clock_ms}"
             );
         }
         // Seven of fourteen are not a majority.
-        let ahead = Some(NOON_MS + DAY_MS);
-        let mut clocks = [correct; 14];
-        clocks[..7].fill(ahead);
-        assert_eq!(reached(&clocks), noon);
-        clocks[7] = ahead;
-        assert_eq!(reached(&clocks), ahead.map(|ahead| ahead + 2000));
+        let fast_clock = Some(NOON_MS + DAY_MS);
+        let mut clocks = [correct_clock; 14];
+        clocks[..7].fill(fast_clock);
+        assert_eq!(majority_time_of(&clocks), expected);
+        clocks[7] = fast_clock;
+        assert_eq!(
+            majority_time_of(&clocks),
+            fast_clock.map(|ahead| ahead + 2000)
+        );
     }
 
     #[test]
     fn silent_nodes_and_unset_clocks_do_not_count() {
-        let (correct, unset, ahead) = (Some(NOON_MS), Some(5 * DAY_MS), Some(NOON_MS + DAY_MS));
-        assert_eq!(reached(&[]), None);
-        assert_eq!(reached(&[correct, None]), None);
-        assert_eq!(reached(&[correct, None, None]), None);
-        assert_eq!(reached(&[correct, unset, unset]), None);
+        let (correct_clock, unset_clock, fast_clock) =
+            (Some(NOON_MS), Some(5 * DAY_MS), Some(NOON_MS + DAY_MS));
+        assert_eq!(majority_time_of(&[]), None);
+        assert_eq!(majority_time_of(&[correct_clock, None]), None);
+        assert_eq!(majority_time_of(&[correct_clock, None, None]), None);
         assert_eq!(
-            reached(&[correct, ahead, None]),
+            majority_time_of(&[correct_clock, unset_clock, unset_clock]),
+            None
+        );
+        assert_eq!(
+            majority_time_of(&[correct_clock, fast_clock, None]),
             Some(NOON_MS + 2000),
             "both responding nodes have reached this time"
         );
-        assert_eq!(reached(&[correct]), Some(NOON_MS + 2000));
+        assert_eq!(majority_time_of(&[correct_clock]), Some(NOON_MS + 2000));
     }
 
     #[test]
     fn time_advances_at_most_twice_as_fast_after_clock_jump() {
         let started = Instant::now();
-        let at = |seconds| started + secs(seconds);
+        let instant_at = |seconds| started + secs(seconds);
         let mut tracker = TimeTracker::default();
         tracker.observe(0, started);
         assert!(tracker.is_due(started));
@@ -320,21 +340,23 @@ mod tests {
             "the first time is taken from the nodes"
         );
         tracker.record_commit(NOON_MS, started);
-        assert!(!tracker.is_due(at(29)) && tracker.is_due(at(30)));
-        let ahead = NOON_MS + 3650 * DAY_MS;
+        assert!(!tracker.is_due(instant_at(29)) && tracker.is_due(instant_at(30)));
+        let future_ms = NOON_MS + 3650 * DAY_MS;
         let mut time = NOON_MS;
         for round in 1..=120 {
-            time = tracker.next_commit_time(ahead, at(30 * round)).unwrap();
-            tracker.record_commit(time, at(30 * round));
+            time = tracker
+                .next_commit_time(future_ms, instant_at(30 * round))
+                .unwrap();
+            tracker.record_commit(time, instant_at(30 * round));
         }
         assert_eq!(time, NOON_MS + 2 * 3_600_000, "one hour later");
         // The clocks are corrected: cluster time stops until they catch up.
         assert_eq!(
-            tracker.next_commit_time(NOON_MS + 3_630_000, at(3630)),
+            tracker.next_commit_time(NOON_MS + 3_630_000, instant_at(3630)),
             None
         );
         assert_eq!(
-            tracker.next_commit_time(NOON_MS + 7_230_000, at(7230)),
+            tracker.next_commit_time(NOON_MS + 7_230_000, instant_at(7230)),
             Some(NOON_MS + 7_230_000)
         );
     }
@@ -342,25 +364,29 @@ mod tests {
     #[test]
     fn new_leader_uses_observed_time_or_else_node_clocks() {
         let start_time = Instant::now();
-        let at = |seconds| start_time + secs(seconds);
-        let (mut follower, mut restarted) = (TimeTracker::default(), TimeTracker::default());
+        let instant_at = |seconds| start_time + secs(seconds);
+        let (mut follower_tracker, mut restarted_tracker) =
+            (TimeTracker::default(), TimeTracker::default());
         for round in 0..3u64 {
-            follower.observe(NOON_MS + 30_000 * round, at(30 * round));
-            follower.observe(NOON_MS + 30_000 * round, at(30 * round + 1));
+            follower_tracker.observe(NOON_MS + 30_000 * round, instant_at(30 * round));
+            follower_tracker.observe(NOON_MS + 30_000 * round, instant_at(30 * round + 1));
         }
-        let ahead = NOON_MS + DAY_MS;
+        let future_ms = NOON_MS + DAY_MS;
         assert_eq!(
-            follower.next_commit_time(ahead, at(90)),
+            follower_tracker.next_commit_time(future_ms, instant_at(90)),
             Some(NOON_MS + 60_000 + 60_000)
         );
         // Replay a log whose last entry is a month old.
         for round in 0..3u64 {
-            restarted.observe(NOON_MS + 30_000 * round, at(round));
+            restarted_tracker.observe(NOON_MS + 30_000 * round, instant_at(round));
         }
-        let month = NOON_MS + 30 * DAY_MS;
-        assert_eq!(restarted.next_commit_time(month, at(40)), Some(month));
+        let month_later_ms = NOON_MS + 30 * DAY_MS;
         assert_eq!(
-            restarted.next_commit_time(NOON_MS - DAY_MS, at(40)),
+            restarted_tracker.next_commit_time(month_later_ms, instant_at(40)),
+            Some(month_later_ms)
+        );
+        assert_eq!(
+            restarted_tracker.next_commit_time(NOON_MS - DAY_MS, instant_at(40)),
             None,
             "cluster time must never decrease"
         );
@@ -373,14 +399,14 @@ mod tests {
             config.settings.insert(BucketId(1), Arc::new(settings));
             is_time_needed(&config.clone())
         };
-        let versioned = BucketSettings {
+        let versioned_settings = BucketSettings {
             versioning: Versioning::Enabled,
             ..BucketSettings::default()
         };
-        assert!(!needs_time(versioned.clone()));
+        assert!(!needs_time(versioned_settings.clone()));
         assert!(needs_time(BucketSettings {
             object_lock: Some(ObjectLock::default()),
-            ..versioned
+            ..versioned_settings
         }));
         let documents_with = |name: &str| BTreeMap::from([(name.to_owned(), String::new())]);
         assert!(!needs_time(BucketSettings {
@@ -391,7 +417,7 @@ mod tests {
             documents: documents_with("lifecycle"),
             ..BucketSettings::default()
         }));
-        for (name, text, needed) in [
+        for (name, text, is_needed) in [
             ("key/a", "{\"id\":\"a\"}", false),
             ("key/a", "{\"delete_at_s\":1}", true),
             ("user/a", "{\"delete_at_s\":1}", false),
@@ -406,7 +432,7 @@ mod tests {
                     identities,
                     ..Config::default()
                 }),
-                needed,
+                is_needed,
                 "{name} {text}"
             );
         }
@@ -418,10 +444,10 @@ mod tests {
         for (step, observed_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
             tracker.observe(NOON_MS + step * 60_000, started + secs(observed_s));
         }
-        let next = tracker.next_commit_time(NOON_MS + 40 * DAY_MS, started + secs(120));
+        let next_ms = tracker.next_commit_time(NOON_MS + 40 * DAY_MS, started + secs(120));
         assert!(
-            next.is_some_and(|next| next <= NOON_MS + 4 * 60_000),
-            "{next:?}"
+            next_ms.is_some_and(|next| next <= NOON_MS + 4 * 60_000),
+            "{next_ms:?}"
         );
     }
 }

@@ -32,7 +32,7 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
     futures::join!(
         start_incoming_groups(&core, &factory),
-        release_departed_groups(&core, &factory)
+        remove_departed_groups(&core, &factory)
     );
 }
 
@@ -41,16 +41,16 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
     let mut log_limiter = LogLimiter::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
-        let requested = core.groups.startable();
+        let requested_groups = core.groups.startable_groups();
         let Some(view) = core
             .cluster
             .local_view()
             .ok()
-            .filter(|_| !requested.is_empty())
+            .filter(|_| !requested_groups.is_empty())
         else {
             continue;
         };
-        for group in requested
+        for group in requested_groups
             .into_iter()
             .filter(|group| view.overview.index_groups.contains(group))
         {
@@ -69,12 +69,12 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
 }
 
 /// Removes the groups that have moved away.
-async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
+async fn remove_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: QUERY_TIMEOUT,
+        timeout: QUERY_TIMEOUT,
     });
     // Resume removals that a restart interrupted.
     let mut removals = JoinSet::new();
@@ -150,11 +150,14 @@ async fn leave_if_not_member(
     metadata: &Metadata,
     group: &Group,
 ) -> Result<Option<u64>, MetadataError> {
-    if removed_at_index(core, metadata, group.id).await?.is_none() {
+    if membership_index_if_removed(core, metadata, group.id)
+        .await?
+        .is_none()
+    {
         return Ok(None);
     }
     group.set_paused(true);
-    let membership_index = removed_at_index(core, metadata, group.id).await;
+    let membership_index = membership_index_if_removed(core, metadata, group.id).await;
     match membership_index {
         Ok(Some(_)) => core.groups.remove(group.id.0),
         _ => group.set_paused(false),
@@ -162,7 +165,7 @@ async fn leave_if_not_member(
     membership_index
 }
 
-async fn removed_at_index(
+async fn membership_index_if_removed(
     core: &Core,
     metadata: &Metadata,
     group: MetaGroupId,
@@ -170,7 +173,7 @@ async fn removed_at_index(
     let members = metadata.members_of(group).await?;
     Ok(members
         .filter(|members| !members.contains(core.id))
-        .map(|members| members.since))
+        .map(|members| members.membership_index))
 }
 
 /// Stops a departed group and deletes its data.
@@ -178,12 +181,12 @@ async fn remove_group(
     core: Arc<Core>,
     factory: Arc<GroupFactory>,
     id: MetaGroupId,
-    departed: Option<(Arc<Group>, u64)>,
+    departed_group: Option<(Arc<Group>, u64)>,
 ) {
-    let membership_index = match departed {
+    let membership_index = match departed_group {
         Some((group, membership_index)) => {
             group.stop().await;
-            let tables = group.machine.tables();
+            let tables = group.state_machine.tables();
             drop(group);
             while tables.is_in_use() {
                 tokio::time::sleep(RELEASE_POLL_INTERVAL).await;

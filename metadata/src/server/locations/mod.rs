@@ -21,7 +21,12 @@ use tenfour_metadata_client::net::Kind;
 use tenfour_types::MetaGroupId;
 
 /// Returns the error for a request to a group that this replica does not host.
-pub(super) fn not_hosted(core: &Core, kind: Kind, group: u16, from_peer: bool) -> RequestError {
+pub(super) fn not_hosted_error(
+    core: &Core,
+    kind: Kind,
+    group: u16,
+    from_peer: bool,
+) -> RequestError {
     if group > INDEX_GROUPS_MAX {
         return RequestError::Rejected("no such metadata group".to_owned());
     }
@@ -39,12 +44,12 @@ pub(super) fn not_hosted(core: &Core, kind: Kind, group: u16, from_peer: bool) -
 fn find_host(core: &Core, group: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group)?;
-    let others = location
+    let other_ids = location
         .replicas
         .iter()
         .filter(|replica| **replica != core.id);
-    let others: Vec<(u64, String)> = others
+    let other_hosts: Vec<(u64, String)> = other_ids
         .filter_map(|id| Some((*id, core.member(*id)?.address)))
         .collect();
-    others.choose(&mut rand::rng()).cloned()
+    other_hosts.choose(&mut rand::rng()).cloned()
 }

@@ -32,23 +32,24 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: QUERY_TIMEOUT,
+        timeout: QUERY_TIMEOUT,
     });
     let (mut last_sync, mut idle_since, mut log_limiter) =
         (None, Instant::now(), LogLimiter::default());
-    let mut stalled = StalledMoves::default();
+    let mut stalled_moves = StalledMoves::default();
     loop {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
         let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
-            (last_sync, idle_since, stalled) = (None, Instant::now(), StalledMoves::default());
+            (last_sync, idle_since, stalled_moves) =
+                (None, Instant::now(), StalledMoves::default());
             continue;
         };
-        let result = if let Some(current) = &locations.current {
+        let result = if let Some(group_move) = &locations.current_move {
             idle_since = Instant::now();
-            advance_move(&core, &metadata, current, &mut stalled, idle_since).await
+            advance_move(&core, &metadata, group_move, &mut stalled_moves, idle_since).await
         } else if last_sync
             .is_none_or(|last_sync: Instant| last_sync.elapsed() >= LOCATION_SYNC_INTERVAL.scaled())
         {
@@ -56,7 +57,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             sync_locations(&core, &metadata, &view, locations).await
         } else if idle_since.elapsed() >= MOVE_COOLDOWN.scaled() {
             idle_since = Instant::now();
-            rebalance(&core, &metadata, &view, locations, &stalled).await
+            rebalance(&core, &metadata, &view, locations, &stalled_moves).await
         } else {
             Ok(())
         };
@@ -76,18 +77,18 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 async fn advance_move(
     core: &Core,
     metadata: &Metadata,
-    current: &GroupMove,
-    stalled: &mut StalledMoves,
+    group_move: &GroupMove,
+    stalled_moves: &mut StalledMoves,
     now: Instant,
 ) -> Result<(), MetadataError> {
-    let result = take_step(core, metadata, current, stalled).await;
-    if stalled.should_abort(current, &result, now)
-        && is_move_active(core, current)
+    let result = execute_step(core, metadata, group_move, stalled_moves).await;
+    if stalled_moves.should_abort(group_move, &result, now)
+        && is_move_active(core, group_move)
         && let Err(reason) = &result
     {
         let GroupMove {
             group, from, to, ..
-        } = *current;
+        } = *group_move;
         tracing::warn!(
             %group, from, to, why = %reason,
             "aborting the move of a metadata group: it has been rejected for ten minutes"
@@ -97,48 +98,53 @@ async fn advance_move(
     result
 }
 
-async fn take_step(
+async fn execute_step(
     core: &Core,
     metadata: &Metadata,
-    current: &GroupMove,
-    stalled: &StalledMoves,
+    group_move: &GroupMove,
+    stalled_moves: &StalledMoves,
 ) -> Result<(), MetadataError> {
     let GroupMove {
         group, from, to, ..
-    } = *current;
+    } = *group_move;
     // A membership change in progress is completed by its requester or by the group's leader.
     let Some(members) = metadata.members_of(group).await? else {
         return Ok(());
     };
-    match plan::step(&members, current) {
-        MoveStep::Join => {
+    match plan::next_step(&members, group_move) {
+        MoveStep::AddReplica => {
             let address = address_of(core, to)?;
-            if !stalled.is_rejected() {
+            if !stalled_moves.was_last_step_rejected() {
                 tracing::info!(%group, from, to, "moving a metadata group");
             }
             // The learner may take long to catch up with a large group.
             tokio::select! {
-                added = metadata.add_learner_to_group(group, to, address) => added?,
-                () = wait_until_move_ends(core, current) => return Ok(()),
+                result = metadata.add_learner_to_group(group, to, address) => result?,
+                () = wait_until_move_ends(core, group_move) => return Ok(()),
             }
             // The membership may have changed meanwhile, so read it again and make the voter change
             // conditional on that version.
-            let latest = metadata
+            let latest_members = metadata
                 .members_of(group)
                 .await?
-                .filter(|latest| latest.learners.contains(&to));
-            if let Some(latest) =
-                latest.filter(|latest| plan::step(latest, current) == MoveStep::Join)
-                && is_move_active(core, current)
+                .filter(|latest_members| latest_members.learners.contains(&to));
+            if let Some(latest_members) = latest_members.filter(|latest_members| {
+                plan::next_step(latest_members, group_move) == MoveStep::AddReplica
+            }) && is_move_active(core, group_move)
             {
                 metadata
-                    .change_voters_if_unchanged(group, latest.since, Some(to), from)
+                    .change_voters_if_unchanged(
+                        group,
+                        latest_members.membership_index,
+                        Some(to),
+                        from,
+                    )
                     .await?;
             }
         }
         MoveStep::RollBack => {
             metadata
-                .change_voters_if_unchanged(group, members.since, None, to)
+                .change_voters_if_unchanged(group, members.membership_index, None, to)
                 .await?;
         }
         MoveStep::Finish => {
@@ -147,13 +153,13 @@ async fn take_step(
                 voters = ?members.voters,
                 "finished the move of a metadata group"
             );
-            let (replicas, membership_index) = (members.voters, members.since);
+            let (replicas, membership_index) = (members.voters, members.membership_index);
             commit_command(
                 core,
                 ClusterCommand::GroupLocated {
                     group,
                     replicas,
-                    since: membership_index,
+                    membership_index,
                 },
             )
             .await;
@@ -171,18 +177,18 @@ fn address_of(core: &Core, replica: u64) -> Result<HostPort, MetadataError> {
 }
 
 /// Returns whether the move is still in progress and this replica still leads group 0.
-fn is_move_active(core: &Core, current: &GroupMove) -> bool {
+fn is_move_active(core: &Core, group_move: &GroupMove) -> bool {
     let is_same_move = |view: Arc<ClusterView>| {
         view.locations
             .as_ref()
-            .and_then(|locations| locations.current.as_ref())
-            == Some(current)
+            .and_then(|locations| locations.current_move.as_ref())
+            == Some(group_move)
     };
     core.is_leader(0) && core.cluster.local_view().is_ok_and(is_same_move)
 }
 
-async fn wait_until_move_ends(core: &Core, current: &GroupMove) {
-    while is_move_active(core, current) {
+async fn wait_until_move_ends(core: &Core, group_move: &GroupMove) {
+    while is_move_active(core, group_move) {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
     }
 }
@@ -210,13 +216,13 @@ async fn sync_locations(
             .get(&group)
             .is_none_or(|location| location.replicas != members.voters)
         {
-            let (replicas, membership_index) = (members.voters, members.since);
+            let (replicas, membership_index) = (members.voters, members.membership_index);
             commit_command(
                 core,
                 ClusterCommand::GroupLocated {
                     group,
                     replicas,
-                    since: membership_index,
+                    membership_index,
                 },
             )
             .await;
@@ -231,32 +237,35 @@ async fn rebalance(
     metadata: &Metadata,
     view: &ClusterView,
     locations: &Locations,
-    stalled: &StalledMoves,
+    stalled_moves: &StalledMoves,
 ) -> Result<(), MetadataError> {
-    let all_known = view
+    let has_all_locations = view
         .overview
         .index_groups
         .iter()
         .all(|group| locations.groups.contains_key(group));
-    if !locations.is_spread || !all_known || view.splits.current.is_some() {
+    if !locations.is_auto_spread_enabled || !has_all_locations || view.splits.current.is_some() {
         return Ok(());
     }
     let status = metadata.status().await?;
     // A host is eligible if it responds and has caught up with group 0.
     let purged_index = status
         .group(MetaGroupId(0))
-        .map_or(0, |purged_index| purged_index.purged_index);
+        .map_or(0, |group_status| group_status.purged_index);
     let is_ready = |groups: &[GroupStatus]| {
-        groups.iter().any(|view| {
-            view.group.0 == 0 && view.applied_index >= purged_index && !view.voters.is_empty()
+        groups.iter().any(|group_status| {
+            group_status.group.0 == 0
+                && group_status.applied_index >= purged_index
+                && !group_status.voters.is_empty()
         })
     };
-    let ready = status
+    let ready_replicas = status
         .replicas
         .iter()
         .filter(|(_, replica)| is_ready(&replica.groups));
-    let is_eligible = |id: &u64| core.member(*id).is_some() && !stalled.avoids(*id, Instant::now());
-    let hosts: BTreeSet<u64> = ready
+    let is_eligible =
+        |id: &u64| core.member(*id).is_some() && !stalled_moves.should_avoid(*id, Instant::now());
+    let hosts: BTreeSet<u64> = ready_replicas
         .map(|(_, replica)| replica.replica)
         .filter(is_eligible)
         .collect();
@@ -304,7 +313,7 @@ mod tests {
             key,
             vec![peers[&1]],
         ));
-        let aborted = async {
+        let scenario = async {
             while metadata
                 .add_learner_to_group(MetaGroupId(0), 2, peers[&2].into())
                 .await
@@ -313,7 +322,7 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
             server_2.shutdown().await;
-            let current = loop {
+            let group_move = loop {
                 commit_command(
                     core,
                     ClusterCommand::MoveGroup {
@@ -323,25 +332,26 @@ mod tests {
                     },
                 )
                 .await;
-                match locations(core).current {
-                    Some(current) => break current,
+                match locations(core).current_move {
+                    Some(group_move) => break group_move,
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (mut stalled, started, mut minutes) =
+            let (mut stalled_moves, started, mut minutes) =
                 (StalledMoves::default(), Instant::now(), 0u32);
-            while locations(core).current.as_ref() == Some(&current) {
+            while locations(core).current_move.as_ref() == Some(&group_move) {
                 let now = started + minutes * Duration::from_secs(60);
-                let _rejected = advance_move(core, &metadata, &current, &mut stalled, now).await;
+                let _rejected =
+                    advance_move(core, &metadata, &group_move, &mut stalled_moves, now).await;
                 minutes += 1;
             }
             // The replica's own mover, which has not timed out yet, completes the rollback.
-            while locations(core).current.is_some() {
+            while locations(core).current_move.is_some() {
                 sleep(POLL_INTERVAL).await;
             }
             minutes
         };
-        let minutes = timeout(TIMEOUT, aborted).await.unwrap();
+        let minutes = timeout(TIMEOUT, scenario).await.unwrap();
         assert!(minutes > 10, "after {minutes} minutes");
         assert_eq!(locations(core).groups[&group].replicas, BTreeSet::from([1]));
         server_1.shutdown().await;

@@ -9,7 +9,7 @@ use tenfour_types::MetaGroupId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MoveStep {
     /// Add the new replica as a learner, then make it a voter in place of the old one.
-    Join,
+    AddReplica,
     /// Remove the new replica, which is still a learner.
     RollBack,
     /// End the move and record the group's current location.
@@ -17,16 +17,16 @@ pub(super) enum MoveStep {
 }
 
 /// Derives the next step from the current membership alone.
-pub(super) fn step(members: &Members, current: &GroupMove) -> MoveStep {
+pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
     let GroupMove {
         from,
         to,
         is_cancelled,
         ..
-    } = current;
+    } = group_move;
     let can_continue = members.voters.contains(from) && !members.voters.contains(to);
     match (can_continue, members.learners.contains(to)) {
-        (true, _) if !is_cancelled => MoveStep::Join,
+        (true, _) if !is_cancelled => MoveStep::AddReplica,
         // The old replica may have left for another reason.
         (_, true) => MoveStep::RollBack,
         _ => MoveStep::Finish,
@@ -45,16 +45,16 @@ pub(super) fn next_move(
             .filter(|location| location.replicas.contains(&host))
             .count()
     };
-    let mut by_load: Vec<(usize, u64)> = hosts
+    let mut hosts_by_load: Vec<(usize, u64)> = hosts
         .iter()
         .map(|host| (group_count(*host), *host))
         .collect();
-    by_load.sort_unstable();
-    for (target_load, to) in &by_load {
-        for (source_load, from) in by_load
+    hosts_by_load.sort_unstable();
+    for (destination_load, to) in &hosts_by_load {
+        for (source_load, from) in hosts_by_load
             .iter()
             .rev()
-            .take_while(|(source_load, _)| *source_load > target_load + 1)
+            .take_while(|(source_load, _)| *source_load > destination_load + 1)
         {
             let may_move = |location: &Location| {
                 location.replicas.contains(from) && !location.replicas.contains(to)
@@ -63,7 +63,7 @@ pub(super) fn next_move(
                 tracing::debug!(
                     %group,
                     many = source_load,
-                    few = target_load,
+                    few = destination_load,
                     "planned the move of a metadata group"
                 );
                 return Some((*group, *from, *to));
@@ -106,7 +106,7 @@ mod tests {
                 group_0: MemoryTable::default(),
                 members: members(&[1, 2, 3], &[]),
             };
-            simulation.run(&ClusterCommand::Bootstrap {
+            simulation.apply_command(&ClusterCommand::Bootstrap {
                 cluster: ClusterId([1; 16]),
                 index_groups: 1,
                 root: None,
@@ -114,31 +114,31 @@ mod tests {
             simulation
         }
 
-        fn run(&mut self, command: &ClusterCommand) {
+        fn apply_command(&mut self, command: &ClusterCommand) {
             let _reply = apply_cluster(&mut self.group_0, None, command)
                 .unwrap()
                 .reply;
         }
 
-        fn current(&self) -> Option<GroupMove> {
-            locations(&self.group_0).unwrap()?.current
+        fn current_move(&self) -> Option<GroupMove> {
+            locations(&self.group_0).unwrap()?.current_move
         }
 
         /// Returns the request that a leader with an up-to-date view would send.
         fn next_request(&self) -> Option<DelayedRequest> {
-            let (current, members) = (self.current()?, self.members.clone());
-            let GroupMove { from, to, .. } = current;
-            Some(match step(&members, &current) {
-                MoveStep::Join if !members.learners.contains(&to) => {
-                    DelayedRequest::AddLearner(current)
+            let (group_move, members) = (self.current_move()?, self.members.clone());
+            let GroupMove { from, to, .. } = group_move;
+            Some(match next_step(&members, &group_move) {
+                MoveStep::AddReplica if !members.learners.contains(&to) => {
+                    DelayedRequest::AddLearner(group_move)
                 }
-                MoveStep::Join => DelayedRequest::ChangeVoters {
-                    membership_index: members.since,
+                MoveStep::AddReplica => DelayedRequest::ChangeVoters {
+                    membership_index: members.membership_index,
                     added: Some(to),
                     removed: from,
                 },
                 MoveStep::RollBack => DelayedRequest::ChangeVoters {
-                    membership_index: members.since,
+                    membership_index: members.membership_index,
                     added: None,
                     removed: to,
                 },
@@ -146,33 +146,33 @@ mod tests {
             })
         }
 
-        fn apply(&mut self, request: DelayedRequest) {
+        fn apply_request(&mut self, request: DelayedRequest) {
             match request {
                 DelayedRequest::AddLearner(GroupMove { to, .. }) if !self.members.contains(to) => {
                     self.members.learners.insert(to);
-                    self.members.since += 1;
+                    self.members.membership_index += 1;
                 }
                 DelayedRequest::ChangeVoters {
                     membership_index,
                     added,
                     removed,
-                } if membership_index == self.members.since => {
+                } if membership_index == self.members.membership_index => {
                     self.members.voters.remove(&removed);
                     self.members.voters.extend(added);
                     self.members
                         .learners
                         .retain(|learner| *learner != removed && Some(*learner) != added);
-                    self.members.since += 1;
+                    self.members.membership_index += 1;
                 }
                 DelayedRequest::Finish(Members {
-                    since: membership_index,
+                    membership_index,
                     voters: replicas,
                     ..
                 }) => {
-                    self.run(&ClusterCommand::GroupLocated {
+                    self.apply_command(&ClusterCommand::GroupLocated {
                         group: MetaGroupId(1),
                         replicas,
-                        since: membership_index,
+                        membership_index,
                     });
                 }
                 _ => {}
@@ -185,23 +185,26 @@ mod tests {
     fn voter_count_is_preserved_across_leader_changes_during_move() {
         for seed in 0..500 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut simulation, mut delayed) = (Simulation::new(), Vec::new());
+            let (mut simulation, mut delayed_requests) = (Simulation::new(), Vec::new());
             for _ in 0..200 {
                 match rng.random_range(0..10) {
                     0 => {
                         let [from, to] = [(); 2].map(|()| rng.random_range(1..=5));
-                        simulation.run(&ClusterCommand::MoveGroup {
+                        simulation.apply_command(&ClusterCommand::MoveGroup {
                             group: MetaGroupId(1),
                             from,
                             to,
                         });
                     }
-                    1 if rng.random_ratio(1, 4) => simulation.run(&ClusterCommand::CancelMove),
-                    1..=5 => delayed.extend(simulation.next_request()),
-                    _ if delayed.is_empty() => {}
+                    1 if rng.random_ratio(1, 4) => {
+                        simulation.apply_command(&ClusterCommand::CancelMove);
+                    }
+                    1..=5 => delayed_requests.extend(simulation.next_request()),
+                    _ if delayed_requests.is_empty() => {}
                     _ => {
-                        let request = delayed.swap_remove(rng.random_range(0..delayed.len()));
-                        simulation.apply(request);
+                        let request = delayed_requests
+                            .swap_remove(rng.random_range(0..delayed_requests.len()));
+                        simulation.apply_request(request);
                     }
                 }
             }
@@ -210,11 +213,11 @@ mod tests {
                 simulation
                     .next_request()
                     .into_iter()
-                    .for_each(|request| simulation.apply(request));
+                    .for_each(|request| simulation.apply_request(request));
             }
-            assert_eq!(simulation.current(), None, "seed {seed}");
-            let recorded = locations(&simulation.group_0).unwrap().unwrap_or_default();
-            let recorded_replicas = recorded
+            assert_eq!(simulation.current_move(), None, "seed {seed}");
+            let recorded_locations = locations(&simulation.group_0).unwrap().unwrap_or_default();
+            let recorded_replicas = recorded_locations
                 .groups
                 .get(&MetaGroupId(1))
                 .map(|location| &location.replicas);
@@ -226,31 +229,35 @@ mod tests {
     }
 
     fn members(voters: &[u64], learners: &[u64]) -> Members {
-        let set = |ids: &[u64]| ids.iter().copied().collect();
+        let to_set = |ids: &[u64]| ids.iter().copied().collect();
         Members {
-            since: 9,
-            voters: set(voters),
-            learners: set(learners),
+            membership_index: 9,
+            voters: to_set(voters),
+            learners: to_set(learners),
         }
     }
 
     #[test]
     fn move_resumes_from_any_membership() {
-        let active = GroupMove {
+        let active_move = GroupMove {
             group: MetaGroupId(2),
             from: 1,
             to: 4,
             is_cancelled: false,
         };
-        let aborted = GroupMove {
+        let aborted_move = GroupMove {
             is_cancelled: true,
-            ..active.clone()
+            ..active_move.clone()
         };
         for (membership, forward_step, rollback_step) in [
-            (members(&[1, 2, 3], &[]), MoveStep::Join, MoveStep::Finish),
+            (
+                members(&[1, 2, 3], &[]),
+                MoveStep::AddReplica,
+                MoveStep::Finish,
+            ),
             (
                 members(&[1, 2, 3], &[4]),
-                MoveStep::Join,
+                MoveStep::AddReplica,
                 MoveStep::RollBack,
             ),
             (members(&[2, 3, 4], &[]), MoveStep::Finish, MoveStep::Finish),
@@ -268,7 +275,10 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                (step(&membership, &active), step(&membership, &aborted)),
+                (
+                    next_step(&membership, &active_move),
+                    next_step(&membership, &aborted_move)
+                ),
                 (forward_step, rollback_step),
                 "{membership:?}"
             );
@@ -277,22 +287,22 @@ mod tests {
 
     #[test]
     fn groups_rebalance_until_loads_differ_by_at_most_one() {
-        for (hosts, count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
-            let hosts: BTreeSet<u64> = (1..=hosts).collect();
+        for (host_count, total_groups) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
+            let hosts: BTreeSet<u64> = (1..=host_count).collect();
             let location = || Location {
                 replicas: [1, 2, 3].into(),
-                since: 1,
+                membership_index: 1,
             };
-            let mut groups: BTreeMap<_, _> = (1..=count)
+            let mut groups: BTreeMap<_, _> = (1..=total_groups)
                 .map(|group| (MetaGroupId(group), location()))
                 .collect();
-            let mut moves = 0;
+            let mut move_count = 0;
             while let Some((group, from, to)) = next_move(&groups, &hosts) {
                 let replicas = &mut groups.get_mut(&group).unwrap().replicas;
                 assert!(replicas.remove(&from) && replicas.insert(to));
-                moves += 1;
+                move_count += 1;
                 assert!(
-                    moves <= 3 * usize::from(count),
+                    move_count <= 3 * usize::from(total_groups),
                     "rebalancing does not converge"
                 );
             }
@@ -302,13 +312,13 @@ mod tests {
                     .filter(|group| group.replicas.contains(host))
                     .count()
             };
-            let (min, max) = (
+            let (min_load, max_load) = (
                 hosts.iter().map(group_count).min().unwrap(),
                 hosts.iter().map(group_count).max().unwrap(),
             );
             assert!(
-                max <= min + 1,
-                "{count} groups on {} hosts: {min} to {max}",
+                max_load <= min_load + 1,
+                "{total_groups} groups on {} hosts: {min_load} to {max_load}",
                 hosts.len()
             );
             assert!(groups.values().all(|group| group.replicas.len() == 3));

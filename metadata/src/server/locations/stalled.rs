@@ -22,43 +22,43 @@ const AVOID_PERIOD: Duration = Duration::from_secs(3600);
 #[derive(Default)]
 pub(super) struct StalledMoves {
     /// The move whose latest steps were rejected, and the time of the first rejection.
-    rejected: Option<(GroupMove, Instant)>,
+    rejected_move: Option<(GroupMove, Instant)>,
     /// Destinations of aborted moves, with the time of the abort.
-    aborted: BTreeMap<u64, Instant>,
+    aborted_destinations: BTreeMap<u64, Instant>,
 }
 
 impl StalledMoves {
     /// Records the outcome of a step taken at `now`, and returns whether to abort the move.
     pub(super) fn should_abort(
         &mut self,
-        current: &GroupMove,
+        group_move: &GroupMove,
         step_result: &Result<(), MetadataError>,
         now: Instant,
     ) -> bool {
         let previous = self
-            .rejected
+            .rejected_move
             .take()
-            .filter(|(rejected, _)| rejected == current);
-        if current.is_cancelled || !matches!(step_result, Err(MetadataError::Rejected(_))) {
+            .filter(|(rejected_move, _)| rejected_move == group_move);
+        if group_move.is_cancelled || !matches!(step_result, Err(MetadataError::Rejected(_))) {
             return false;
         }
         let first_rejected_at = previous.map_or(now, |(_, first_rejected_at)| first_rejected_at);
-        self.rejected = Some((current.clone(), first_rejected_at));
+        self.rejected_move = Some((group_move.clone(), first_rejected_at));
         let should_abort = now.saturating_duration_since(first_rejected_at) >= ABORT_AFTER.scaled();
         if should_abort {
-            self.aborted.insert(current.to, now);
+            self.aborted_destinations.insert(group_move.to, now);
         }
         should_abort
     }
 
     /// Returns whether the last step was rejected.
-    pub(super) fn is_rejected(&self) -> bool {
-        self.rejected.is_some()
+    pub(super) fn was_last_step_rejected(&self) -> bool {
+        self.rejected_move.is_some()
     }
 
     /// Returns whether automatic moves should avoid `replica`.
-    pub(super) fn avoids(&self, replica: u64, now: Instant) -> bool {
-        let aborted_at = self.aborted.get(&replica);
+    pub(super) fn should_avoid(&self, replica: u64, now: Instant) -> bool {
+        let aborted_at = self.aborted_destinations.get(&replica);
         aborted_at.is_some_and(|aborted_at| {
             now.saturating_duration_since(*aborted_at) < AVOID_PERIOD.scaled()
         })
@@ -81,63 +81,66 @@ mod tests {
         }
     }
 
-    fn rejected() -> Result<(), MetadataError> {
+    fn rejection() -> Result<(), MetadataError> {
         Err(MetadataError::Rejected("cannot reach it".to_owned()))
     }
 
     #[test]
     fn stalled_move_aborts_and_destination_is_avoided() {
-        let (mut stalled, start) = (StalledMoves::default(), Instant::now());
+        let (mut stalled_moves, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..10 {
             assert!(
-                !stalled.should_abort(&move_to(4), &rejected(), start + minute * MINUTE),
+                !stalled_moves.should_abort(&move_to(4), &rejection(), start + minute * MINUTE),
                 "after {minute} minutes"
             );
         }
-        assert!(!stalled.avoids(4, start + 9 * MINUTE));
+        assert!(!stalled_moves.should_avoid(4, start + 9 * MINUTE));
         let abort_time = start + 10 * MINUTE;
-        assert!(stalled.should_abort(&move_to(4), &rejected(), abort_time));
+        assert!(stalled_moves.should_abort(&move_to(4), &rejection(), abort_time));
         assert!(
-            stalled.should_abort(&move_to(4), &rejected(), abort_time),
+            stalled_moves.should_abort(&move_to(4), &rejection(), abort_time),
             "group 0 may not have committed the abort"
         );
-        let aborted = GroupMove {
+        let aborted_move = GroupMove {
             is_cancelled: true,
             ..move_to(4)
         };
         assert!(
-            !stalled.should_abort(&aborted, &rejected(), abort_time),
+            !stalled_moves.should_abort(&aborted_move, &rejection(), abort_time),
             "a rollback is never aborted"
         );
         // An operator requests the same move again.
-        assert!(!stalled.should_abort(&move_to(4), &rejected(), abort_time + MINUTE));
-        assert!(stalled.avoids(4, abort_time + 59 * MINUTE) && !stalled.avoids(5, abort_time));
-        assert!(!stalled.avoids(4, abort_time + 60 * MINUTE));
+        assert!(!stalled_moves.should_abort(&move_to(4), &rejection(), abort_time + MINUTE));
+        assert!(
+            stalled_moves.should_avoid(4, abort_time + 59 * MINUTE)
+                && !stalled_moves.should_avoid(5, abort_time)
+        );
+        assert!(!stalled_moves.should_avoid(4, abort_time + 60 * MINUTE));
     }
 
     #[test]
-    fn slow_copy_is_not_aborted_while_target_responds() {
-        let (mut stalled, start) = (StalledMoves::default(), Instant::now());
+    fn slow_copy_is_not_aborted_while_destination_responds() {
+        let (mut stalled_moves, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..3000 {
             // The learner is catching up, and restarts occasionally.
-            let step = if minute % 9 == 0 {
+            let step_result = if minute % 9 == 0 {
                 Err(MetadataError::OutcomeUnknown)
             } else {
-                rejected()
+                rejection()
             };
             assert!(
-                !stalled.should_abort(&move_to(4), &step, start + minute * MINUTE),
+                !stalled_moves.should_abort(&move_to(4), &step_result, start + minute * MINUTE),
                 "after {minute} minutes"
             );
         }
         // While the group has no leader, the new replica's state is unknown.
-        let no_leader = Err(MetadataError::Unavailable(
+        let no_leader_error = Err(MetadataError::Unavailable(
             "the group has no leader".to_owned(),
         ));
-        assert!(!stalled.should_abort(&move_to(4), &no_leader, start + 4000 * MINUTE));
-        assert!(!stalled.should_abort(&move_to(4), &rejected(), start + 4001 * MINUTE));
+        assert!(!stalled_moves.should_abort(&move_to(4), &no_leader_error, start + 4000 * MINUTE));
+        assert!(!stalled_moves.should_abort(&move_to(4), &rejection(), start + 4001 * MINUTE));
         assert!(
-            !stalled.should_abort(&move_to(5), &rejected(), start + 4020 * MINUTE),
+            !stalled_moves.should_abort(&move_to(5), &rejection(), start + 4020 * MINUTE),
             "another move restarts the timeout"
         );
     }

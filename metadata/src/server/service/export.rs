@@ -12,7 +12,7 @@ use crate::raft::{RequestError, Tables};
 use crate::raft_types::SnapshotStream;
 use crate::server::Core;
 use crate::server::service::request::Request;
-use crate::state::{last_fence, query_cluster};
+use crate::state::{cluster_overview, last_fence};
 use crate::table::{TableError, write_increment};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -36,29 +36,29 @@ pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
 pub(in crate::server) async fn serve(request: Request) {
     match request.frame.decode::<ExportRequest>() {
-        Some(ExportRequest::Begin) => begin_export(request).await,
-        Some(ExportRequest::Next(export)) => {
-            let task = request.core.exports.0.lock().get(&export).cloned();
-            match task {
-                Some(task) => {
-                    if let Err(error) = task.try_send(request) {
+        Some(ExportRequest::Begin) => start_export(request).await,
+        Some(ExportRequest::Next(export_id)) => {
+            let task_sender = request.core.exports.0.lock().get(&export_id).cloned();
+            match task_sender {
+                Some(task_sender) => {
+                    if let Err(error) = task_sender.try_send(request) {
                         error.into_inner().fail(&RequestError::Busy);
                     }
                 }
                 None => request.reject("the export has ended or expired: start a new one"),
             }
         }
-        Some(ExportRequest::End(export)) => {
+        Some(ExportRequest::End(export_id)) => {
             // Dropping the sender ends the export's task.
-            request.core.exports.0.lock().remove(&export);
+            request.core.exports.0.lock().remove(&export_id);
             request.respond(&());
         }
-        Some(ExportRequest::BeginAt(options)) => begin_export_at(request, options).await,
+        Some(ExportRequest::BeginWithOptions(options)) => start_export_at(request, options).await,
         Some(ExportRequest::TrimChangeLog(last_index)) => {
             let tables = request
                 .core
                 .group(request.frame.group)
-                .map(|group| group.machine.tables());
+                .map(|group| group.state_machine.tables());
             // Best effort: the next trim request removes whatever is left.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
@@ -72,31 +72,31 @@ pub(in crate::server) async fn serve(request: Request) {
 }
 
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
-async fn begin_export(request: Request) {
+async fn start_export(request: Request) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group) else {
         return;
     };
-    let confirmed = raft_group.raft.ensure_linearizable();
+    let confirmation = raft_group.raft.ensure_linearizable();
     if !matches!(
-        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmed).await,
+        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation).await,
         Ok(Ok(_))
     ) {
         let leader = core.leader_of(group).filter(|(id, _)| *id != core.id);
         return request.fail(&RequestError::NotLeader(leader));
     }
-    let machine = raft_group.machine.clone();
-    let frozen = tokio::task::spawn_blocking(move || {
+    let machine = raft_group.state_machine.clone();
+    let freeze_task = tokio::task::spawn_blocking(move || {
         let (table, applied) = machine.freeze()?;
         let fence = if group == 0 {
-            query_cluster(&*table)?.last_fence
+            cluster_overview(&*table)?.last_fence
         } else {
             last_fence(&*table)?
         };
         Ok::<_, TableError>((SnapshotStream::outgoing(table), applied, fence))
     });
-    match frozen.await {
-        Ok(Ok(frozen)) => stream_export(request, frozen).await,
+    match freeze_task.await {
+        Ok(Ok(snapshot)) => stream_export(request, snapshot).await,
         Ok(Err(error)) => request.reject(error.to_string()),
         Err(error) => request.reject(error.to_string()),
     }
@@ -104,7 +104,7 @@ async fn begin_export(request: Request) {
 
 /// Like `start_export`, but on any replica of one of groups 1..n, once that replica has applied
 /// `options.min_applied`.
-async fn begin_export_at(request: Request, options: ExportOptions) {
+async fn start_export_at(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
         return request.reject("this replica does not host that metadata group");
@@ -112,16 +112,16 @@ async fn begin_export_at(request: Request, options: ExportOptions) {
     if !options.allow_leader && core.leader_of(group).is_none_or(|(id, _)| id == core.id) {
         return request.reject("this replica is the group's leader, or does not know the leader");
     }
-    let machine = raft_group.machine.clone();
-    let mut applied = machine.applied();
-    let reached = applied.wait_for(|applied| *applied >= options.min_applied);
+    let machine = raft_group.state_machine.clone();
+    let mut applied = machine.subscribe_applied();
+    let catch_up = applied.wait_for(|applied| *applied >= options.min_applied);
     if !matches!(
-        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), reached).await,
+        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), catch_up).await,
         Ok(Ok(_))
     ) {
         return request.fail(&RequestError::Busy);
     }
-    let frozen = tokio::task::spawn_blocking(move || {
+    let freeze_task = tokio::task::spawn_blocking(move || {
         // Rows lost to damage would be mistaken for deleted rows.
         if let Some(reason) = machine.tables().damage() {
             return Err(TableError::Damaged(reason));
@@ -131,19 +131,19 @@ async fn begin_export_at(request: Request, options: ExportOptions) {
         let Some(since) = options.since else {
             return Ok(Some((SnapshotStream::outgoing(table), applied, fence)));
         };
-        let changed = match &*machine.tables() {
-            Tables::Index(store) => store.changed(since, applied)?,
+        let changed_keys = match &*machine.tables() {
+            Tables::Index(store) => store.changed_keys(since, applied)?,
             Tables::Cluster(_) => None,
         };
-        let stream = changed.map(|changed| {
+        let stream = changed_keys.map(|changed_keys| {
             SnapshotStream::from_writer(move |out| {
-                write_increment(&*table, &changed, out).map(drop)
+                write_increment(&*table, &changed_keys, out).map(drop)
             })
         });
         Ok::<_, TableError>(stream.map(|stream| (stream, applied, fence)))
     });
-    match frozen.await {
-        Ok(Ok(Some(frozen))) => stream_export(request, frozen).await,
+    match freeze_task.await {
+        Ok(Ok(Some(snapshot))) => stream_export(request, snapshot).await,
         Ok(Ok(None)) => request.respond(&ExportStarted::CHANGES_UNKNOWN),
         Ok(Err(error)) => request.reject(error.to_string()),
         Err(error) => request.reject(error.to_string()),
@@ -159,9 +159,9 @@ async fn stream_export(request: Request, (mut stream, applied, fence): (Snapshot
         return request.fail(&RequestError::Busy);
     };
     request.respond(&ExportStarted {
-        export: export_id,
+        export_id,
         applied,
-        fence,
+        last_fence: fence,
     });
     drop(request);
     while let Ok(Some(chunk_request)) =
@@ -182,12 +182,16 @@ struct Registration {
 }
 
 impl Registration {
-    fn register(core: &Arc<Core>, export_id: u64, task: mpsc::Sender<Request>) -> Option<Self> {
+    fn register(
+        core: &Arc<Core>,
+        export_id: u64,
+        task_sender: mpsc::Sender<Request>,
+    ) -> Option<Self> {
         let mut exports = core.exports.0.lock();
         if exports.len() >= EXPORTS_MAX {
             return None;
         }
-        exports.insert(export_id, task);
+        exports.insert(export_id, task_sender);
         Some(Self {
             core: Arc::clone(core),
             export_id,
@@ -215,13 +219,13 @@ mod tests {
     use tenfour_types::ClusterId;
 
     async fn send_request(connection: &Connection, request: ExportRequest) -> Frame {
-        let fill = |out: &mut Vec<u8>| {
+        let write_body = |out: &mut Vec<u8>| {
             postcard::to_io(&request, out)
                 .map(drop)
                 .map_err(|_| ErrorKind::InvalidInput.into())
         };
         connection
-            .request_with_timeout(TIMEOUT, Kind::Export, 1, fill)
+            .request_with_timeout(TIMEOUT, Kind::Export, 1, write_body)
             .await
             .unwrap()
     }
@@ -248,7 +252,7 @@ mod tests {
             };
             if should_read {
                 assert_eq!(
-                    send_request(&connection, ExportRequest::Next(export.export))
+                    send_request(&connection, ExportRequest::Next(export.export_id))
                         .await
                         .kind,
                     Kind::Done
@@ -258,7 +262,7 @@ mod tests {
         assert_eq!(server.core.exports.0.lock().len(), 2);
         // Disconnect without sending `End`.
         drop(connection);
-        let tables = server.core.group(1).unwrap().machine.tables();
+        let tables = server.core.group(1).unwrap().state_machine.tables();
         let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());
         while !server.core.exports.0.lock().is_empty() || has_readers() {
             assert!(started.elapsed() < TIMEOUT, "the exports did not end");

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::client::{ConfigScope, Metadata, MetadataConfig, MetadataError};
-use tenfour_metadata_client::net::{Keys, Kind};
+use tenfour_metadata_client::net::{ConnectionKeys, Kind};
 use tenfour_rdma::handshake::Session;
 use tenfour_types::Scaled;
 use tokio::net::TcpStream;
@@ -22,8 +22,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request from a machine that has authenticated with one of this cluster's join tokens.
 pub struct JoinRequest {
-    pub token: u64,
-    pub request: Vec<u8>,
+    pub token_id: u64,
+    pub body: Vec<u8>,
     /// The current cluster configuration, including the tokens.
     pub config: Arc<Config>,
 }
@@ -39,9 +39,9 @@ pub(super) async fn serve(
     core: &Core,
     mut stream: TcpStream,
     session: Session,
-    token: u64,
+    token_id: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frames) = Keys::always_encrypted(session, &mut stream)
+    let (outbox, mut frames) = ConnectionKeys::always_encrypted(session, &mut stream)
         .await?
         .split(stream);
     let exchange = async {
@@ -49,10 +49,10 @@ pub(super) async fn serve(
         let request = request
             .filter(|frame| frame.kind == Kind::Join)
             .ok_or(ConnectionError::NotAJoinRequest)?;
-        match build_join_payload(core, token, request.body.to_vec()).await {
+        match build_join_payload(core, token_id, request.body.to_vec()).await {
             Ok(payload) => {
                 tracing::info!(
-                    token = format!("{token:016x}"),
+                    token = format!("{token_id:016x}"),
                     "sent the cluster configuration to a joining machine"
                 );
                 enqueue_response(&outbox, request.id, 0, &payload, &RequestError::too_large());
@@ -60,7 +60,7 @@ pub(super) async fn serve(
             Err(error) => {
                 let reason = error.to_string();
                 tracing::warn!(
-                    token = format!("{token:016x}"),
+                    token = format!("{token_id:016x}"),
                     why = reason,
                     "rejected a join request"
                 );
@@ -95,8 +95,8 @@ enum JoinPayloadError {
 
 async fn build_join_payload(
     core: &Core,
-    token: u64,
-    request: Vec<u8>,
+    token_id: u64,
+    body: Vec<u8>,
 ) -> Result<Vec<u8>, JoinPayloadError> {
     let handler = core
         .join_handler
@@ -104,16 +104,16 @@ async fn build_join_payload(
         .ok_or(JoinPayloadError::Disabled)?;
     let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
     let metadata = Metadata::unconnected_with(
-        &MetadataConfig::new(cluster, key, core.replicas()),
+        &MetadataConfig::new(cluster, key, core.replica_addresses()),
         ConfigScope::Full,
     );
     // The local view may not show yet that the token was revoked.
     let config = metadata.refresh_config().await?;
     let join_request = JoinRequest {
-        token,
-        request,
+        token_id,
+        body,
         config,
     };
-    let payload = tokio::task::spawn_blocking(move || handler(&join_request));
-    payload.await?.map_err(JoinPayloadError::Denied)
+    let handler_task = tokio::task::spawn_blocking(move || handler(&join_request));
+    handler_task.await?.map_err(JoinPayloadError::Denied)
 }

@@ -43,8 +43,8 @@ fn members_of(group: &Group) -> Vec<(u64, String)> {
 /// Returns the term and index of the current membership entry.
 fn membership_log_id(group: &Group) -> (u64, u64) {
     let metrics = group.raft.metrics();
-    let entry = *metrics.borrow().membership_config.log_id();
-    entry.map_or((0, 0), |entry| (entry.leader_id.term, entry.index))
+    let log_id = *metrics.borrow().membership_config.log_id();
+    log_id.map_or((0, 0), |log_id| (log_id.leader_id.term, log_id.index))
 }
 
 /// Returns the current voters: two sets during a change, or after an interrupted one.
@@ -63,18 +63,18 @@ fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
 /// the starting point. The exception is removing the replica that was joining: this rolls the
 /// interrupted change back, and keeps the replica that was to be replaced.
 fn voters_after_change(
-    voters: &[BTreeSet<u64>],
+    voter_sets: &[BTreeSet<u64>],
     added: Option<u64>,
     removed: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
-    let (Some(old), Some(new)) = (voters.first(), voters.last()) else {
+    let (Some(old_voters), Some(new_voters)) = (voter_sets.first(), voter_sets.last()) else {
         return added.into_iter().collect();
     };
     let is_rollback = added.is_none()
         && removed
             .iter()
-            .any(|id| new.contains(id) && !old.contains(id));
-    let base_voters = if is_rollback { old } else { new };
+            .any(|id| new_voters.contains(id) && !old_voters.contains(id));
+    let base_voters = if is_rollback { old_voters } else { new_voters };
     base_voters
         .difference(removed)
         .copied()
@@ -87,49 +87,52 @@ fn is_leader(group: &Group) -> bool {
     group.raft.metrics().borrow().state == ServerState::Leader
 }
 
-pub(in crate::server) async fn handle_change(incoming: &Request) {
-    let Some(request) = incoming.frame.decode::<MembersRequest>() else {
-        return incoming.reject("failed to decode the membership change request");
+pub(in crate::server) async fn handle_change(peer_request: &Request) {
+    let Some(request) = peer_request.frame.decode::<MembersRequest>() else {
+        return peer_request.reject("failed to decode the membership change request");
     };
-    let Some(group) = incoming.core.group(incoming.frame.group) else {
+    let Some(group) = peer_request.core.group(peer_request.frame.group) else {
         return;
     };
     let group = &*group;
     match request {
-        MembersRequest::List => return incoming.respond(&members_of(group)),
+        MembersRequest::List => return peer_request.respond(&members_of(group)),
         MembersRequest::ListVersioned => {
-            return incoming.respond(&VersionedMembers {
-                since: membership_log_id(group),
+            return peer_request.respond(&VersionedMembers {
+                membership_log_id: membership_log_id(group),
                 members: members_of(group),
             });
         }
         _ => {}
     }
     // Only the leader validates changes: a follower's membership may be stale.
-    let not_leader = || RequestError::NotLeader(incoming.core.leader_of(incoming.frame.group));
+    let not_leader_error =
+        || RequestError::NotLeader(peer_request.core.leader_of(peer_request.frame.group));
     if !is_leader(group) {
-        return incoming.fail(&not_leader());
+        return peer_request.fail(&not_leader_error());
     }
     let result = tokio::time::timeout(
         CHANGE_TIMEOUT.scaled(),
-        apply_change(&incoming.core, group, request),
+        apply_change(&peer_request.core, group, request),
     );
     match result.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
-        Ok(()) => incoming.respond(&()),
-        Err(RequestError::Rejected(_)) if !is_leader(group) => incoming.fail(&not_leader()),
-        Err(failure) => incoming.fail(&failure),
+        Ok(()) => peer_request.respond(&()),
+        Err(RequestError::Rejected(_)) if !is_leader(group) => {
+            peer_request.fail(&not_leader_error());
+        }
+        Err(failure) => peer_request.fail(&failure),
     }
 }
 
 /// Responds with the current membership, read linearizably.
-pub(in crate::server) async fn handle_confirm(incoming: &Request) {
-    let Some(group) = incoming.core.group(incoming.frame.group) else {
+pub(in crate::server) async fn handle_confirm(peer_request: &Request) {
+    let Some(group) = peer_request.core.group(peer_request.frame.group) else {
         return;
     };
     match confirmed_members(&group).await {
-        Ok(members) => incoming.respond(&members),
-        Err(()) => incoming.fail(&RequestError::NotLeader(
-            incoming.core.leader_of(incoming.frame.group),
+        Ok(members) => peer_request.respond(&members),
+        Err(()) => peer_request.fail(&RequestError::NotLeader(
+            peer_request.core.leader_of(peer_request.frame.group),
         )),
     }
 }
@@ -142,10 +145,10 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica
         // that is reported as a non-member deletes its data.
         let effective_membership = group.raft.with_raft_state(|state| {
-            let effective_membership = &state.membership_state;
-            let is_committed = effective_membership.committed().log_id()
-                == effective_membership.effective().log_id();
-            is_committed.then(|| Arc::clone(effective_membership.effective()))
+            let membership_state = &state.membership_state;
+            let is_committed =
+                membership_state.committed().log_id() == membership_state.effective().log_id();
+            is_committed.then(|| Arc::clone(membership_state.effective()))
         });
         effective_membership.await.map_err(drop)
     };
@@ -160,12 +163,12 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         return Ok(None);
     };
     let learners = membership.learner_ids().collect();
-    let members = |entry: LogId| Members {
-        since: entry.index,
+    let to_members = |log_id: LogId| Members {
+        membership_index: log_id.index,
         voters: voters.clone(),
         learners,
     };
-    Ok((*effective_membership.log_id()).map(members))
+    Ok((*effective_membership.log_id()).map(to_members))
 }
 
 async fn apply_change(
@@ -175,11 +178,11 @@ async fn apply_change(
 ) -> Result<(), RequestError> {
     let result = match request {
         MembersRequest::AddLearner { id, address } => {
-            let learner = new_member(core, group, id, &address.into()).await?;
+            let learner = validate_new_member(core, group, id, &address.into()).await?;
             add_learner(group, id, learner).await
         }
-        MembersRequest::AddLearnerAt { id, address } => {
-            let learner = new_member(core, group, id, &address).await?;
+        MembersRequest::AddLearnerByName { id, address } => {
+            let learner = validate_new_member(core, group, id, &address).await?;
             add_learner(group, id, learner).await
         }
         MembersRequest::SetVoters(voters) => set_voters(core, group, voters).await,
@@ -187,13 +190,13 @@ async fn apply_change(
             change_voters(core, group, added, removed.into_iter().collect()).await
         }
         MembersRequest::ChangeVotersIfUnchanged {
-            since: index,
+            membership_index: expected_index,
             added,
             removed,
         } => {
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
-                (_, current) if current == index => {
+                (_, current_index) if current_index == expected_index => {
                     replace_voters(group, added, BTreeSet::from([removed])).await
                 }
                 _ => Ok(()),
@@ -219,13 +222,13 @@ async fn apply_change(
 }
 
 /// Checks that the replica at `address` has this id and may join the group, and returns it.
-async fn new_member(
+async fn validate_new_member(
     core: &Core,
     group: &Group,
     id: u64,
     address: &HostPort,
 ) -> Result<Replica, RequestError> {
-    let learner = greet(core, id, address).await?;
+    let learner = greet_and_validate(core, id, address).await?;
     if group
         .member(id)
         .is_some_and(|member| member.incarnation != learner.incarnation)
@@ -327,7 +330,7 @@ async fn remove_learners(group: &Group, mut removed: BTreeSet<u64>) -> Result<()
 /// A new replica, and the lost members that it replaces.
 struct Replacement {
     replica: Replica,
-    lost: BTreeSet<u64>,
+    lost_ids: BTreeSet<u64>,
 }
 
 async fn apply_replacement(
@@ -344,19 +347,21 @@ async fn apply_replacement(
         // Another replica claimed the same id first. The requester detects this itself.
         return Ok(());
     }
-    let voters = voters_of(group);
-    let is_voter = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
+    let voter_sets = voters_of(group);
+    let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
     // If the lost replica was only a learner of group 0, its replacement stays a learner. After a
     // restore, all joining replicas become voters.
-    if !replacement.lost.is_empty() && !replacement.lost.iter().any(is_voter) && has_locations(core)
+    if !replacement.lost_ids.is_empty()
+        && !replacement.lost_ids.iter().any(is_voter)
+        && has_group_locations(core)
     {
-        return remove_learners(group, replacement.lost).await;
+        return remove_learners(group, replacement.lost_ids).await;
     }
-    change_voters(core, group, Some(id), replacement.lost).await
+    change_voters(core, group, Some(id), replacement.lost_ids).await
 }
 
 /// Returns whether groups may be hosted on a subset of the replicas.
-fn has_locations(core: &Core) -> bool {
+fn has_group_locations(core: &Core) -> bool {
     core.cluster
         .local_view()
         .is_ok_and(|view| view.locations.is_some())
@@ -386,16 +391,17 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             .with_raft_state(|state| *state.membership_state.effective().log_id())
             .await?;
         let is_done = |metrics: &RaftMetrics<u64, Replica>| {
-            let Some(members) = &metrics.replication else {
+            let Some(replication_progress) = &metrics.replication else {
                 return true;
             };
-            let Some(matching) = members.get(&id) else {
+            let Some(matched_log_id) = replication_progress.get(&id) else {
                 // The learner may have been removed again.
                 return *metrics.membership_config.log_id() >= added_log_id;
             };
-            let last = metrics.last_log_index.unwrap_or(0);
-            *matching >= added_log_id
-                && matching.is_some_and(|matching| matching.index + max_lag >= last)
+            let last_index = metrics.last_log_index.unwrap_or(0);
+            *matched_log_id >= added_log_id
+                && matched_log_id
+                    .is_some_and(|matched_log_id| matched_log_id.index + max_lag >= last_index)
         };
         let wait_result = group
             .raft
@@ -421,22 +427,27 @@ enum MemberError {
     #[error("id {0} already belongs to a member with a different store incarnation: use a new id")]
     IdInUse(u64),
     #[error(
-        "replica {id} is not a member of group 0 according to replica {seen_by}: if it was \
+        "replica {id} is not a member of group 0 according to replica {reporter_id}: if it was \
          removed, stop it"
     )]
-    NotInClusterGroup { id: u64, seen_by: u64 },
+    NotInClusterGroup { id: u64, reporter_id: u64 },
     #[error("replica {0} is not at the address of any member: add it with `tenfour admin replica`")]
     UnknownAddress(u64),
     #[error("replica {0} has left the cluster: move its directory aside so that it can rejoin")]
     Removed(u64),
-    #[error("found replica {found} at {address}, expected replica {id}")]
+    #[error("found replica {actual_id} at {address}, expected replica {id}")]
     WrongReplica {
         id: u64,
-        found: u64,
+        actual_id: u64,
         address: HostPort,
     },
-    #[error("the replica has {theirs} metadata groups for objects, but the cluster has {ours}")]
-    TooManyGroups { theirs: u16, ours: usize },
+    #[error(
+        "the replica has {replica_groups} metadata groups for objects, but the cluster has {cluster_groups}"
+    )]
+    TooManyGroups {
+        replica_groups: u16,
+        cluster_groups: usize,
+    },
 }
 
 impl From<MemberError> for RequestError {
@@ -459,37 +470,35 @@ async fn find_replacement(
 ) -> Result<Option<Replacement>, MemberError> {
     let responses = greet_members(core, group, id).await;
     let is_index_group = group.id != MetaGroupId(0);
-    let known_incarnation = core
-        .member(id)
-        .map(|known_incarnation| known_incarnation.incarnation);
-    if is_index_group && known_incarnation.is_none() {
+    let admitted_incarnation = core.member(id).map(|member| member.incarnation);
+    if is_index_group && admitted_incarnation.is_none() {
         return Err(MemberError::NotInClusterGroup {
             id,
-            seen_by: core.id,
+            reporter_id: core.id,
         });
     }
-    let is_known = |response: &GreetedPeer| {
-        known_incarnation.is_none_or(|known_incarnation| known_incarnation == response.incarnation)
+    let is_admitted = |response: &GreetedPeer| {
+        admitted_incarnation.is_none_or(|incarnation| incarnation == response.incarnation)
     };
-    let at_other_addresses = || responses.iter().filter(|(member, ..)| *member != id);
-    let Some((_, lost, new_member)) =
-        at_other_addresses().find(|(.., response)| is_known(response))
+    let responses_at_other_addresses = || responses.iter().filter(|(member, ..)| *member != id);
+    let Some((_, lost_member, new_member)) =
+        responses_at_other_addresses().find(|(.., response)| is_admitted(response))
     else {
-        let own_entry = responses
+        let response_at_own_address = responses
             .iter()
-            .find(|(member, _, response)| *member == id && is_known(response));
-        return if at_other_addresses().next().is_some() {
+            .find(|(member, _, response)| *member == id && is_admitted(response));
+        return if responses_at_other_addresses().next().is_some() {
             Err(MemberError::IdInUse(id))
-        } else if (is_index_group && has_locations(core))
+        } else if (is_index_group && has_group_locations(core))
             || voters_of(group).iter().any(|voters| voters.contains(&id))
         {
             // Either the new replica is already a voter, or the lost replica did not host this
             // group.
             Ok(None)
-        } else if let Some((_, replica, _)) = own_entry.filter(|_| is_index_group) {
+        } else if let Some((_, replica, _)) = response_at_own_address.filter(|_| is_index_group) {
             Ok(Some(Replacement {
                 replica: replica.clone(),
-                lost: BTreeSet::new(),
+                lost_ids: BTreeSet::new(),
             }))
         } else {
             Err(MemberError::UnknownAddress(id))
@@ -500,17 +509,17 @@ async fn find_replacement(
         .members
         .iter()
         .any(|(member, _)| *member == id);
-    if known_incarnation.is_none() && was_member {
+    if admitted_incarnation.is_none() && was_member {
         return Err(MemberError::Removed(id));
     }
     let replica = Replica {
-        address: lost.address.clone(),
+        address: lost_member.address.clone(),
         incarnation: new_member.incarnation,
     };
-    let matching = at_other_addresses()
+    let matching_responses = responses_at_other_addresses()
         .filter(|(.., response)| response.incarnation == new_member.incarnation);
-    let lost = matching.map(|(member, ..)| *member).collect();
-    Ok(Some(Replacement { replica, lost }))
+    let lost_ids = matching_responses.map(|(member, ..)| *member).collect();
+    Ok(Some(Replacement { replica, lost_ids }))
 }
 
 /// Returns the members at whose addresses a replica with this `id` responds. Also tries the address
@@ -527,7 +536,7 @@ async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica
         .nodes()
         .map(|(member, replica)| (*member, replica.clone()));
     let mut members: BTreeMap<u64, Replica> = members.collect();
-    members.extend(core.member(id).map(|itself| (id, itself)));
+    members.extend(core.member(id).map(|replica| (id, replica)));
     members.remove(&core.id);
     let greetings = members.into_iter().map(|(member, replica)| async move {
         let response = greeting::greet(&core.identity, &replica.address.parse().ok()?)
@@ -538,12 +547,16 @@ async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica
     join_all(greetings).await.into_iter().flatten().collect()
 }
 
-async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, MemberError> {
+async fn greet_and_validate(
+    core: &Core,
+    id: u64,
+    address: &HostPort,
+) -> Result<Replica, MemberError> {
     let response = greeting::greet(&core.identity, address).await?;
     if response.id != id {
         return Err(MemberError::WrongReplica {
             id,
-            found: response.id,
+            actual_id: response.id,
             address: address.clone(),
         });
     }
@@ -552,12 +565,15 @@ async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, Memb
         .cluster
         .local_view()
         .map_or(0, |view| view.overview.index_groups.len());
-    let (theirs, ours) = (
-        response.greeting.index_groups,
+    let (replica_groups, cluster_groups) = (
+        response.greeting.index_group_count,
         core.index_groups().count().max(known_group_count),
     );
-    if usize::from(theirs) > ours {
-        return Err(MemberError::TooManyGroups { theirs, ours });
+    if usize::from(replica_groups) > cluster_groups {
+        return Err(MemberError::TooManyGroups {
+            replica_groups,
+            cluster_groups,
+        });
     }
     Ok(Replica {
         address: address.to_string(),
@@ -577,26 +593,26 @@ mod tests {
     #[test]
     fn interrupted_replacement_is_rolled_back_or_resumed() {
         let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
-        let replacing = [set(&[1, 2, 3]), set(&[1, 2, 4])];
+        let replacement_config = [set(&[1, 2, 3]), set(&[1, 2, 4])];
         assert_eq!(
-            voters_after_change(&replacing, None, &set(&[4])),
+            voters_after_change(&replacement_config, None, &set(&[4])),
             set(&[1, 2, 3])
         );
         assert_eq!(
-            voters_after_change(&replacing, None, &set(&[3])),
+            voters_after_change(&replacement_config, None, &set(&[3])),
             set(&[1, 2, 4])
         );
         assert_eq!(
-            voters_after_change(&replacing, Some(5), &set(&[4])),
+            voters_after_change(&replacement_config, Some(5), &set(&[4])),
             set(&[1, 2, 5])
         );
-        let removing = [set(&[1, 2, 3, 4]), set(&[1, 2, 3])];
+        let removal_config = [set(&[1, 2, 3, 4]), set(&[1, 2, 3])];
         assert_eq!(
-            voters_after_change(&removing, None, &set(&[3])),
+            voters_after_change(&removal_config, None, &set(&[3])),
             set(&[1, 2])
         );
         assert_eq!(
-            voters_after_change(&replacing[..1], Some(4), &set(&[3])),
+            voters_after_change(&replacement_config[..1], Some(4), &set(&[3])),
             set(&[1, 2, 4])
         );
     }
@@ -614,43 +630,45 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
             // Replica 3 responds at the address of a member whose store was lost.
-            let lost = Replica {
+            let lost_member = Replica {
                 address: peers[&3].to_string(),
                 incarnation: 1,
             };
-            retry_while_change_pending(group, || group.raft.add_learner(2, lost.clone(), false))
-                .await
-                .unwrap();
+            retry_while_change_pending(group, || {
+                group.raft.add_learner(2, lost_member.clone(), false)
+            })
+            .await
+            .unwrap();
             let reason = find_replacement(core, group, 3).await.err().unwrap();
             assert!(
                 matches!(reason, MemberError::NotInClusterGroup { id: 3, .. }),
                 "{reason}"
             );
 
-            let added = MembersRequest::AddLearner {
+            let add_request = MembersRequest::AddLearner {
                 id: 3,
                 address: peers[&3],
             };
-            while apply_change(core, core.cluster_group(), added.clone())
+            while apply_change(core, core.cluster_group(), add_request.clone())
                 .await
                 .is_err()
             {
                 sleep(POLL_INTERVAL).await;
             }
-            let replacement = async || loop {
+            let wait_for_replacement = async || loop {
                 match find_replacement(core, group, 3).await {
                     Ok(replacement) => return replacement.unwrap(),
                     Err(_) => sleep(POLL_INTERVAL).await,
                 }
             };
-            assert_eq!(replacement().await.lost, BTreeSet::from([2]));
+            assert_eq!(wait_for_replacement().await.lost_ids, BTreeSet::from([2]));
             // An operator removes the lost member first.
             change_voters(core, group, None, BTreeSet::from([2]))
                 .await
                 .unwrap();
-            let replacement = replacement().await;
+            let replacement = wait_for_replacement().await;
             assert_eq!(
-                (Some(replacement.replica), replacement.lost),
+                (Some(replacement.replica), replacement.lost_ids),
                 (core.member(3), BTreeSet::new())
             );
         };
@@ -673,19 +691,19 @@ mod tests {
         let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
         // The first client fetches its list of groups before the split.
-        let (metadata, other) = (
+        let (metadata, other_client) = (
             Metadata::unconnected(&config),
             Metadata::unconnected(&config),
         );
-        let replaced = async {
+        let scenario = async {
             while metadata.refresh_config().await.is_err() || metadata.index_groups().is_empty() {
                 sleep(POLL_INTERVAL).await;
             }
-            let split = ClusterCommand::SplitGroup {
+            let split_command = ClusterCommand::SplitGroup {
                 group: MetaGroupId(1),
             };
             let groups = loop {
-                let _result = other.cluster(split.clone()).await;
+                let _result = other_client.cluster_command(split_command.clone()).await;
                 let view = core.cluster.local_view().unwrap();
                 if view.overview.index_groups.len() > metadata.index_groups().len() {
                     break view.overview.index_groups.clone();
@@ -698,7 +716,7 @@ mod tests {
             metadata.replace_replica(2, 3, peers[&3]).await.unwrap();
             for group in groups {
                 let members = loop {
-                    match other.members_of(group).await {
+                    match other_client.members_of(group).await {
                         Ok(Some(members)) => break members,
                         _ => sleep(POLL_INTERVAL).await,
                     }
@@ -706,7 +724,7 @@ mod tests {
                 assert_eq!(members.voters, BTreeSet::from([1, 3]), "{group}");
             }
         };
-        timeout(TIMEOUT, replaced).await.unwrap();
+        timeout(TIMEOUT, scenario).await.unwrap();
         futures::join!(
             server_1.shutdown(),
             server_2.shutdown(),

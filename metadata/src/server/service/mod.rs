@@ -12,7 +12,7 @@ pub(super) mod peers;
 mod quota;
 mod request;
 
-use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReply, ReplyTo, RequestError};
+use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReplyTo, ReplyTo, RequestError};
 use crate::server::cluster::LastHeartbeat;
 use crate::server::levels::OldClientGuard;
 use crate::server::{Core, greeting, locations};
@@ -30,7 +30,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
 use tenfour_metadata_client::net::{
-    Frame, FrameReader, Hello, JoinToken, Keys, Kind, METRICS_REQUEST, Outbox, Role,
+    ConnectionKeys, Frame, FrameReader, Hello, JoinToken, Kind, METRICS_REQUEST, Outbox, Role,
 };
 use tenfour_placement::NodeState;
 use tenfour_rdma::{
@@ -61,26 +61,26 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let unauthenticated = UnauthenticatedPeers::new(UNAUTHENTICATED_MAX);
+    let unauthenticated_peers = UnauthenticatedPeers::new(UNAUTHENTICATED_MAX);
     let (mut connections, log_limiter) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
     loop {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
-            Ok((stream, from)) => {
+            Ok((stream, peer_address)) => {
                 let (core, permits, peer) = (
                     Arc::clone(&core),
                     Arc::clone(&permits),
-                    unauthenticated.admit(),
+                    unauthenticated_peers.admit(),
                 );
                 let log_limiter = Arc::clone(&log_limiter);
                 connections.spawn(async move {
                     if let Err(reason) = serve(&core, stream, peer, &permits).await
                         && let Some(suppressed) = log_limiter
                             .lock()
-                            .admit(&format!("{}: {reason}", from.ip()), Instant::now())
+                            .admit(&format!("{}: {reason}", peer_address.ip()), Instant::now())
                     {
                         tracing::info!(
-                            %from,
+                            from = %peer_address,
                             why = reason.to_string(),
                             left_out = suppressed,
                             "connection closed"
@@ -110,14 +110,17 @@ async fn serve(
     let hello = local_hello.to_bytes();
     let key = &core.identity.key;
     let key_for_hello = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
-        Some(token) => JoinToken::new(key, token).key(),
+        Some(token_id) => JoinToken::new(key, token_id).key(),
         None => key.clone(),
     };
-    let handshake = handshake::accept_session_with(&mut stream, key_for_hello, &hello);
-    let handshake = peer
-        .unless_evicted(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake))
+    let handshake_future = handshake::accept_session_with(&mut stream, key_for_hello, &hello);
+    let handshake_result = peer
+        .unless_evicted(tokio::time::timeout(
+            HANDSHAKE_TIMEOUT.scaled(),
+            handshake_future,
+        ))
         .await;
-    let session = handshake
+    let session = handshake_result
         .ok_or(ConnectionError::Evicted)?
         .map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(peer);
@@ -125,23 +128,24 @@ async fn serve(
         .try_acquire()
         .map_err(|_| ConnectionError::TooManyConnections)?;
     let session = session?;
-    if let Some(token) = JoinToken::id_from_hello(session.peer_hello()) {
-        return joining::serve(core, stream, session, token).await;
+    if let Some(token_id) = JoinToken::id_from_hello(session.peer_hello()) {
+        return joining::serve(core, stream, session, token_id).await;
     }
     let peer_hello = local_hello.check(session.peer_hello())?;
-    let keys = Keys::negotiate(session, &mut stream, &local_hello, &peer_hello).await?;
+    let keys = ConnectionKeys::negotiate(session, &mut stream, &local_hello, &peer_hello).await?;
     let role = role_of(core, &peer_hello);
     let (outbox, frames) = keys.split(stream);
     let outbox = Arc::new(outbox);
     let mut tasks = JoinSet::new();
     let writer = Arc::clone(&outbox);
     tasks.spawn(async move { writer.run().await });
-    let max_level = peer_hello.max_feature_level;
-    let _client_guard = matches!(role, Role::Client).then(|| OldClientGuard::new(core, max_level));
+    let max_feature_level = peer_hello.max_feature_level;
+    let _client_guard =
+        matches!(role, Role::Client).then(|| OldClientGuard::new(core, max_feature_level));
     let mut connection = Connection {
         core: Arc::clone(core),
         role,
-        max_level,
+        max_feature_level,
         outbox: Arc::clone(&outbox),
         tasks,
     };
@@ -173,7 +177,7 @@ fn role_of(core: &Core, peer_hello: &Hello) -> Role {
 struct Connection {
     core: Arc<Core>,
     role: Role,
-    max_level: Level,
+    max_feature_level: Level,
     outbox: Arc<Outbox>,
     tasks: JoinSet<()>,
 }
@@ -181,7 +185,7 @@ struct Connection {
 impl Connection {
     async fn run(&mut self, mut frames: FrameReader) -> Result<(), ConnectionError> {
         loop {
-            self.outbox.ready().await;
+            self.outbox.wait_for_capacity().await;
             match frames.next().await {
                 Ok(Some(frame)) => self.dispatch(frame),
                 Ok(None) => return Ok(()),
@@ -194,15 +198,20 @@ impl Connection {
         let Frame {
             id, kind, group, ..
         } = frame;
-        if let Some(reason) = self.core.cluster.levels.refusal(self.max_level) {
+        if let Some(reason) = self
+            .core
+            .cluster
+            .feature_levels
+            .rejection_reason(self.max_feature_level)
+        {
             return self.reject(id, group, &reason);
         }
         if let (Kind::GroupHeartbeats, Role::Replica { id: peer, .. }) = (kind, self.role) {
             return self.handle_group_heartbeats(peer, &frame);
         }
-        let from_peer = matches!(self.role, Role::Replica { .. });
+        let is_from_peer = matches!(self.role, Role::Replica { .. });
         let Some(raft_group) = self.core.group(group) else {
-            let failure = locations::not_hosted(&self.core, kind, group, from_peer);
+            let failure = locations::not_hosted_error(&self.core, kind, group, is_from_peer);
             self.outbox.enqueue(|out| failure.write(out, id, group));
             return self.outbox.schedule_flush();
         };
@@ -231,22 +240,22 @@ impl Connection {
             | Kind::SnapshotChunk
             | Kind::SnapshotResume
             | Kind::SnapshotEnd
-                if from_peer =>
+                if is_from_peer =>
             {
                 self.spawn(frame, |request| async move { peers::serve(&request).await });
             }
-            Kind::Initialise if from_peer => {
+            Kind::Initialise if is_from_peer => {
                 self.spawn(
                     frame,
                     |request| async move { peers::initialise(&request).await },
                 );
             }
-            Kind::Greet => {
+            Kind::Identify => {
                 self.spawn(frame, |request| async move {
-                    request.respond(&greeting::greeting(&request.core));
+                    request.respond(&greeting::local_greeting(&request.core));
                 });
             }
-            Kind::Cluster if group == 0 => {
+            Kind::ClusterCommand if group == 0 => {
                 self.spawn(frame, |request| async move {
                     handle_cluster_command(&request).await;
                 });
@@ -259,12 +268,15 @@ impl Connection {
                 self.spawn(frame, |request| async move { handle_watch(&request).await });
             }
             Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
-            Kind::Digest => self.spawn(frame, |request| async move { digest(&request).await }),
+            Kind::Digest => self.spawn(
+                frame,
+                |request| async move { handle_digest(&request).await },
+            ),
             Kind::Export => self.spawn(frame, export::serve),
             Kind::Members => self.spawn(frame, |request| async move {
                 members::handle_change(&request).await;
             }),
-            Kind::Confirm => {
+            Kind::ConfirmMembers => {
                 self.spawn(frame, |request| async move {
                     members::handle_confirm(&request).await;
                 });
@@ -275,10 +287,10 @@ impl Connection {
 
     fn submit_read(&self, frame: &Frame, query: ReadQuery) {
         if let Some(group) = self.core.group(frame.group) {
-            let reply = ReadReply {
+            let reply = ReadReplyTo {
                 outbox: Arc::clone(&self.outbox),
                 id: frame.id,
-                max_level: self.max_level,
+                max_feature_level: self.max_feature_level,
             };
             group.read(query, reply);
         }
@@ -289,9 +301,10 @@ impl Connection {
     fn handle_group_heartbeats(&self, peer: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
-                let groups = self.core.links.on_heartbeats(peer, &heartbeats);
-                self.outbox
-                    .enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &groups));
+                let fallback_groups = self.core.links.on_heartbeats(peer, &heartbeats);
+                self.outbox.enqueue(|out| {
+                    Frame::write(out, frame.id, Kind::Done, frame.group, &fallback_groups)
+                });
                 self.outbox.schedule_flush();
             }
             None => self.reject(
@@ -327,13 +340,13 @@ impl Connection {
             let Heartbeat {
                 node,
                 epoch: _,
-                poisoned,
+                poisoned_disks,
                 repair,
-                collect,
+                gc: gc_progress,
                 scrub,
                 is_opening,
-                targets,
-                disks_out,
+                disks,
+                offline_disks,
                 clock_ms,
                 metrics,
             } = heartbeat;
@@ -349,12 +362,12 @@ impl Connection {
             let last_heartbeat = LastHeartbeat {
                 received_at: now,
                 last_serving,
-                poisoned,
+                poisoned_disks,
                 repair,
-                gc: collect,
+                gc: gc_progress,
                 scrub,
-                targets,
-                offline_disks: disks_out,
+                disks,
+                offline_disks,
                 metrics,
                 clock,
             };
@@ -362,17 +375,23 @@ impl Connection {
             drop(heartbeats);
             self.core
                 .cluster
-                .levels
-                .set_node_level(node, self.max_level);
+                .feature_levels
+                .set_node_level(node, self.max_feature_level);
         }
         if is_leader && self.core.cluster_group().has_quorum() {
-            let versions = *self.core.cluster.versions().borrow();
+            let versions = *self.core.cluster.subscribe_versions().borrow();
             let response = HeartbeatResponse {
                 epoch: versions.epoch,
-                scrub: versions.scrub,
+                latest_scrub_request: versions.last_scrub_request,
             };
             self.outbox.enqueue(|out| {
-                Frame::write(out, id, Kind::Done, 0, &AtLevel(self.max_level, &response))
+                Frame::write(
+                    out,
+                    id,
+                    Kind::Done,
+                    0,
+                    &AtLevel(self.max_feature_level, &response),
+                )
             });
         } else {
             // A leader without a quorum may have been replaced, and cannot name its successor. The
@@ -392,7 +411,7 @@ async fn handle_cluster_command(request: &Request) {
         .map(|envelope| envelope.command);
     if command
         .as_ref()
-        .is_some_and(|command| quota::is_exceeded_by(&request.core, command))
+        .is_some_and(|command| quota::would_exceed_limit(&request.core, command))
     {
         let is_bucket_change = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
         let error = if is_bucket_change {
@@ -423,9 +442,10 @@ async fn handle_cluster_command(request: &Request) {
     {
         Ok(CommandReply::Cluster(reply, fence)) => {
             reset_heartbeat(&request.core, returning_node);
-            let mut versions = request.core.cluster.versions();
-            let fenced = versions.wait_for(|versions| fence == 0 || versions.fences_done >= fence);
-            match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fenced).await {
+            let mut versions = request.core.cluster.subscribe_versions();
+            let fence_wait =
+                versions.wait_for(|versions| fence == 0 || versions.last_completed_fence >= fence);
+            match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fence_wait).await {
                 Ok(Ok(_)) => request.respond(&reply),
                 _ => request.fail(&RequestError::OutcomeUnknown),
             }
@@ -441,20 +461,20 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
     {
-        let (now, mut last_heartbeat) = (Instant::now(), core.cluster.heartbeats.lock());
-        let initial = || LastHeartbeat {
+        let (now, mut heartbeats) = (Instant::now(), core.cluster.heartbeats.lock());
+        let empty_heartbeat = || LastHeartbeat {
             received_at: now,
             last_serving: None,
-            poisoned: Vec::new(),
+            poisoned_disks: Vec::new(),
             repair: RepairProgress::default(),
             gc: GcProgress::default(),
             scrub: ScrubProgress::default(),
-            targets: Vec::new(),
+            disks: Vec::new(),
             offline_disks: Vec::new(),
             metrics: Vec::new(),
             clock: None,
         };
-        let last_heartbeat = last_heartbeat.entry(node).or_insert_with(initial);
+        let last_heartbeat = heartbeats.entry(node).or_insert_with(empty_heartbeat);
         (last_heartbeat.received_at, last_heartbeat.last_serving) = (now, Some(now));
     }
 }
@@ -462,23 +482,24 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
 /// Responds when the map or the configuration is newer than the client's. The response is only a
 /// hint, since it reflects what this replica has applied.
 async fn handle_watch(request: &Request) {
-    let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
+    let Some((epoch, config_version)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
     };
-    let mut versions = request.core.cluster.versions();
-    let changed = versions.wait_for(|current| current.epoch > epoch || current.config > config);
-    let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), changed).await;
-    let current = *request.core.cluster.versions().borrow();
+    let mut versions = request.core.cluster.subscribe_versions();
+    let next_change =
+        versions.wait_for(|current| current.epoch > epoch || current.config > config_version);
+    let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), next_change).await;
+    let current = *request.core.cluster.subscribe_versions().borrow();
     request.respond(&(current.epoch, current.config));
 }
 
 /// Responds with a digest of this replica's tables and their applied index. Also works on
 /// followers.
-async fn digest(request: &Request) {
+async fn handle_digest(request: &Request) {
     let Some(machine) = request
         .core
         .group(request.frame.group)
-        .map(|group| group.machine.clone())
+        .map(|group| group.state_machine.clone())
     else {
         return request.reject("no such metadata group");
     };
@@ -493,21 +514,21 @@ async fn digest(request: &Request) {
 /// the metrics. Any other body gets the status and how long each group's full memtables have waited
 /// for a flush.
 fn send_status(request: &Request) {
-    let status = status(&request.core);
+    let status = replica_status(&request.core);
     if request.frame.body.is_empty() {
         return request.respond(&status);
     }
     if request.frame.decode::<u8>() == Some(METRICS_REQUEST) {
-        return request.respond(&(status.replica, metrics(&request.core)));
+        return request.respond(&(status.replica, replica_metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);
     let flush_waits = groups
         .iter()
-        .map(|group| (group.id, group.machine.tables().flush_wait(now)));
+        .map(|group| (group.id, group.state_machine.tables().flush_wait(now)));
     request.respond(&(status, flush_waits.collect::<Vec<_>>()));
 }
 
-fn metrics(core: &Core) -> ReplicaMetrics {
+fn replica_metrics(core: &Core) -> ReplicaMetrics {
     ReplicaMetrics {
         flushes: core.cluster_group().log_flush_latency(),
         commits: core
@@ -518,7 +539,7 @@ fn metrics(core: &Core) -> ReplicaMetrics {
     }
 }
 
-fn status(core: &Core) -> ReplicaStatus {
+fn replica_status(core: &Core) -> ReplicaStatus {
     let groups = core.groups.iter().map(|group| {
         let leader = group.leader();
         let metrics = group.raft.metrics();

@@ -27,7 +27,7 @@ const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 /// A snapshot being received.
 struct IncomingSnapshot {
     session: u64,
-    begin: SnapshotBegin,
+    header: SnapshotBegin,
     stream: SnapshotStream,
     /// Counts the bytes received so far.
     reservation: SpaceReservation,
@@ -46,10 +46,10 @@ impl SpaceReservation {
     /// Reserves `bytes` more. Fails unless `free_disk_bytes` can hold all incoming snapshots a
     /// second time: the installed tables are about as large, and openraft stops the group if they
     /// cannot be written.
-    fn add(&mut self, bytes: u64, free_disk: u64) -> io::Result<()> {
+    fn reserve(&mut self, bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if total_bytes + FREE_BYTES_MIN > free_disk {
+        if total_bytes + FREE_BYTES_MIN > free_disk_bytes {
             Err(disk_full_error())
         } else {
             Ok(())
@@ -86,8 +86,8 @@ pub(in crate::server) struct IncomingSnapshots {
 }
 
 impl IncomingSnapshots {
-    pub(in crate::server) fn new(groups: usize) -> Self {
-        let slots = (0..groups).map(|_| SnapshotSlot::default()).collect();
+    pub(in crate::server) fn new(group_count: usize) -> Self {
+        let slots = (0..group_count).map(|_| SnapshotSlot::default()).collect();
         Self {
             slots,
             total_bytes: Arc::default(),
@@ -96,7 +96,7 @@ impl IncomingSnapshots {
     }
 
     /// Returns an empty reservation for a new snapshot.
-    fn reservation(&self) -> SpaceReservation {
+    fn new_reservation(&self) -> SpaceReservation {
         SpaceReservation {
             bytes: 0,
             total_bytes: Arc::clone(&self.total_bytes),
@@ -110,9 +110,9 @@ impl IncomingSnapshots {
             let is_expired = |incoming: &mut IncomingSnapshot| {
                 now.duration_since(incoming.last_activity) > IDLE_TIMEOUT.scaled()
             };
-            if let Some(expired) = slot.take_if(is_expired) {
+            if let Some(expired_snapshot) = slot.take_if(is_expired) {
                 // Deleting a large file can block.
-                tokio::task::spawn_blocking(move || drop(expired));
+                tokio::task::spawn_blocking(move || drop(expired_snapshot));
             }
         }
     }
@@ -138,7 +138,7 @@ pub(in crate::server) async fn serve(peer_request: &Request) {
             None => peer_request.reject("failed to decode the log entries"),
         },
         Kind::ConfirmLeader => match peer_request.frame.decode::<Vote>() {
-            Some(leader) => peer_request.respond(&group.follows(leader)),
+            Some(leader_vote) => peer_request.respond(&group.follows(leader_vote)),
             None => peer_request.reject("failed to decode the vote"),
         },
         Kind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
@@ -148,14 +148,14 @@ pub(in crate::server) async fn serve(peer_request: &Request) {
             },
             None => peer_request.reject("failed to decode the vote request"),
         },
-        _ => match snapshot(peer_request).await {
+        _ => match handle_snapshot_request(peer_request).await {
             Ok(()) => {}
             Err(error) => peer_request.reject(error.to_string()),
         },
     }
 }
 
-async fn snapshot(request: &Request) -> io::Result<()> {
+async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
     let unknown_transfer_error = || io::Error::other("no such snapshot transfer is in progress");
     let (group_id, snapshots) = (request.frame.group, &request.core.incoming_snapshots);
     let slot = snapshots.slots.get(usize::from(group_id));
@@ -165,9 +165,10 @@ async fn snapshot(request: &Request) -> io::Result<()> {
     let mut slot = Arc::clone(slot).lock_owned().await;
     match request.frame.kind {
         Kind::SnapshotBegin => {
-            let begin: SnapshotBegin = request.frame.decode().ok_or_else(unknown_transfer_error)?;
+            let header: SnapshotBegin =
+                request.frame.decode().ok_or_else(unknown_transfer_error)?;
             let local_vote = group.raft.metrics().borrow().vote;
-            if begin.vote < local_vote {
+            if header.vote < local_vote {
                 return Err(io::Error::other(
                     "the snapshot's sender is no longer the leader",
                 ));
@@ -178,15 +179,15 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             {
                 return Err(disk_full_error());
             }
-            let machine = group.machine.clone();
+            let machine = group.state_machine.clone();
             let stream = tokio::task::spawn_blocking(move || machine.create_snapshot_file())
                 .await
                 .map_err(io::Error::other)??;
             let session = rand::random();
-            let reservation = snapshots.reservation();
+            let reservation = snapshots.new_reservation();
             *slot = Some(IncomingSnapshot {
                 session,
-                begin,
+                header,
                 stream,
                 reservation,
                 last_activity: Instant::now(),
@@ -199,7 +200,7 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                 .split_first_chunk::<8>()
                 .ok_or_else(unknown_transfer_error)?;
             let session = u64::from_le_bytes(*session);
-            let appended = tokio::task::spawn_blocking(move || {
+            let append_task = tokio::task::spawn_blocking(move || {
                 // Take the snapshot out, so that an error drops it: after a partial write it can be
                 // neither resumed nor installed.
                 let mut incoming = slot
@@ -207,14 +208,14 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                     .ok_or_else(unknown_transfer_error)?;
                 incoming
                     .reservation
-                    .add(body.len() as u64 - 8, group.free_disk_bytes())?;
+                    .reserve(body.len() as u64 - 8, group.free_disk_bytes())?;
                 incoming.stream.append(&body[8..])?;
                 incoming.last_activity = Instant::now();
                 *slot = Some(incoming);
                 io::Result::Ok(())
             });
-            let appended = appended.await.map_err(io::Error::other)?;
-            if appended
+            let append_result = append_task.await.map_err(io::Error::other)?;
+            if append_result
                 .as_ref()
                 .is_err_and(|error| error.kind() == ErrorKind::StorageFull)
             {
@@ -228,7 +229,7 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                      replica will lag in that group until space is freed"
                 );
             }
-            appended?;
+            append_result?;
             request.respond(&());
         }
         Kind::SnapshotResume => {
@@ -246,14 +247,14 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                 .take_if(|incoming| incoming.session == session)
                 .ok_or_else(unknown_transfer_error)?;
             let snapshot = Snapshot {
-                meta: received.begin.meta,
+                meta: received.header.meta,
                 snapshot: Box::new(received.stream),
             };
-            let installed = group
+            let install_result = group
                 .raft
-                .install_full_snapshot(received.begin.vote, snapshot)
+                .install_full_snapshot(received.header.vote, snapshot)
                 .await;
-            request.respond(&installed.map_err(io::Error::other)?.vote);
+            request.respond(&install_result.map_err(io::Error::other)?.vote);
         }
     }
     Ok(())
@@ -296,9 +297,9 @@ mod tests {
     async fn idle_group_keeps_leader_without_openraft_heartbeats() {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let started = (1..=3).map(|id| start(id, &peers, dir.path()));
-        let servers = futures::future::join_all(started).await;
-        let wait_until_idle = async {
+        let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
+        let servers = futures::future::join_all(start_futures).await;
+        let idle_wait = async {
             loop {
                 for server in &servers {
                     let group = server.core.group(1).unwrap();
@@ -319,7 +320,7 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, wait_until_idle).await.unwrap();
+        timeout(TIMEOUT, idle_wait).await.unwrap();
         let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
             leaders
@@ -334,13 +335,13 @@ mod tests {
     async fn leadership_check_bypasses_blocked_cores_and_fails_after_new_vote() {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let started = (1..=3).map(|id| start(id, &peers, dir.path()));
-        let servers = futures::future::join_all(started).await;
+        let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
+        let servers = futures::future::join_all(start_futures).await;
         let groups: Vec<Arc<Group>> = servers
             .iter()
             .map(|server| server.core.group(1).unwrap())
             .collect();
-        let confirmed = async || loop {
+        let wait_for_confirmed_leader = async || loop {
             for group in &groups {
                 if group.liveness().confirm_leadership().await {
                     return Arc::clone(group);
@@ -348,42 +349,42 @@ mod tests {
             }
             sleep(POLL_INTERVAL).await;
         };
-        timeout(TIMEOUT, confirmed()).await.unwrap();
+        timeout(TIMEOUT, wait_for_confirmed_leader()).await.unwrap();
         let mut unblock_senders = Vec::new();
         for group in &groups {
-            let ((unblock, unblocked), (begin, blocked)) =
+            let ((unblock_sender, unblock_receiver), (blocked_sender, blocked_receiver)) =
                 (std::sync::mpsc::channel::<()>(), oneshot::channel());
             group.raft.external_request(move |_| {
-                let _ = begin.send(());
-                let _ = tokio::task::block_in_place(|| unblocked.recv());
+                let _ = blocked_sender.send(());
+                let _ = tokio::task::block_in_place(|| unblock_receiver.recv());
             });
-            blocked.await.unwrap();
-            unblock_senders.push(unblock);
+            blocked_receiver.await.unwrap();
+            unblock_senders.push(unblock_sender);
         }
-        let leader = timeout(TIMEOUT, confirmed()).await.unwrap();
+        let leader = timeout(TIMEOUT, wait_for_confirmed_leader()).await.unwrap();
 
         let (vote, other_vote) = (
             leader.raft.server_metrics().borrow().vote,
             Vote::new(100, 9),
         );
-        let newest = Some(LogId::new(CommittedLeaderId::new(99, 9), 1000));
-        for (group, unblock) in groups
+        let last_log_id = Some(LogId::new(CommittedLeaderId::new(99, 9), 1000));
+        for (group, unblock_sender) in groups
             .iter()
             .zip(&unblock_senders)
             .filter(|(group, _)| !Arc::ptr_eq(group, &leader))
         {
-            unblock.send(()).unwrap();
-            let voted = async {
+            unblock_sender.send(()).unwrap();
+            let vote_change = async {
                 while group.follows(vote) {
                     group
                         .raft
-                        .vote(VoteRequest::new(other_vote, newest))
+                        .vote(VoteRequest::new(other_vote, last_log_id))
                         .await
                         .unwrap();
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            timeout(TIMEOUT, voted).await.unwrap();
+            timeout(TIMEOUT, vote_change).await.unwrap();
         }
         assert!(
             !leader.liveness().confirm_leadership().await,
@@ -398,35 +399,35 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (snapshots, last_activity) = (IncomingSnapshots::new(2), Instant::now());
         for slot in &snapshots.slots {
-            let begin = SnapshotBegin {
+            let header = SnapshotBegin {
                 vote: Vote::new(1, 1),
                 meta: SnapshotMeta::default(),
             };
             let stream = SnapshotStream::incoming(&dir.path().join("incoming")).unwrap();
-            let reservation = snapshots.reservation();
+            let reservation = snapshots.new_reservation();
             *slot.lock().await = Some(IncomingSnapshot {
                 session: 1,
-                begin,
+                header,
                 stream,
                 reservation,
                 last_activity,
             });
         }
         snapshots.expire(last_activity + IDLE_TIMEOUT.scaled());
-        let busy = snapshots.slots[0].lock().await;
-        assert!(busy.is_some() && snapshots.slots[1].lock().await.is_some());
+        let locked_slot = snapshots.slots[0].lock().await;
+        assert!(locked_slot.is_some() && snapshots.slots[1].lock().await.is_some());
         snapshots.expire(last_activity + 2 * IDLE_TIMEOUT.scaled());
-        assert!(busy.is_some(), "a locked slot may be in use");
+        assert!(locked_slot.is_some(), "a locked slot may be in use");
         assert!(snapshots.slots[1].lock().await.is_none());
     }
 
     async fn send_request(connection: &Connection, kind: Kind, body: &[u8]) -> Frame {
-        let fill = |out: &mut Vec<u8>| {
+        let write_body = |out: &mut Vec<u8>| {
             out.extend_from_slice(body);
             Ok(())
         };
         connection
-            .request_with_timeout(TIMEOUT, kind, 1, fill)
+            .request_with_timeout(TIMEOUT, kind, 1, write_body)
             .await
             .unwrap()
     }
@@ -434,20 +435,20 @@ mod tests {
     /// Starts a snapshot of group 1 and sends its first chunk. Returns the chunk's response kind,
     /// or `Err` if the transfer could not start.
     async fn send_first_chunk(connection: &Connection) -> Result<Kind, Kind> {
-        let begin = SnapshotBegin {
+        let header = SnapshotBegin {
             vote: Vote::new(100, 2),
             meta: SnapshotMeta::default(),
         };
-        let started = send_request(
+        let response = send_request(
             connection,
             Kind::SnapshotBegin,
-            &postcard::to_stdvec(&begin).unwrap(),
+            &postcard::to_stdvec(&header).unwrap(),
         )
         .await;
-        if started.kind != Kind::Done {
-            return Err(started.kind);
+        if response.kind != Kind::Done {
+            return Err(response.kind);
         }
-        let mut chunk = started.decode::<u64>().unwrap().to_le_bytes().to_vec();
+        let mut chunk = response.decode::<u64>().unwrap().to_le_bytes().to_vec();
         chunk.resize(1000, 7);
         Ok(send_request(connection, Kind::SnapshotChunk, &chunk)
             .await
@@ -471,8 +472,8 @@ mod tests {
         let connection = link.dedicated_connection().await.unwrap();
         let snapshots = &server.core.incoming_snapshots;
         // Simulate other groups' snapshots that exceed any disk.
-        let mut other_reservation = snapshots.reservation();
-        other_reservation.add(1 << 60, u64::MAX).unwrap();
+        let mut other_reservation = snapshots.new_reservation();
+        other_reservation.reserve(1 << 60, u64::MAX).unwrap();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));
         assert_eq!(
             snapshots.total_bytes.load(Ordering::Relaxed),

@@ -15,7 +15,7 @@ use tenfour_types::limits::CONFIG_BYTES_MAX;
 const FIXED_FIELDS_BYTES: usize = 24;
 
 /// Returns whether `command` would make the configuration exceed the limit.
-pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -> bool {
+pub(in crate::server) fn would_exceed_limit(core: &Core, command: &ClusterCommand) -> bool {
     let may_add = matches!(
         command,
         ClusterCommand::CreateBucket { .. }
@@ -29,17 +29,16 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
     );
     may_add
         && core.is_leader(0)
-        && core
-            .cluster
-            .local_view()
-            .is_ok_and(|view| view.overview.level < CONFIG_ENTRIES && !fits(&view.config, command))
+        && core.cluster.local_view().is_ok_and(|view| {
+            view.overview.level < CONFIG_ENTRIES && !fits_within_limit(&view.config, command)
+        })
 }
 
 /// Returns whether the configuration stays within the limit after `command`. A command that adds
 /// nothing always fits: it may be a retry, or disable a user.
-fn fits(config: &Config, command: &ClusterCommand) -> bool {
+fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
-    let (bucket, user) = match command {
+    let (new_bucket, new_user) = match command {
         ClusterCommand::CreateBucket { name, .. } if !config.buckets.contains_key(name) => {
             (Some(name), None)
         }
@@ -70,31 +69,33 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
             (None, None)
         }
         ClusterCommand::ChangeIdentities { change } => {
-            let texts = change
+            let document_sizes = change
                 .documents
                 .iter()
                 .filter_map(|(name, text)| Some(name.len() + text.as_ref()?.len()));
-            let new_bytes =
-                texts.sum::<usize>() + change.put_users.iter().map(user_bytes).sum::<usize>();
+            let new_bytes = document_sizes.sum::<usize>()
+                + change.put_users.iter().map(user_bytes).sum::<usize>();
             added_bytes = new_bytes.saturating_sub(replaced_bytes(config, change));
             if added_bytes == 0 {
                 return true;
             }
             (None, None)
         }
-        ClusterCommand::PutUser { user } if existing_bytes(config, user) < user_bytes(user) => {
+        ClusterCommand::PutUser { user }
+            if existing_user_bytes(config, user) < user_bytes(user) =>
+        {
             (None, Some(user))
         }
         _ => return true,
     };
-    let users = config.users.values().chain(user);
+    let users = config.users.values().chain(new_user);
     // Assume the longest owner: any user may inherit a bucket when its owner is removed.
     let owner_bytes = users
         .clone()
         .map(|user| user.access_key.len())
         .max()
         .unwrap_or(0);
-    let names = config.buckets.keys().chain(bucket);
+    let names = config.buckets.keys().chain(new_bucket);
     let buckets_bytes: usize = names
         .map(|name| 2 * name.as_str().len() + owner_bytes + FIXED_FIELDS_BYTES)
         .sum();
@@ -132,23 +133,26 @@ fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
             .get(name)
             .map(|text| name.len() + text.len())
     };
-    let documents = change
+    let document_sizes = change
         .documents
         .iter()
         .filter_map(|(name, _)| document_bytes(name));
-    let removed = change
+    let removed_user_sizes = change
         .removed_users
         .iter()
         .filter_map(|key| config.users.get(key))
         .map(user_bytes);
-    let changed = change
+    let replaced_user_sizes = change
         .put_users
         .iter()
-        .map(|user| existing_bytes(config, user));
-    documents.chain(removed).chain(changed).sum()
+        .map(|user| existing_user_bytes(config, user));
+    document_sizes
+        .chain(removed_user_sizes)
+        .chain(replaced_user_sizes)
+        .sum()
 }
 
-fn existing_bytes(config: &Config, user: &User) -> usize {
+fn existing_user_bytes(config: &Config, user: &User) -> usize {
     config.users.get(&user.access_key).map_or(0, user_bytes)
 }
 
@@ -175,7 +179,7 @@ mod tests {
         }
     }
 
-    fn create(name: &BucketName) -> ClusterCommand {
+    fn create_bucket_command(name: &BucketName) -> ClusterCommand {
         ClusterCommand::CreateBucket {
             name: name.clone(),
             owner: "a".to_owned(),
@@ -195,7 +199,7 @@ mod tests {
         let name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
         let mut count = 0;
         // Check only every 100 buckets, since the check is linear in the config's size.
-        while count % 100 != 0 || fits(&config, &create(&name(count))) {
+        while count % 100 != 0 || fits_within_limit(&config, &create_bucket_command(&name(count))) {
             let (id, name, owner) = (BucketId(count), name(count), new_owner.clone());
             let bucket = Bucket {
                 id,
@@ -213,23 +217,32 @@ mod tests {
             "{bytes}"
         );
 
-        let put = |user| ClusterCommand::PutUser { user };
-        assert!(fits(&config, &create(&name(0))), "a retry always fits");
-        assert!(fits(
+        let put_user_command = |user| ClusterCommand::PutUser { user };
+        assert!(
+            fits_within_limit(&config, &create_bucket_command(&name(0))),
+            "a retry always fits"
+        );
+        assert!(fits_within_limit(
             &config,
-            &put(User {
+            &put_user_command(User {
                 enabled: false,
                 ..user("a", "short")
             })
         ));
-        let long = "long".repeat(100);
-        assert!(!fits(&config, &put(user("a", &long))));
-        assert!(!fits(&config, &put(user("b", &long))));
+        let long_name = "long".repeat(100);
+        assert!(!fits_within_limit(
+            &config,
+            &put_user_command(user("a", &long_name))
+        ));
+        assert!(!fits_within_limit(
+            &config,
+            &put_user_command(user("b", &long_name))
+        ));
     }
     #[test]
     fn full_config_allows_revoking_but_not_granting_permissions() {
-        let name = |name: &str| (name.to_owned(), Some("x".repeat(CONFIG_BYTES_MAX / 2)));
-        let documents = [name("user/a"), name("user/b")]
+        let large_document = |name: &str| (name.to_owned(), Some("x".repeat(CONFIG_BYTES_MAX / 2)));
+        let documents = [large_document("user/a"), large_document("user/b")]
             .into_iter()
             .filter_map(|(name, text)| Some((name, text?)));
         let identities = Arc::new(Identities {
@@ -240,7 +253,7 @@ mod tests {
             identities,
             ..Config::default()
         };
-        let change = |text: Option<String>| {
+        let change_command = |text: Option<String>| {
             let documents = vec![("user/a".to_owned(), text)];
             ClusterCommand::ChangeIdentities {
                 change: IdentityChange {
@@ -249,15 +262,18 @@ mod tests {
                 },
             }
         };
-        assert!(fits(
+        assert!(fits_within_limit(
             &config,
-            &change(Some("x".repeat(CONFIG_BYTES_MAX / 2)))
+            &change_command(Some("x".repeat(CONFIG_BYTES_MAX / 2)))
         ));
-        assert!(fits(&config, &change(Some("short".to_owned()))));
-        assert!(fits(&config, &change(None)));
-        assert!(!fits(
+        assert!(fits_within_limit(
             &config,
-            &change(Some("x".repeat(CONFIG_BYTES_MAX / 2 + 1)))
+            &change_command(Some("short".to_owned()))
+        ));
+        assert!(fits_within_limit(&config, &change_command(None)));
+        assert!(!fits_within_limit(
+            &config,
+            &change_command(Some("x".repeat(CONFIG_BYTES_MAX / 2 + 1)))
         ));
     }
 }

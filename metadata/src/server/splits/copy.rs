@@ -6,9 +6,9 @@
 
 use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir};
-use crate::raft::{StateMachine, Tables, applied, tables_dir};
+use crate::raft::{StateMachine, Tables, last_applied_id, tables_dir};
 use crate::raft_types::{LogId, SnapshotStream};
-use crate::state::{group_of_tables, split_at, split_off};
+use crate::state::{group_of_tables, split_log_index, split_off};
 use crate::store::{Database, StoreError};
 use crate::table::{Overlay, TableError};
 use std::io::{self, Read};
@@ -29,7 +29,7 @@ const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
-const BYTES_PER_SECOND: u64 = 128 << 20;
+const COPY_BYTES_PER_SECOND_MAX: u64 = 128 << 20;
 /// After this many bytes, the copy pauses for as long as it has worked, which leaves half of the
 /// CPU time to clients.
 const BYTES_BETWEEN_PAUSES: u64 = 1 << 20;
@@ -43,7 +43,7 @@ pub(super) enum CopyError {
     Store(#[from] StoreError),
     /// The copy cannot advance: the group needs a new copy, or a snapshot from another replica.
     #[error("the copy cannot be replayed to the group's split point")]
-    Gap,
+    LogGap,
     #[error("the copy thread panicked")]
     Panicked,
 }
@@ -81,31 +81,32 @@ impl GroupCopy {
         if !tables_dir(&factory.dir, child.0).exists() {
             return Ok(None);
         }
-        let opened = Tables::open(child.0, &factory.database, &factory.dir);
-        let loaded = opened.and_then(|tables| {
+        let open_result = Tables::open(child.0, &factory.database, &factory.dir);
+        let load_result = open_result.and_then(|tables| {
             if let Some(reason) = tables.damage() {
                 return Err(TableError::Damaged(reason));
             }
-            let loaded = tables.read(|table| Ok((group_of_tables(table)?, applied(table)?)))?;
-            Ok((tables, loaded))
+            let group_and_last_applied =
+                tables.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)))?;
+            Ok((tables, group_and_last_applied))
         });
-        let (tables, (group, last)) = match loaded {
+        let (tables, (group, last_applied)) = match load_result {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
                 tracing::warn!(%child, why = reason, "the copy of a metadata group is damaged");
                 return Ok(None);
             }
-            loaded => loaded?,
+            load_result => load_result?,
         };
         let is_expected_group = group == parent || group == child;
-        let copy = |last: LogId| Self {
+        let to_copy = |last_applied: LogId| Self {
             parent,
             child,
             tables,
-            applied_index: last.index,
+            applied_index: last_applied.index,
             durable_index: 0,
             bytes_since_checkpoint: 0,
         };
-        Ok(last.filter(|_| is_expected_group).map(copy))
+        Ok(last_applied.filter(|_| is_expected_group).map(to_copy))
     }
 
     /// Copies the parent's current state. Fails early if `stop` is set.
@@ -122,8 +123,8 @@ impl GroupCopy {
             return Err(TableError::Io(disk_full_error()).into());
         }
         let tables = Tables::open(child.0, &factory.database, &factory.dir)?;
-        let (frozen, applied) = machine.freeze()?;
-        let snapshot = SnapshotStream::outgoing(frozen)
+        let (frozen_table, applied) = machine.freeze()?;
+        let snapshot = SnapshotStream::outgoing(frozen_table)
             .into_reader()
             .map_err(TableError::Io)?;
         let database = Arc::clone(&factory.database);
@@ -132,7 +133,7 @@ impl GroupCopy {
             stop,
             database,
             busy_since: Instant::now(),
-            bytes: 0,
+            bytes_since_pause: 0,
         })?;
         Ok(Self {
             parent,
@@ -154,17 +155,17 @@ impl GroupCopy {
     ) -> Result<ReplayProgress, CopyError> {
         let started = Instant::now();
         loop {
-            let (target_index, is_divided) = machine.read(|table, applied| {
-                let split = split_at(table, self.child)?;
-                Ok((split.unwrap_or(applied), split.is_some()))
+            let (target_index, is_split) = machine.read(|table, applied| {
+                let split_index = split_log_index(table, self.child)?;
+                Ok((split_index.unwrap_or(applied), split_index.is_some()))
             })?;
             // The copy was made after the split entry, before this replica learned of the split
             // from group 0. The child's rows may already be missing from the copy.
-            if is_divided && self.applied_index > target_index {
-                return Err(CopyError::Gap);
+            if is_split && self.applied_index > target_index {
+                return Err(CopyError::LogGap);
             }
             if self.applied_index >= target_index {
-                return Ok(if is_divided {
+                return Ok(if is_split {
                     ReplayProgress::SplitReached
                 } else {
                     ReplayProgress::CaughtUp
@@ -179,20 +180,21 @@ impl GroupCopy {
             // Check after reading: if a snapshot was installed meanwhile, the entries just read may
             // never have been committed.
             if next_index <= purged_index() {
-                return Err(CopyError::Gap);
+                return Err(CopyError::LogGap);
             }
-            let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
+            let (Some((first_entry, _)), Some((last_entry, _))) = (entries.first(), entries.last())
+            else {
                 return Ok(ReplayProgress::Behind);
             };
-            if first.log_id.index != next_index {
+            if first_entry.log_id.index != next_index {
                 return Ok(ReplayProgress::Behind);
             }
-            let last = last.log_id.index;
+            let last_index = last_entry.log_id.index;
             self.bytes_since_checkpoint +=
                 entries.iter().map(|(_, bytes)| *bytes as u64).sum::<u64>();
             self.tables
                 .apply(entries.into_iter().map(|(entry, _)| entry).collect())?;
-            self.applied_index = last;
+            self.applied_index = last_index;
         }
     }
 
@@ -210,8 +212,8 @@ impl GroupCopy {
 
     /// Returns whether enough was applied since the last checkpoint to need another.
     pub(super) fn is_checkpoint_due(&self) -> bool {
-        let entries = self.applied_index.saturating_sub(self.durable_index);
-        entries >= CHECKPOINT_ENTRIES || self.bytes_since_checkpoint >= CHECKPOINT_BYTES
+        let entry_count = self.applied_index.saturating_sub(self.durable_index);
+        entry_count >= CHECKPOINT_ENTRIES || self.bytes_since_checkpoint >= CHECKPOINT_BYTES
     }
 
     /// Turns the copy into the child group's tables.
@@ -234,12 +236,12 @@ fn disk_full_error() -> io::Error {
 /// Returns the total size of the files under `dir`, ignoring those deleted during the scan.
 fn dir_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let bytes = entries.map(|entry| match entry.metadata() {
+    let sizes = entries.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });
-    bytes.sum()
+    sizes.sum()
 }
 
 /// A rate-limited snapshot reader that fails on cancellation or when the disk fills up.
@@ -249,7 +251,7 @@ struct ThrottledReader {
     database: Arc<Database>,
     /// End of the last pause.
     busy_since: Instant,
-    bytes: u64,
+    bytes_since_pause: u64,
 }
 
 impl Read for ThrottledReader {
@@ -260,15 +262,17 @@ impl Read for ThrottledReader {
         if self.database.free_disk_bytes()? < FREE_BYTES_MIN {
             return Err(disk_full_error());
         }
-        let read = self.snapshot.read(out)?;
-        self.bytes += read as u64;
-        if self.bytes >= BYTES_BETWEEN_PAUSES {
+        let bytes_read = self.snapshot.read(out)?;
+        self.bytes_since_pause += bytes_read as u64;
+        if self.bytes_since_pause >= BYTES_BETWEEN_PAUSES {
             let busy_time = self.busy_since.elapsed();
-            let min_duration = Duration::from_secs_f64(self.bytes as f64 / BYTES_PER_SECOND as f64);
+            let min_duration = Duration::from_secs_f64(
+                self.bytes_since_pause as f64 / COPY_BYTES_PER_SECOND_MAX as f64,
+            );
             std::thread::sleep(busy_time.max(min_duration.saturating_sub(busy_time)));
-            (self.busy_since, self.bytes) = (Instant::now(), 0);
+            (self.busy_since, self.bytes_since_pause) = (Instant::now(), 0);
         }
-        Ok(read)
+        Ok(bytes_read)
     }
 }
 

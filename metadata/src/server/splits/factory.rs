@@ -60,7 +60,7 @@ impl GroupFactory {
             log_archive_bytes: self.log_archive_bytes,
             links: Arc::clone(&self.links),
             log,
-            machine,
+            state_machine: machine,
             cluster_query_handler: Arc::clone(&self.cluster_query_handler),
         };
         Ok(Group::start(config).await?)
@@ -75,7 +75,7 @@ impl GroupFactory {
         group: MetaGroupId,
         tables: Tables,
     ) -> Result<Group, GroupFactoryError> {
-        let (machine, applied) = self.open(group, move |_| Ok(tables)).await?;
+        let (machine, applied) = self.open_state_machine(group, move |_| Ok(tables)).await?;
         let applied = applied.ok_or(GroupFactoryError::NothingApplied)?;
         let mut log = self.new_log(group)?;
         log.purge(applied).await.map_err(Box::new)?;
@@ -95,19 +95,19 @@ impl GroupFactory {
             remove_dir(&path)?;
             Tables::open(group.0, &database, &dir)
         };
-        let (machine, _) = self.open(group, open_empty_tables).await?;
+        let (machine, _) = self.open_state_machine(group, open_empty_tables).await?;
         let log = self.new_log(group)?;
         self.start(group, log, machine).await
     }
 
     /// Creates an empty log, which keeps the previous vote if this replica hosted the group before.
     fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
-        let retained = self.database.load_departed(group.0)?;
+        let retained_log = self.database.load_departed(group.0)?;
         Ok(LogStore::new(
             group.0,
             Arc::clone(&self.database),
             self.writer.clone(),
-            retained,
+            retained_log,
         ))
     }
 
@@ -116,23 +116,23 @@ impl GroupFactory {
     pub(in crate::server) async fn remove_group(
         &self,
         group: MetaGroupId,
-        since: u64,
+        left_at_index: u64,
     ) -> Result<(), GroupFactoryError> {
-        let (pending, cleaned_up) = (
+        let (pending_departure, completed_departure) = (
             Departure {
-                left_at_index: since,
+                left_at_index,
                 is_cleaned_up: false,
             },
             Departure {
-                left_at_index: since,
+                left_at_index,
                 is_cleaned_up: true,
             },
         );
-        self.writer.leave(group.0, pending).await?;
+        self.writer.leave(group.0, pending_departure).await?;
         let dir = tables_dir(&self.dir, group.0);
         let removal = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;
         removal??;
-        Ok(self.writer.leave(group.0, cleaned_up).await?)
+        Ok(self.writer.leave(group.0, completed_departure).await?)
     }
 
     /// Returns the log index at which this replica was no longer a member of a departed group.
@@ -140,24 +140,24 @@ impl GroupFactory {
         &self,
         group: MetaGroupId,
     ) -> Result<u64, GroupFactoryError> {
-        let retained = self.database.load_departed(group.0)?;
-        Ok(retained
+        let retained_log = self.database.load_departed(group.0)?;
+        Ok(retained_log
             .departure
             .map_or(0, |departure| departure.left_at_index))
     }
 
-    async fn open(
+    async fn open_state_machine(
         &self,
         group: MetaGroupId,
-        tables: impl FnOnce(PathBuf) -> Result<Tables, TableError> + Send + 'static,
+        open_tables: impl FnOnce(PathBuf) -> Result<Tables, TableError> + Send + 'static,
     ) -> Result<(StateMachine, Option<crate::raft_types::LogId>), GroupFactoryError> {
         let dir = self.dir.clone();
-        let opened = tokio::task::spawn_blocking(move || {
-            let machine = StateMachine::open(group, tables(tables_dir(&dir, group.0))?, &dir)?;
+        let open_task = tokio::task::spawn_blocking(move || {
+            let machine = StateMachine::open(group, open_tables(tables_dir(&dir, group.0))?, &dir)?;
             let applied = machine.last_applied()?;
             Ok::<_, TableError>((machine, applied))
         });
-        Ok(opened.await??)
+        Ok(open_task.await??)
     }
 }
 

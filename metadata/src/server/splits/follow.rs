@@ -32,16 +32,16 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: REPORT_TIMEOUT,
+        timeout: REPORT_TIMEOUT,
     };
     let mut follower = SplitFollower {
-        fenced_groups: core.index_groups().collect(),
+        groups_with_driver: core.index_groups().collect(),
         core,
         factory,
         metadata: Metadata::unconnected(&config),
         copy: None,
         last_copy_failed: false,
-        is_cleaned_up: false,
+        has_removed_stale_copies: false,
         fence_drivers: JoinSet::new(),
     };
     let mut log_limiter = LogLimiter::default();
@@ -70,7 +70,7 @@ enum SplitError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     #[error(transparent)]
-    Bootstrap(#[from] GroupFactoryError),
+    StartGroup(#[from] GroupFactoryError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error(transparent)]
@@ -87,9 +87,9 @@ struct SplitFollower {
     /// Whether the last attempt to create a copy failed, for example because the disk is full.
     last_copy_failed: bool,
     /// Whether all stale copies have been removed.
-    is_cleaned_up: bool,
+    has_removed_stale_copies: bool,
     /// Groups that have a fence driver: those known at startup, and those added since.
-    fenced_groups: BTreeSet<MetaGroupId>,
+    groups_with_driver: BTreeSet<MetaGroupId>,
     /// Fence drivers of the groups added since startup.
     fence_drivers: JoinSet<()>,
 }
@@ -114,14 +114,14 @@ impl SplitFollower {
         let is_missing = |group: &&MetaGroupId| {
             self.core.is_created_by_split(&view, **group) && self.core.group(group.0).is_none()
         };
-        let missing: Vec<MetaGroupId> = view
+        let missing_groups: Vec<MetaGroupId> = view
             .overview
             .index_groups
             .iter()
             .filter(is_missing)
             .copied()
             .collect();
-        for group in missing {
+        for group in missing_groups {
             self.start_child(&view, group).await?;
         }
         match &view.splits.current {
@@ -142,7 +142,7 @@ impl SplitFollower {
     /// Starts a fence driver for a newly added group. The leader of group 0 must run it even if it
     /// cannot start the group itself, since all bucket and user changes wait for fences.
     fn spawn_fence_driver(&mut self, group: MetaGroupId) {
-        if self.fenced_groups.insert(group) {
+        if self.groups_with_driver.insert(group) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group);
             self.fence_drivers
                 .spawn(Arc::clone(&self.core).supervise("fence driver", driver));
@@ -176,7 +176,7 @@ impl SplitFollower {
                 let tables = run_blocking(move || copy.split_off()).await?;
                 self.factory.start_from_tables(child, tables).await?
             }
-            Ok(None) | Err(CopyError::Gap) => {
+            Ok(None) | Err(CopyError::LogGap) => {
                 self.copy = None;
                 tracing::warn!(
                     %child,
@@ -223,13 +223,13 @@ impl SplitFollower {
             return Ok(None);
         };
         let metrics = group.raft.metrics();
-        let (machine, factory) = (group.machine.clone(), Arc::clone(&self.factory));
-        let replayed = spawn_blocking(move || {
-            let purged = || metrics.borrow().purged.map_or(0, |purged| purged.index);
-            let progress = copy.replay(&machine, &factory.database, purged);
+        let (machine, factory) = (group.state_machine.clone(), Arc::clone(&self.factory));
+        let replay_task = spawn_blocking(move || {
+            let purged_index = || metrics.borrow().purged.map_or(0, |purged| purged.index);
+            let progress = copy.replay(&machine, &factory.database, purged_index);
             (progress.is_ok().then_some(copy), progress)
         });
-        let (copy, progress) = replayed.await.map_err(|_| CopyError::Panicked)?;
+        let (copy, progress) = replay_task.await.map_err(|_| CopyError::Panicked)?;
         self.copy = copy;
         progress.map(Some)
     }
@@ -244,9 +244,9 @@ impl SplitFollower {
         else {
             return Ok(());
         };
-        self.is_cleaned_up = false;
+        self.has_removed_stale_copies = false;
         self.resume_copy(parent, child).await?;
-        let is_reported = split.copied.contains(&core.id);
+        let is_reported = split.replicas_with_copy.contains(&core.id);
         let has_space =
             self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
         if is_reported && (self.copy.is_none() || !has_space) {
@@ -258,20 +258,20 @@ impl SplitFollower {
             tracing::info!(%parent, %child, "copying a metadata group for a split");
             let (stop, machine, factory) = (
                 StopOnDrop::default(),
-                group.machine.clone(),
+                group.state_machine.clone(),
                 Arc::clone(&self.factory),
             );
             let stop_flag = Arc::clone(&stop.0);
-            let copying = run_blocking(move || {
+            let copy_task = run_blocking(move || {
                 GroupCopy::create(&factory, &machine, (parent, child), stop_flag)
             });
-            let copied = tokio::select! {
-                copied = copying => copied.map(Some),
+            let copy_result = tokio::select! {
+                copied = copy_task => copied.map(Some),
                 () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
             };
             drop(stop);
-            self.last_copy_failed = copied.is_err();
-            self.copy = copied?;
+            self.last_copy_failed = copy_result.is_err();
+            self.copy = copy_result?;
         }
         match self.replay().await {
             Ok(Some(ReplayProgress::CaughtUp)) if !is_reported && has_space => {
@@ -282,7 +282,7 @@ impl SplitFollower {
                 self.checkpoint().await
             }
             Ok(_) => Ok(()),
-            Err(CopyError::Gap) => self.remove_copy_files(child).await,
+            Err(CopyError::LogGap) => self.remove_copy_files(child).await,
             Err(error) => Err(error.into()),
         }
     }
@@ -312,26 +312,26 @@ impl SplitFollower {
             replica: self.core.id,
             has_copy,
         };
-        let reply = self.metadata.cluster_with_id(None, command).await?;
+        let reply = self.metadata.cluster_command_with_id(None, command).await?;
         Ok(reply.map(drop)?)
     }
 
     /// Deletes copies from which no group will be started here.
     async fn remove_stale_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
-        if self.is_cleaned_up || view.splits.current.is_some() {
+        if self.has_removed_stale_copies || view.splits.current.is_some() {
             return Ok(());
         }
         // Remove copies of groups that moved to other replicas while this replica was down. If such
         // a group moves back, it is fetched from those replicas.
         let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
-        let stale: Vec<MetaGroupId> = view
+        let stale_groups: Vec<MetaGroupId> = view
             .overview
             .index_groups
             .iter()
             .filter(is_stale)
             .copied()
             .collect();
-        for group in stale {
+        for group in stale_groups {
             self.remove_copy_files(group).await?;
         }
         // Remove the copy for a split that was aborted during copying, or while this replica was
@@ -349,7 +349,7 @@ impl SplitFollower {
             }
             self.remove_copy_files(next_group).await?;
         }
-        self.is_cleaned_up = true;
+        self.has_removed_stale_copies = true;
         Ok(())
     }
 
@@ -373,10 +373,10 @@ impl SplitFollower {
 }
 
 /// Resolves when this split is no longer in its copying phase.
-async fn wait_until_cancelled(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
+async fn wait_until_cancelled(core: &Core, parent_and_child: (MetaGroupId, MetaGroupId)) {
     let is_copying = |view: Arc<ClusterView>| {
         let is_same_split = |split: &Split| {
-            (split.parent, split.child) == groups && split.phase == SplitPhase::Copying
+            (split.parent, split.child) == parent_and_child && split.phase == SplitPhase::Copying
         };
         view.splits.current.as_ref().is_some_and(is_same_split)
     };

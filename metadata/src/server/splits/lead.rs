@@ -44,10 +44,10 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: COMMIT_TIMEOUT,
+        timeout: COMMIT_TIMEOUT,
     });
     let (mut last_size_check, mut leader_since) = (Instant::now(), BTreeMap::new());
-    let mut cluster_leader = (None, last_size_check);
+    let mut cluster_leader_and_since = (None, last_size_check);
     loop {
         let started = Instant::now();
         let Ok(view) = core.cluster.local_view() else {
@@ -63,8 +63,8 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             leader_since.entry(group.id.0).or_insert(started);
         }
         let leader = core.leader_of(0).map(|(leader, _)| leader);
-        if leader != cluster_leader.0 {
-            cluster_leader = (leader, started);
+        if leader != cluster_leader_and_since.0 {
+            cluster_leader_and_since = (leader, started);
         }
         let made_progress = match &view.splits.current {
             Some(split) => {
@@ -72,7 +72,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                     .get(&split.parent.0)
                     .filter(|_| leader.is_some());
                 let may_divide = parent_leader_since.is_some_and(|parent_leader_since| {
-                    started - cluster_leader.1.max(*parent_leader_since)
+                    started - cluster_leader_and_since.1.max(*parent_leader_since)
                         >= LEADER_TENURE_MIN.scaled()
                 });
                 advance_split(&core, &metadata, &view, split, may_divide).await
@@ -102,7 +102,11 @@ async fn advance_split(
     split: &Split,
     may_divide: bool,
 ) -> bool {
-    let (parent, child, since) = (split.parent, split.child, view.config.grouping.since);
+    let (parent, child, split_version) = (
+        split.parent,
+        split.child,
+        view.config.grouping.last_split_version,
+    );
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
@@ -112,7 +116,7 @@ async fn advance_split(
                 return commit_batches(
                     core,
                     parent,
-                    IndexCommand::CountLeaving { limit: BATCH_ROWS },
+                    IndexCommand::CountLeavingUsage { limit: BATCH_ROWS },
                 )
                 .await;
             }
@@ -121,8 +125,10 @@ async fn advance_split(
             };
             let voters = voters_of(core, parent);
             // With a copy on every voter, the child is as redundant as its parent from the start.
-            let all_have_copies = !voters.is_empty() && voters.is_subset(&split.copied);
-            let is_ready_to_divide = may_divide && is_counted == Some(true) && all_have_copies;
+            let all_voters_have_copies =
+                !voters.is_empty() && voters.is_subset(&split.replicas_with_copy);
+            let is_ready_to_divide =
+                may_divide && is_counted == Some(true) && all_voters_have_copies;
             if is_ready_to_divide && check_table(core, parent, is_backfilled).await == Some(true) {
                 tracing::info!(%parent, %child, "dividing the keys of a metadata group");
                 commit_cluster_command(
@@ -139,9 +145,9 @@ async fn advance_split(
         SplitPhase::Trimming => {
             let (mut commits, mut is_done) = (Vec::new(), true);
             for group in [parent, child] {
-                let is_trimmed = check_table(core, group, move |table| is_trimmed(table, since))
-                    .await
-                    == Some(true);
+                let is_trimmed =
+                    check_table(core, group, move |table| is_trimmed(table, split_version)).await
+                        == Some(true);
                 // If the usage that moves was not counted beforehand, both groups recount their
                 // usage.
                 let is_counted = check_table(core, group, is_usage_counted).await == Some(true);
@@ -186,7 +192,7 @@ async fn check_table(
     group: MetaGroupId,
     read: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
 ) -> Option<bool> {
-    let machine = core.group(group.0)?.machine.clone();
+    let machine = core.group(group.0)?.state_machine.clone();
     tokio::task::spawn_blocking(move || machine.read(|table, _| read(table)))
         .await
         .ok()?
@@ -216,7 +222,7 @@ async fn commit_batches(core: &Core, group: MetaGroupId, command: IndexCommand) 
 /// Sends a command to the leader of group 0. Errors are ignored: a later pass resends a command
 /// that did not take effect.
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
-    let _ = metadata.cluster_with_id(None, command).await;
+    let _ = metadata.cluster_command_with_id(None, command).await;
 }
 
 /// Starts splitting the largest group that this replica leads, if it exceeds the object limit.
@@ -242,18 +248,20 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
     let mut largest = None;
     for group in &view.overview.index_groups {
         let led_group = core.group(group.0).filter(|_| core.is_leader(group.0));
-        let Some(machine) = led_group.map(|group| group.machine.clone()) else {
+        let Some(machine) = led_group.map(|group| group.state_machine.clone()) else {
             continue;
         };
-        let counted =
+        let count_task =
             tokio::task::spawn_blocking(move || machine.read(|table, _| object_count(table)));
-        let Ok(Ok(count)) = counted.await else { return };
+        let Ok(Ok(count)) = count_task.await else {
+            return;
+        };
         largest = largest.max(Some((count, *group)));
     }
-    if let Some((objects, group)) = largest.filter(|(objects, _)| *objects > objects_max) {
+    if let Some((object_count, group)) = largest.filter(|(objects, _)| *objects > objects_max) {
         tracing::info!(
             %group,
-            objects,
+            objects = object_count,
             objects_max,
             "splitting a metadata group that exceeds the object limit"
         );

@@ -50,10 +50,10 @@ impl SplitLogPin {
     fn pinned_after(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
             LogRequirement::Nothing => None,
-            LogRequirement::After(group, pinned_child, entry)
-                if (group, pinned_child) == (parent, child) =>
+            LogRequirement::After(pinned_parent, pinned_child, checkpoint_index)
+                if (pinned_parent, pinned_child) == (parent, child) =>
             {
-                Some(entry)
+                Some(checkpoint_index)
             }
             _ => Some(0),
         }
@@ -74,9 +74,10 @@ pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64)
         .current
         .as_ref()
         .filter(|split| split.parent == group.id)?;
-    let is_relied_on = split.phase != SplitPhase::Copying || split.copied.contains(&core.id);
-    let is_needed =
-        core.group(split.child.0).is_none() && (is_relied_on || free_disk_bytes > FREE_BYTES_MIN);
+    let is_copy_relied_on =
+        split.phase != SplitPhase::Copying || split.replicas_with_copy.contains(&core.id);
+    let is_needed = core.group(split.child.0).is_none()
+        && (is_copy_relied_on || free_disk_bytes > FREE_BYTES_MIN);
     if is_needed {
         core.split_log_pin.pinned_after(split.parent, split.child)
     } else {
@@ -90,20 +91,20 @@ mod tests {
 
     #[test]
     fn entire_log_is_pinned_until_copy_position_is_known() {
-        let (log, [parent, other_parent, child]) =
+        let (log_pin, [parent, other_parent, child]) =
             (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
-        assert_eq!(log.pinned_after(parent, child), Some(0));
-        log.set(LogRequirement::After(parent, child, 70));
+        assert_eq!(log_pin.pinned_after(parent, child), Some(0));
+        log_pin.set(LogRequirement::After(parent, child, 70));
         assert_eq!(
             (
-                log.pinned_after(parent, child),
-                log.pinned_after(other_parent, child)
+                log_pin.pinned_after(parent, child),
+                log_pin.pinned_after(other_parent, child)
             ),
             (Some(70), Some(0))
         );
-        log.set(LogRequirement::Nothing);
+        log_pin.set(LogRequirement::Nothing);
         assert_eq!(
-            log.pinned_after(parent, child),
+            log_pin.pinned_after(parent, child),
             None,
             "the log must not fill a disk that has no space for a copy"
         );

@@ -23,7 +23,7 @@ use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
 
 /// Bootstrap fails unless all peers respond within this time.
-const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
+const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a new cluster's first command, after which it is resent.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -57,7 +57,7 @@ pub(in crate::server) async fn run(
     } else if !config.bootstrap {
         return check_for_lost_store(core, policy, tasks).await;
     }
-    let members = gather_peers(core, config).await?;
+    let members = collect_initial_members(core, config).await?;
     bootstrap_marker::require_root_user(config)?;
     core.initialise(0, members)
         .await
@@ -69,7 +69,7 @@ pub(in crate::server) async fn run(
 /// Returns the members in group 0's first entry, waiting until Raft has loaded it.
 async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
-    let loaded = metrics.wait_for(|current| {
+    let membership_wait = metrics.wait_for(|current| {
         current
             .membership_config
             .membership()
@@ -77,7 +77,7 @@ async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
             .next()
             .is_some()
     });
-    let Ok(metrics) = loaded.await else {
+    let Ok(metrics) = membership_wait.await else {
         return BTreeMap::new();
     };
     metrics
@@ -89,11 +89,11 @@ async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
 }
 
 /// Greets every peer. All must respond, and none may belong to a cluster.
-async fn gather_peers(
+async fn collect_initial_members(
     core: &Core,
     config: &MetadataServerConfig,
 ) -> Result<BTreeMap<u64, Replica>, StartError> {
-    let deadline = Instant::now() + GATHER_TIMEOUT.scaled();
+    let deadline = Instant::now() + PEER_GREETING_TIMEOUT.scaled();
     let mut members = BTreeMap::new();
     for (&id, address) in &config.peers {
         if id == core.id {
@@ -129,11 +129,11 @@ async fn gather_peers(
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
-        if let Some((_, known_incarnation)) = greeting
+        if let Some((_, member_incarnation)) = greeting
             .members
             .iter()
             .find(|(member, _)| *member == core.id)
-            && *known_incarnation != core.incarnation
+            && *member_incarnation != core.incarnation
         {
             return Err(StartError::LostStore { id: core.id });
         }
@@ -143,10 +143,10 @@ async fn gather_peers(
                 address: address.clone(),
             });
         }
-        if greeting.index_groups != config.index_groups {
+        if greeting.index_group_count != config.index_group_count {
             return Err(StartError::Config(format!(
                 "replica {id} is configured with {} metadata groups for objects",
-                greeting.index_groups
+                greeting.index_group_count
             )));
         }
         members.insert(
@@ -165,7 +165,7 @@ async fn gather_peers(
 fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
     let command = ClusterCommand::Bootstrap {
         cluster: config.cluster,
-        index_groups: config.index_groups,
+        index_groups: config.index_group_count,
         root: config.root_user.clone(),
     };
     let core = Arc::clone(core);
@@ -212,13 +212,18 @@ async fn finish_bootstrap(
         match initial_leader {
             Some((id, replica)) if *id != core.id => {
                 let connection = core.links.link(*id, replica)?.connection().await?;
-                let fill = |out: &mut Vec<u8>| {
+                let write_body = |out: &mut Vec<u8>| {
                     postcard::to_io(members, out)
                         .map(drop)
                         .map_err(|_| std::io::ErrorKind::InvalidInput.into())
                 };
                 let response = connection
-                    .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill)
+                    .request_with_timeout(
+                        GREET_TIMEOUT.scaled(),
+                        Kind::Initialise,
+                        group.0,
+                        write_body,
+                    )
                     .await?;
                 if response.kind != Kind::Done {
                     return Err(BootstrapError::PeerRejected(response.decode()));
@@ -231,24 +236,27 @@ async fn finish_bootstrap(
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: BOOTSTRAP_TIMEOUT,
+        timeout: BOOTSTRAP_TIMEOUT,
     });
     // Raise the level first, so that no client sees the new cluster at an unnecessarily old level.
     let level = levels::lowest_level(core, members)
         .await
         .ok_or(BootstrapError::ReplicaUnreachable)?;
     if level > Level::FIRST {
-        let raised = metadata
-            .cluster_with_id(None, ClusterCommand::RaiseLevel { level })
+        let result = metadata
+            .cluster_command_with_id(None, ClusterCommand::RaiseLevel { level })
             .await;
-        raised??;
+        result??;
     }
     // Every attempt uses the same command id, so it is applied only once.
     let id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
     };
-    match metadata.cluster_with_id(Some(id), command.clone()).await {
+    match metadata
+        .cluster_command_with_id(Some(id), command.clone())
+        .await
+    {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => {
             core.fail(format!("failed to bootstrap the cluster: {rejection}"));

@@ -30,7 +30,7 @@ pub(in crate::server) async fn write_when_bootstrapped(
     core: Arc<Core>,
     config: MetadataServerConfig,
 ) {
-    let mut applied = core.cluster_group().machine.applied();
+    let mut applied = core.cluster_group().state_machine.subscribe_applied();
     while !core
         .cluster
         .local_view()
@@ -40,10 +40,10 @@ pub(in crate::server) async fn write_when_bootstrapped(
             return;
         }
     }
-    let written = tokio::task::spawn_blocking(move || {
+    let write_task = tokio::task::spawn_blocking(move || {
         write_markers(&config.bootstrap_markers, config.cluster);
     });
-    if let Err(error) = written.await {
+    if let Err(error) = write_task.await {
         tracing::error!(%error, "failed to write the bootstrap markers");
     }
 }
@@ -66,8 +66,8 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
             })
             .is_ok()
     };
-    let result = paths.iter().filter(|path| try_write(path)).count();
-    if result == 0 && !paths.is_empty() {
+    let written_count = paths.iter().filter(|path| try_write(path)).count();
+    if written_count == 0 && !paths.is_empty() {
         tracing::warn!(
             places = ?paths,
             "failed to write any bootstrap marker: make sure that no replica is configured with \
@@ -79,7 +79,7 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
 
 /// Returns whether any marker indicates that this cluster was bootstrapped.
 pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
-    !markers(config).is_empty()
+    !existing_markers(config).is_empty()
 }
 
 /// Why the store of an already bootstrapped cluster is empty, in the cases where it was not lost.
@@ -99,8 +99,8 @@ pub(in crate::server) async fn resolve_empty_store(
     config: &MetadataServerConfig,
     policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreOutcome, StartError> {
-    let (dir, marker_paths) = (config.dir.display(), markers(config));
-    let warn_periodically = async {
+    let (dir, marker_paths) = (config.dir.display(), existing_markers(config));
+    let warning_loop = async {
         loop {
             tracing::warn!(
                 folder = %dir, notes = ?marker_paths,
@@ -113,7 +113,7 @@ pub(in crate::server) async fn resolve_empty_store(
     let verdict = tokio::select! {
         verdict = query_peers(core, policy, PEERS_TIMEOUT.scaled()) => verdict,
         () = wait_until_member(core) => PeerVerdict::SameIncarnation,
-        () = warn_periodically => PeerVerdict::NoCluster,
+        () = warning_loop => PeerVerdict::NoCluster,
     };
     match verdict {
         PeerVerdict::OtherIncarnation => Err(StartError::LostStore { id: core.id }),
@@ -148,14 +148,14 @@ pub(in crate::server) async fn resolve_empty_store(
 /// Resolves once this replica is a member of the cluster.
 async fn wait_until_member(core: &Core) {
     let mut metrics = core.cluster_group().raft.metrics();
-    let is_member = metrics.wait_for(|current| {
+    let membership_wait = metrics.wait_for(|current| {
         current
             .membership_config
             .membership()
             .get_node(&core.id)
             .is_some()
     });
-    if is_member.await.is_err() {
+    if membership_wait.await.is_err() {
         std::future::pending::<()>().await;
     }
 }
@@ -165,7 +165,7 @@ async fn wait_until_member(core: &Core) {
 pub(in crate::server) fn require_root_user(
     config: &MetadataServerConfig,
 ) -> Result<(), StartError> {
-    let is_missing = config.root_user.is_none() && markers(config).is_empty();
+    let is_missing = config.root_user.is_none() && existing_markers(config).is_empty();
     if is_missing {
         Err(StartError::NoRootUser)
     } else {
@@ -174,7 +174,7 @@ pub(in crate::server) fn require_root_user(
 }
 
 /// Returns the paths that may hold a marker for this cluster.
-fn markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
+fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
     config
         .bootstrap_markers
         .iter()

@@ -37,10 +37,11 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 /// Watches for damaged tables, and then stops this replica as soon as the others have a majority
 /// without it.
 pub(in crate::server) async fn run(core: Arc<Core>) {
-    let pause = |max| tokio::time::sleep(rand::random_range(Duration::ZERO..max).scaled());
+    let random_pause =
+        |max_pause| tokio::time::sleep(rand::random_range(Duration::ZERO..max_pause).scaled());
     let mut log_limiter = LogLimiter::default();
     if first_damaged_group(&core).is_some() {
-        pause(RESTART_DELAY_MAX).await;
+        random_pause(RESTART_DELAY_MAX).await;
     }
     loop {
         tokio::time::sleep(MONITOR_INTERVAL.scaled()).await;
@@ -52,7 +53,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             &core.identity.key,
             core.other_peers.clone(),
         ) {
-            Some(peers) => peers.status().await.map_or_else(
+            Some(metadata) => metadata.status().await.map_or_else(
                 |error| Some(error.to_string()),
                 |mut status| {
                     status
@@ -79,7 +80,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                  {DAMAGED_TABLES_HELP}"
             );
         }
-        pause(POLL_INTERVAL_MAX).await;
+        random_pause(POLL_INTERVAL_MAX).await;
     }
 }
 
@@ -87,7 +88,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 fn first_damaged_group(core: &Core) -> Option<(MetaGroupId, String)> {
     core.groups
         .iter()
-        .find_map(|group| Some((group.id, group.machine.tables().damage()?)))
+        .find_map(|group| Some((group.id, group.state_machine.tables().damage()?)))
 }
 
 /// Adds any table damage to a fatal error's `reason`, as a possible cause.
@@ -110,9 +111,9 @@ pub(in crate::server) async fn fetch_from_peers(
     config: &MetadataServerConfig,
     group: MetaGroupId,
 ) -> Result<(), TableError> {
-    let unavailable = |reason: &dyn Display| TableError::Store(reason.to_string());
+    let unavailable_error = |reason: &dyn Display| TableError::Store(reason.to_string());
     let metadata = peers_client(config.cluster, &config.cluster_key, config.other_peers())
-        .ok_or_else(|| unavailable(&"the cluster has no other replica"))?;
+        .ok_or_else(|| unavailable_error(&"the cluster has no other replica"))?;
     let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
         // The status response also updates the replicas' addresses.
@@ -122,7 +123,7 @@ pub(in crate::server) async fn fetch_from_peers(
         };
         match export_result {
             Ok(export) => return install(config, export).await,
-            Err(error) if Instant::now() > deadline => return Err(unavailable(&error)),
+            Err(error) if Instant::now() > deadline => return Err(unavailable_error(&error)),
             Err(_) => tokio::time::sleep(RETRY_INTERVAL.scaled()).await,
         }
     }
@@ -148,7 +149,7 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
             &mut *SnapshotStream::from_chunks(chunks).into_reader()?,
         )
     });
-    while let Some(chunk) = export.next().await.transpose() {
+    while let Some(chunk) = export.next_chunk().await.transpose() {
         let has_failed = chunk.is_err();
         let chunk = chunk
             .map(Bytes::from)
@@ -186,16 +187,23 @@ mod tests {
         }
         let mut snapshot = Vec::new();
         write_snapshot(
-            &*server.core.group(1).unwrap().machine.freeze().unwrap().0,
+            &*server
+                .core
+                .group(1)
+                .unwrap()
+                .state_machine
+                .freeze()
+                .unwrap()
+                .0,
             &mut snapshot,
         )
         .unwrap();
         server.shutdown().await;
-        let tables = dir.path().join("1/group-1");
-        FjallStore::replace(&tables, &mut &snapshot[..]).unwrap();
+        let tables_path = dir.path().join("1/group-1");
+        FjallStore::replace(&tables_path, &mut &snapshot[..]).unwrap();
         // Corrupt the keyspace of small state rows, which every command reads.
-        let state = tables.join("gen-2/keyspaces/2/tables");
-        let file = std::fs::read_dir(&state)
+        let state_tables_dir = tables_path.join("gen-2/keyspaces/2/tables");
+        let file = std::fs::read_dir(&state_tables_dir)
             .unwrap()
             .next()
             .unwrap()
@@ -207,11 +215,12 @@ mod tests {
 
         for _ in 0..2 {
             let server = start(1, &peers, dir.path()).await;
-            let read = server.core.group(1).unwrap().machine.digest();
-            assert!(read.is_err(), "{read:?}");
+            let result = server.core.group(1).unwrap().state_machine.digest();
+            assert!(result.is_err(), "{result:?}");
             assert!(super::first_damaged_group(&server.core).is_some());
             // The replica serves what is readable until it must write to the table.
-            let fatal_error = timeout(3 * super::MONITOR_INTERVAL, server.fatal()).await;
+            let fatal_error =
+                timeout(3 * super::MONITOR_INTERVAL, server.wait_for_fatal_error()).await;
             let reason = fatal_error
                 .unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
             assert!(

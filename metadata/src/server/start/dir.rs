@@ -18,7 +18,7 @@ pub(in crate::server) struct ReplicaDirectory {
     /// The groups created at bootstrap, and those created by splits and started here.
     pub(in crate::server) groups: Vec<OpenGroup>,
     /// The groups that have moved off this replica.
-    pub(in crate::server) departed: BTreeSet<u16>,
+    pub(in crate::server) departed_groups: BTreeSet<u16>,
 }
 
 /// A group's log and tables.
@@ -35,12 +35,12 @@ impl ReplicaDirectory {
     /// Blocks.
     pub(in crate::server) fn open(
         dir: &Path,
-        expected: Identity,
-        tolerated_damage: &BTreeSet<MetaGroupId>,
+        expected_identity: Identity,
+        tolerated_damaged_groups: &BTreeSet<MetaGroupId>,
     ) -> Result<Self, StartError> {
         tenfour_metadata_client::dir::create(dir)?;
         let log_dir = dir.join("log");
-        let stored_identity = Identity::read(dir, &expected)?;
+        let stored_identity = Identity::read(dir, &expected_identity)?;
         if stored_identity.is_some() && !log_dir.join("db").exists() {
             return Err(IdentityError::LostStore {
                 dir: dir.to_owned(),
@@ -53,7 +53,7 @@ impl ReplicaDirectory {
                 stored_identity.check_store(dir, &database)?;
                 stored_identity
             }
-            None => expected.create(dir, &database)?,
+            None => expected_identity.create(dir, &database)?,
         };
         let mut log_states = database.load()?;
         let writer = Writer::start(Arc::clone(&database))?;
@@ -68,7 +68,7 @@ impl ReplicaDirectory {
             .keys()
             .filter(|group| **group > identity.index_groups)
             .filter(has_started);
-        let numbers: Vec<u16> = (0..=identity.index_groups)
+        let group_numbers: Vec<u16> = (0..=identity.index_groups)
             .chain(split_groups.copied())
             .collect();
         // A group that has moved back to this replica has tables or a log again. The replica may
@@ -78,23 +78,23 @@ impl ReplicaDirectory {
                 return false;
             };
             let is_empty = || {
-                let has_log = log_state.last.is_some() || log_state.purged.is_some();
+                let has_log = log_state.last_log_id.is_some() || log_state.last_purged.is_some();
                 !has_log && !tables_dir(dir, *group).exists()
             };
             log_state
                 .departure
-                .is_some_and(|departed| !departed.is_cleaned_up || is_empty())
+                .is_some_and(|departure| !departure.is_cleaned_up || is_empty())
         };
-        let (departed, numbers): (BTreeSet<u16>, BTreeSet<u16>) =
-            numbers.into_iter().partition(has_left);
-        for group in numbers.into_iter().map(MetaGroupId) {
+        let (departed_groups, hosted_groups): (BTreeSet<u16>, BTreeSet<u16>) =
+            group_numbers.into_iter().partition(has_left);
+        for group in hosted_groups.into_iter().map(MetaGroupId) {
             let log_state = log_states.remove(&group.0).unwrap_or_default();
             let damaged_tables_error = |reason| StartError::DamagedTables {
                 group,
                 dir: dir.to_owned(),
                 reason,
             };
-            let result = open_tables(group, &database, dir, log_state.purged);
+            let result = open_tables(group, &database, dir, log_state.last_purged);
             let (machine, applied) =
                 result.map_err(|error| match error {
                     StartError::Table(
@@ -105,7 +105,7 @@ impl ReplicaDirectory {
             if let Some(reason) = machine
                 .tables()
                 .damage()
-                .filter(|_| !tolerated_damage.contains(&group))
+                .filter(|_| !tolerated_damaged_groups.contains(&group))
             {
                 return Err(damaged_tables_error(reason));
             }
@@ -122,7 +122,7 @@ impl ReplicaDirectory {
             database,
             writer,
             groups,
-            departed,
+            departed_groups,
         })
     }
 }
@@ -133,11 +133,11 @@ fn open_tables(
     group: MetaGroupId,
     database: &Arc<Database>,
     dir: &Path,
-    purged: Option<LogId>,
+    last_purged: Option<LogId>,
 ) -> Result<(StateMachine, Option<LogId>), StartError> {
     let machine = StateMachine::open(group, Tables::open(group.0, database, dir)?, dir)?;
     let applied = machine.last_applied()?;
-    if applied.map(|id| id.index) >= purged.map(|id| id.index) {
+    if applied.map(|id| id.index) >= last_purged.map(|id| id.index) {
         return Ok((machine, applied));
     }
     let reason = "they are older than the start of the retained log";

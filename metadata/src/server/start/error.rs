@@ -86,12 +86,12 @@ pub enum StartError {
     PeersUnreachable(String),
     /// The cluster's stores may contain data that this version cannot read.
     #[error(
-        "the cluster is at level {cluster}, but this process supports only level {max_level}: run \
+        "the cluster is at level {cluster_level}, but this process supports only level {max_level}: run \
          a newer version of tenfour. Nothing was changed"
     )]
-    Level {
+    UnsupportedFeatureLevel {
         /// The cluster's feature level.
-        cluster: Level,
+        cluster_level: Level,
         /// The highest feature level that this process supports.
         max_level: Level,
     },

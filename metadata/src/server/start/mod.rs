@@ -14,8 +14,8 @@ pub use error::StartError;
 use crate::raft::{ClusterQueryHandler, PeerLinks, send_heartbeats};
 use crate::server::cluster::Cluster;
 use crate::server::groups::Groups;
-use crate::server::leader::detector::SilenceLimits;
-use crate::server::leader::joint_consensus::JointConsensus;
+use crate::server::leader::detector::HeartbeatTimeouts;
+use crate::server::leader::joint_consensus::JointConsensusMonitor;
 use crate::server::leader::{backfill, balancer, detector, fences, time};
 use crate::server::service::export::Exports;
 use crate::server::service::peers::IncomingSnapshots;
@@ -76,11 +76,11 @@ async fn start_with_table_repair(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
 ) -> Result<MetadataServer, StartError> {
-    let mut tolerated_damage = BTreeSet::new();
+    let mut tolerated_damaged_groups = BTreeSet::new();
     loop {
-        match start_once(config.clone(), policy, tolerated_damage.clone()).await {
+        match start_once(config.clone(), policy, tolerated_damaged_groups.clone()).await {
             Err(StartError::DamagedTables { group, reason, .. })
-                if !tolerated_damage.contains(&group) =>
+                if !tolerated_damaged_groups.contains(&group) =>
             {
                 if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
                     tracing::error!(
@@ -89,7 +89,7 @@ async fn start_with_table_repair(
                         %error,
                         "failed to replace the replica's damaged tables"
                     );
-                    tolerated_damage.insert(group);
+                    tolerated_damaged_groups.insert(group);
                 }
             }
             result => return result,
@@ -102,7 +102,7 @@ async fn start_with_table_repair(
 async fn start_once(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
-    tolerated_damage: BTreeSet<MetaGroupId>,
+    tolerated_damaged_groups: BTreeSet<MetaGroupId>,
 ) -> Result<MetadataServer, StartError> {
     let listener = TcpListener::bind(config.listen)
         .await
@@ -111,16 +111,16 @@ async fn start_once(
             error,
         })?;
     let local_addr = listener.local_addr()?;
-    let opened = {
-        let expected = Identity {
+    let replica_dir = {
+        let expected_identity = Identity {
             cluster: config.cluster,
             replica: config.id,
             incarnation: rand::random(),
-            index_groups: config.index_groups,
+            index_groups: config.index_group_count,
         };
         let dir = config.dir.clone();
         tokio::task::spawn_blocking(move || {
-            ReplicaDirectory::open(&dir, expected, &tolerated_damage)
+            ReplicaDirectory::open(&dir, expected_identity, &tolerated_damaged_groups)
         })
         .await
         .map_err(io::Error::other)??
@@ -129,27 +129,27 @@ async fn start_once(
         identity,
         database,
         writer,
-        groups: mut opened,
-        departed,
-    } = opened;
-    let cluster_group = opened
+        groups: mut open_groups,
+        departed_groups: departed,
+    } = replica_dir;
+    let cluster_group = open_groups
         .first()
         .ok_or_else(|| io::Error::other("the replica has no groups"))?;
-    let (machine, bootstrapped) = (
+    let (machine, is_bootstrapped) = (
         cluster_group.machine.clone(),
         cluster_group.log.is_initialised(),
     );
-    let (level, max_level) = (
+    let (current_level, max_level) = (
         machine.read(|table, _| cluster_level(table))?,
         Level::process_max(),
     );
-    if level > max_level {
-        return Err(StartError::Level {
-            cluster: level,
+    if current_level > max_level {
+        return Err(StartError::UnsupportedFeatureLevel {
+            cluster_level: current_level,
             max_level,
         });
     }
-    for group in &mut opened {
+    for group in &mut open_groups {
         group
             .log
             .truncate_conflicts(group.applied)
@@ -163,15 +163,15 @@ async fn start_once(
             incarnation: identity.incarnation,
         },
     );
-    let introduction = Introduction::new(config.cluster_key.clone(), hello.clone());
+    let link_identity = Introduction::new(config.cluster_key.clone(), hello.clone());
     let mut other_peers = config.peers.clone();
     other_peers.remove(&config.id);
-    let links = Arc::new(PeerLinks::new(introduction.clone(), other_peers));
+    let links = Arc::new(PeerLinks::new(link_identity.clone(), other_peers));
     let cluster = Arc::new(Cluster::new(machine, config.node_suspect_after.scaled()));
     let cluster_query_handler: ClusterQueryHandler = {
         let cluster = Arc::clone(&cluster);
         Arc::new(move |table: &dyn Table, applied, query: ClusterQuery| {
-            cluster.respond(table, applied, query)
+            cluster.evaluate_query(table, applied, query)
         })
     };
     // The factory holds group 0's tables, which a failed start must release.
@@ -192,7 +192,7 @@ async fn start_once(
         log,
         machine,
         ..
-    } in opened
+    } in open_groups
     {
         started_groups.push(
             factory
@@ -205,7 +205,7 @@ async fn start_once(
     let group_numbers: BTreeSet<u16> = group_numbers
         .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
-    let known_groups = group_numbers
+    let startup_groups = group_numbers
         .into_iter()
         .filter(|group| *group > 0)
         .map(MetaGroupId)
@@ -216,12 +216,12 @@ async fn start_once(
         incarnation: identity.incarnation,
         peers: config.peers.clone(),
         other_peers: config.other_peers(),
-        silence_limits: SilenceLimits {
-            down: config.node_down_after.scaled(),
-            out: config.node_out_after.map(Scaled::scaled),
-            gateway_out: config.gateway_out_after.map(Scaled::scaled),
+        heartbeat_timeouts: HeartbeatTimeouts {
+            down_after: config.node_down_after.scaled(),
+            out_after: config.node_out_after.map(Scaled::scaled),
+            gateway_out_after: config.gateway_out_after.map(Scaled::scaled),
         },
-        identity: introduction,
+        identity: link_identity,
         hello,
         links,
         membership_locks: (0..Groups::capacity()).map(|_| Mutex::default()).collect(),
@@ -230,19 +230,19 @@ async fn start_once(
         split_log_pin: splits::SplitLogPin::default(),
         join_handler: config.join_handler.clone(),
         groups,
-        known_groups,
+        startup_groups,
         cluster,
-        fatal: watch::Sender::new(None),
+        fatal_error: watch::Sender::new(None),
     });
     let mut tasks = JoinSet::new();
-    let supervised = |name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
+    let supervise = |name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
         Arc::clone(&core).supervise(name, task)
     };
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "listener",
         Box::pin(service::listen(Arc::clone(&core), listener)),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "group monitor",
         Box::pin(monitor(
             Arc::clone(&core),
@@ -251,58 +251,59 @@ async fn start_once(
             config.dir.clone(),
         )),
     ));
-    let heartbeats = send_heartbeats(Arc::clone(&core.links), config.timing);
-    tasks.spawn(supervised("heartbeats", Box::pin(heartbeats)));
-    tasks.spawn(supervised(
+    let heartbeat_task = send_heartbeats(Arc::clone(&core.links), config.timing);
+    tasks.spawn(supervise("heartbeats", Box::pin(heartbeat_task)));
+    tasks.spawn(supervise(
         "table damage monitor",
         Box::pin(damaged_tables::run(Arc::clone(&core))),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "group 0 view updater",
         Box::pin(Arc::clone(&core.cluster).watch_applied()),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "failure detector",
         Box::pin(detector::run(Arc::clone(&core))),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "level monitor",
         Box::pin(levels::run(Arc::clone(&core))),
     ));
     let shrink_task = shrink::run(Arc::clone(&core), Arc::clone(&database));
-    tasks.spawn(supervised("table compactor", Box::pin(shrink_task)));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise("table compactor", Box::pin(shrink_task)));
+    tasks.spawn(supervise(
         "balancer",
         Box::pin(balancer::run(Arc::clone(&core))),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "cluster clock",
         Box::pin(time::run(Arc::clone(&core))),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "split coordinator",
         Box::pin(splits::lead(Arc::clone(&core))),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "split follower",
         Box::pin(splits::follow(Arc::clone(&core), Arc::clone(&factory))),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "group host",
         Box::pin(locations::host(Arc::clone(&core), factory)),
     ));
-    tasks.spawn(supervised(
+    tasks.spawn(supervise(
         "group mover",
         Box::pin(locations::lead(Arc::clone(&core))),
     ));
     let marker_task = bootstrap_marker::write_when_bootstrapped(Arc::clone(&core), config.clone());
-    tasks.spawn(supervised("bootstrap marker writer", Box::pin(marker_task)));
+    tasks.spawn(supervise("bootstrap marker writer", Box::pin(marker_task)));
     fences::spawn(&core, &mut tasks);
     backfill::spawn(&core, &mut tasks);
-    let bootstrapped = bootstrap::run(&core, &config, bootstrapped, policy, &mut tasks).await;
-    if bootstrapped.is_ok() && policy != EmptyStorePolicy::LostIfMember {
+    let bootstrap_result =
+        bootstrap::run(&core, &config, is_bootstrapped, policy, &mut tasks).await;
+    if bootstrap_result.is_ok() && policy != EmptyStorePolicy::LostIfMember {
         let rejoin_task = rejoin::rejoin_groups(Arc::clone(&core));
-        tasks.spawn(supervised("rejoin task", Box::pin(rejoin_task)));
+        tasks.spawn(supervise("rejoin task", Box::pin(rejoin_task)));
     }
     let server = MetadataServer {
         core,
@@ -311,7 +312,7 @@ async fn start_once(
         local_addr,
         tasks,
     };
-    match bootstrapped {
+    match bootstrap_result {
         Ok(()) => Ok(server),
         Err(error) => {
             server.shutdown().await;
@@ -321,19 +322,19 @@ async fn start_once(
 }
 
 fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
-    let invalid = |text: &str| Err(StartError::Config(text.to_owned()));
+    let config_error = |text: &str| Err(StartError::Config(text.to_owned()));
     if config.id == 0 {
-        return invalid("the replica id must be at least 1");
+        return config_error("the replica id must be at least 1");
     }
     if !config.peers.contains_key(&config.id) {
-        return invalid("the peers must include the replica itself");
+        return config_error("the peers must include the replica itself");
     }
-    if !(1..=INDEX_GROUPS_MAX).contains(&config.index_groups) {
-        return invalid("the number of metadata groups for objects must be between 1 and 64");
+    if !(1..=INDEX_GROUPS_MAX).contains(&config.index_group_count) {
+        return config_error("the number of metadata groups for objects must be between 1 and 64");
     }
-    let root = config.root_user.as_ref().map(|user| user.access_key.len());
-    if root.is_some_and(|bytes| !(1..=ACCESS_KEY_BYTES_MAX).contains(&bytes)) {
-        return invalid("the root user's access key must be 1 to 128 bytes long");
+    let root_key_len = config.root_user.as_ref().map(|user| user.access_key.len());
+    if root_key_len.is_some_and(|len| !(1..=ACCESS_KEY_BYTES_MAX).contains(&len)) {
+        return config_error("the root user's access key must be 1 to 128 bytes long");
     }
     Ok(())
 }
@@ -343,7 +344,7 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
 async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: PathBuf) {
     let writer_failure = writer.failure();
     drop(writer);
-    let mut joint_consensus = JointConsensus::default();
+    let mut joint_consensus = JointConsensusMonitor::default();
     let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {
         let failure = tokio::select! {

@@ -49,7 +49,7 @@ pub(in crate::server) async fn reset_with_new_id(
     let move_old_store = move || {
         move_aside(&dir)
             .and_then(|()| write_configured_id(&dir, configured_id))
-            .map_err(tenfour_metadata_client::dir::with_path(&dir))
+            .map_err(tenfour_metadata_client::dir::add_path_context(&dir))
     };
     tokio::task::spawn_blocking(move_old_store)
         .await
@@ -72,9 +72,10 @@ pub(in crate::server) async fn reset_with_new_id(
 /// directory is rejected later. Earlier versions did not record the configured id; it is written to
 /// the directory if `replace_lost` is set.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
-    let stored = Identity::peek(&config.dir).filter(|stored| stored.cluster == config.cluster);
-    let Some(id) = stored
-        .map(|stored| stored.replica)
+    let stored_identity = Identity::read_unchecked(&config.dir)
+        .filter(|stored_identity| stored_identity.cluster == config.cluster);
+    let Some(id) = stored_identity
+        .map(|stored_identity| stored_identity.replica)
         .filter(|id| *id != config.id)
     else {
         return false;
@@ -83,11 +84,11 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
         read_configured_id(&config.dir),
         config.peers.contains_key(&id),
     );
-    let is_own = match recorded_id {
+    let is_own_directory = match recorded_id {
         Some(recorded_id) => recorded_id == config.id && (config.replace_lost || !is_other_peer),
         None => config.replace_lost,
     };
-    if !is_own {
+    if !is_own_directory {
         return false;
     }
     if recorded_id.is_none()
@@ -134,21 +135,21 @@ async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartE
         cluster: config.cluster,
         cluster_key: config.cluster_key.clone(),
         peers: config.other_peers(),
-        deadline: PEERS_TIMEOUT,
+        timeout: PEERS_TIMEOUT,
     });
     let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
-        let missing = match metadata.status().await {
+        let quorum_problem = match metadata.status().await {
             Ok(status) => match describe_missing_quorum(&status) {
                 None => return Ok(next_free_id(&status, config)),
-                Some(missing) => missing,
+                Some(quorum_problem) => quorum_problem,
             },
             Err(error) => error.to_string(),
         };
         if Instant::now() > deadline {
             return Err(StartError::PeersUnreachable(format!(
                 "the store of replica {} was lost, and the other replicas have no majority: \
-                 {missing}. Start them; if they are permanently lost, a surviving replica can \
+                 {quorum_problem}. Start them; if they are permanently lost, a surviving replica can \
                  continue alone: run `tenfour admin restore-metadata --from-replica FOLDER` on \
                  its host",
                 config.id
@@ -161,7 +162,7 @@ async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartE
 /// Describes the first group that has no majority, if any. Learners and removed replicas do not
 /// count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
-    let caught_up_voters = |group: &GroupStatus| status.voters(group).0;
+    let caught_up_voters = |group: &GroupStatus| status.count_voters(group).0;
     let group = status
         .groups()
         .find(|group| caught_up_voters(group) <= group.voters.len() / 2)?;
@@ -175,9 +176,9 @@ pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Opt
 
 fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
     let replicas = status.replicas.iter().map(|(_, replica)| replica);
-    let members = replicas.clone().flat_map(|replica| &replica.groups);
-    let members = members.flat_map(|group| group.voters.iter().chain(&group.learners));
-    let known_ids = members
+    let group_statuses = replicas.clone().flat_map(|replica| &replica.groups);
+    let member_ids = group_statuses.flat_map(|group| group.voters.iter().chain(&group.learners));
+    let known_ids = member_ids
         .chain(config.peers.keys())
         .copied()
         .chain(replicas.map(|replica| replica.replica));
@@ -189,11 +190,11 @@ fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
 fn move_aside(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let entries: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
-    let to_move: Vec<_> = entries
+    let store_entries: Vec<_> = entries
         .into_iter()
         .filter(|entry| entry.file_name() != LOST_DIR)
         .collect();
-    if to_move.is_empty() {
+    if store_entries.is_empty() {
         return Ok(());
     }
     let lost_dir = dir.join(LOST_DIR);
@@ -202,10 +203,10 @@ fn move_aside(dir: &Path) -> io::Result<()> {
         _ => fs::create_dir(&lost_dir)?,
     }
     // Move the identity last, so that the start after a crash here detects the lost store again.
-    let (identity, others): (Vec<_>, Vec<_>) = to_move
+    let (identity_files, other_entries): (Vec<_>, Vec<_>) = store_entries
         .into_iter()
         .partition(|entry| Identity::is_identity_file(&entry.file_name()));
-    for entry in others.into_iter().chain(identity) {
+    for entry in other_entries.into_iter().chain(identity_files) {
         fs::rename(entry.path(), lost_dir.join(entry.file_name()))?;
     }
     fs::File::open(dir)?.sync_all()
@@ -228,12 +229,12 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
             .chain(&core.other_peers)
             .cloned()
             .collect(),
-        deadline: ADMISSION_TIMEOUT,
+        timeout: ADMISSION_TIMEOUT,
     });
     let mut next_group = 0;
     // Group 0 comes first, since it knows which groups were created by splits.
     while let Some(group) = Some(MetaGroupId(next_group)).filter(|group| has_group(&core, *group)) {
-        let mut last_logged = String::new();
+        let mut last_logged_reason = String::new();
         loop {
             let result = metadata.rejoin_group(group, core.id).await;
             // Another replica that lost its store at the same time may have claimed the same id
@@ -243,13 +244,13 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
             }
             let Err(error) = result else { break };
             let reason = error.to_string();
-            if matches!(error, MetadataError::Rejected(_)) && reason != last_logged {
+            if matches!(error, MetadataError::Rejected(_)) && reason != last_logged_reason {
                 tracing::warn!(
                     %group,
                     why = reason,
                     "this replica has not been readmitted to the group yet; will retry"
                 );
-                last_logged = reason;
+                last_logged_reason = reason;
             }
             tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
         }
@@ -266,7 +267,7 @@ mod tests {
 
     #[test]
     fn quorum_of_voters_is_required_in_every_group() {
-        let view = |group, voters: &[u64]| GroupStatus {
+        let group_status = |group, voters: &[u64]| GroupStatus {
             group: MetaGroupId(group),
             leader: Some(1),
             term: 1,
@@ -276,9 +277,9 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let missing = |index_voters: &[u64]| {
-            let groups = vec![view(0, &[1, 2, 3]), view(1, index_voters)];
-            let replica = |replica| {
+        let quorum_problem = |index_voters: &[u64]| {
+            let groups = vec![group_status(0, &[1, 2, 3]), group_status(1, index_voters)];
+            let replica_status = |replica| {
                 (
                     ([127, 0, 0, 1], 9).into(),
                     ReplicaStatus {
@@ -288,13 +289,13 @@ mod tests {
                 )
             };
             describe_missing_quorum(&MetadataStatus {
-                replicas: [1, 2].map(replica).into(),
+                replicas: [1, 2].map(replica_status).into(),
                 unreachable: Vec::new(),
             })
         };
-        assert_eq!(missing(&[1, 2, 3]), None);
+        assert_eq!(quorum_problem(&[1, 2, 3]), None);
         assert_eq!(
-            missing(&[2, 3, 4]).unwrap(),
+            quorum_problem(&[2, 3, 4]).unwrap(),
             "1 of 3 voters of mg1 are reachable and up to date"
         );
     }

@@ -10,10 +10,10 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::backup::{
-    BACKUPS_KEPT, BackupInfo, BackupSeries, Backups, FULL_KEPT_MAX, FULL_KEPT_MIN, FinishedBackup,
-    FullBackup, FullBackups,
+    BACKUPS_RETAINED, BackupInfo, BackupSeries, Backups, FULL_BACKUPS_RETAINED_MAX,
+    FULL_BACKUPS_RETAINED_MIN, FinishedBackup, FullBackup, FullBackups,
 };
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 
 /// Returns the backups recorded in group 0.
 pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
@@ -22,70 +22,93 @@ pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
 
 /// Returns the backups with their dependencies on full backups.
 pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
-    let full = rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
+    let full_backups =
+        rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
     Ok(BackupSeries {
         backups: backups(table)?,
-        full,
+        full: full_backups,
     })
 }
 
 /// Returns the highest backup number at the time this state was restored; backups with higher
 /// numbers were taken after the restore. Returns `None` if the state was never restored.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::BACKUPS_BEFORE))
+    rows::get(
+        table,
+        Space::State,
+        &keys::state(tag::LAST_BACKUP_BEFORE_RESTORE),
+    )
 }
 
 /// Records in restored tables the older, complete backups that the restored state depends on, if
 /// they are not listed yet. Abandons any backup that was in progress, and ends the backup series,
 /// so that no later incremental backup builds on it.
-pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
+pub fn restore_series(
+    table: &mut dyn TableMut,
+    required_backups: &[BackupInfo],
+) -> Result<(), TableError> {
     let BackupSeries {
-        backups: mut stored,
-        mut full,
+        backups: mut stored_backups,
+        full: mut full_backups,
     } = backup_series(table)?;
-    if full != FullBackups::default() {
-        (full.last_started, full.series) = (0, 0);
-        save_full(table, &full)?;
+    if full_backups != FullBackups::default() {
+        (full_backups.last_started, full_backups.series) = (0, 0);
+        save_full(table, &full_backups)?;
     }
-    let missing = needed
-        .iter()
-        .filter(|needed| stored.kept.iter().all(|kept| kept.number != needed.number));
-    let missing: Vec<BackupInfo> = missing.cloned().collect();
-    stored.kept.splice(..0, missing);
-    save(table, &stored)
+    let missing_backups = required_backups.iter().filter(|required_backup| {
+        stored_backups
+            .retained
+            .iter()
+            .all(|kept_backup| kept_backup.number != required_backup.number)
+    });
+    let missing_backups: Vec<BackupInfo> = missing_backups.cloned().collect();
+    stored_backups.retained.splice(..0, missing_backups);
+    save(table, &stored_backups)
 }
 
 pub(super) fn save(table: &mut dyn TableMut, backups: &Backups) -> Result<(), TableError> {
     rows::put(table, Space::State, keys::state(tag::BACKUPS), backups)
 }
 
-fn save_full(table: &mut dyn TableMut, full: &FullBackups) -> Result<(), TableError> {
-    rows::put(table, Space::State, keys::state(tag::FULL_BACKUPS), full)
+fn save_full(table: &mut dyn TableMut, full_backups: &FullBackups) -> Result<(), TableError> {
+    rows::put(
+        table,
+        Space::State,
+        keys::state(tag::FULL_BACKUPS),
+        full_backups,
+    )
 }
 
 /// Allocates the next backup number if `last_number` is the last one allocated, so that only one of
 /// several concurrent callers succeeds.
-pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
-    let mut stored = backups(cluster.table)?;
-    if stored.last_started != after {
+pub(super) fn start(
+    cluster: &mut ClusterTxn<'_>,
+    last_number: u64,
+) -> Result<ClusterReply, TableError> {
+    let mut stored_backups = backups(cluster.table)?;
+    if stored_backups.last_started != last_number {
         return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
-    stored.last_started += 1;
-    save(cluster.table, &stored)?;
-    Ok(Ok(ClusterDone::Backup(stored.last_started)))
+    stored_backups.last_started += 1;
+    save(cluster.table, &stored_backups)?;
+    Ok(Ok(ClusterSuccess::Backup(stored_backups.last_started)))
 }
 
 /// Like `start`, for a full backup, which stays valid even if later backups finish first. Abandons
 /// any earlier unfinished full backup.
-pub(super) fn begin_full(
+pub(super) fn start_full(
     cluster: &mut ClusterTxn<'_>,
-    after: u64,
+    last_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let reply = begin(cluster, after)?;
-    if let Ok(ClusterDone::Backup(number)) = reply {
-        let BackupSeries { backups, mut full } = backup_series(cluster.table)?;
-        (full.last_started, full.started_after) = (number, backups.highest_number());
-        save_full(cluster.table, &full)?;
+    let reply = start(cluster, last_number)?;
+    if let Ok(ClusterSuccess::Backup(number)) = reply {
+        let BackupSeries {
+            backups,
+            full: mut full_backups,
+        } = backup_series(cluster.table)?;
+        (full_backups.last_started, full_backups.started_after) =
+            (number, backups.highest_number());
+        save_full(cluster.table, &full_backups)?;
     }
     Ok(reply)
 }
@@ -97,63 +120,73 @@ pub(super) fn finish(
     backup: &BackupInfo,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
-        backups: mut stored,
-        full,
+        backups: mut stored_backups,
+        full: full_backups,
     } = backup_series(cluster.table)?;
     // If any full backups are recorded, the cluster has reached feature level 3 since this backup
     // started, and incremental backups may depend on the backups that this function would expire.
-    let has_full_backups = !full.kept.is_empty();
+    let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
-        || stored.highest_number() >= backup.number
-        || backup.number > stored.last_started
+        || stored_backups.highest_number() >= backup.number
+        || backup.number > stored_backups.last_started
     {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
-    stored.kept.push(backup.clone());
-    let surplus = stored.kept.len().saturating_sub(BACKUPS_KEPT);
-    stored.kept.drain(..surplus);
-    save(cluster.table, &stored)?;
-    Ok(Ok(ClusterDone::Done))
+    stored_backups.retained.push(backup.clone());
+    let surplus_count = stored_backups
+        .retained
+        .len()
+        .saturating_sub(BACKUPS_RETAINED);
+    stored_backups.retained.drain(..surplus_count);
+    save(cluster.table, &stored_backups)?;
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Like `finish`, for level 3 and later, where the backup may be incremental.
 pub(super) fn finish_in_series(
     cluster: &mut ClusterTxn<'_>,
-    finished: &FinishedBackup,
+    finished_backup: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
-        backups: mut stored,
-        mut full,
+        backups: mut stored_backups,
+        full: mut full_backups,
     } = backup_series(cluster.table)?;
     let FinishedBackup {
         backup,
         series,
-        lost,
+        lost_disks,
         keep_from_ms,
-    } = finished;
-    let is_valid = match lost {
+    } = finished_backup;
+    let is_valid = match lost_disks {
         Some(_) => {
-            backup.number == full.last_started
-                && stored.kept.iter().all(|kept| kept.number != backup.number)
+            backup.number == full_backups.last_started
+                && stored_backups
+                    .retained
+                    .iter()
+                    .all(|kept_backup| kept_backup.number != backup.number)
         }
-        None => backup.number > stored.highest_number() && *series == full.series && *series != 0,
+        None => {
+            backup.number > stored_backups.highest_number()
+                && *series == full_backups.series
+                && *series != 0
+        }
     };
-    if !is_valid || backup.number > stored.last_started {
+    if !is_valid || backup.number > stored_backups.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
-    if let Some(lost) = lost {
+    if let Some(lost) = lost_disks {
         let BackupInfo {
             number,
             taken_ms,
             bytes,
             ..
         } = *backup;
-        full.kept.push(FullBackup {
+        full_backups.retained.push(FullBackup {
             number,
-            after: full.started_after,
+            started_after: full_backups.started_after,
             taken_ms,
             bytes,
-            lost: lost.clone(),
+            lost_disks: lost.clone(),
         });
     }
     // A full backup is older than the incremental backups taken while it was being stored.
@@ -164,39 +197,41 @@ pub(super) fn finish_in_series(
             .map(|(_, applied)| u128::from(*applied))
             .sum::<u128>()
     };
-    let is_newest = full.series != *series
-        || stored
+    let is_newest = full_backups.series != *series
+        || stored_backups
             .newest()
             .is_none_or(|newest| applied_total(newest) <= applied_total(backup));
-    full.series = *series;
-    stored.kept.push(backup.clone());
+    full_backups.series = *series;
+    stored_backups.retained.push(backup.clone());
     if !is_newest {
-        let last = stored.kept.len() - 1;
-        stored.kept.swap(last - 1, last);
+        let last_index = stored_backups.retained.len() - 1;
+        stored_backups.retained.swap(last_index - 1, last_index);
     }
-    if let Some((_, older)) = stored.kept.split_last_mut() {
-        older
+    if let Some((_, older_backups)) = stored_backups.retained.split_last_mut() {
+        older_backups
             .iter_mut()
-            .for_each(|older| older.applied = Vec::new());
+            .for_each(|older_backup| older_backup.applied = Vec::new());
     }
-    let expired_count = count_expired(&full.kept, *keep_from_ms);
-    full.kept.drain(..expired_count);
-    if let Some(oldest) = full.kept.first().filter(|_| expired_count > 0) {
-        stored.kept.retain(|kept| kept.number > oldest.after);
+    let expired_count = count_expired(&full_backups.retained, *keep_from_ms);
+    full_backups.retained.drain(..expired_count);
+    if let Some(oldest) = full_backups.retained.first().filter(|_| expired_count > 0) {
+        stored_backups
+            .retained
+            .retain(|kept_backup| kept_backup.number > oldest.started_after);
     }
-    save(cluster.table, &stored)?;
-    save_full(cluster.table, &full)?;
-    Ok(Ok(ClusterDone::Done))
+    save(cluster.table, &stored_backups)?;
+    save_full(cluster.table, &full_backups)?;
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
-/// later. At least `FULL_KEPT_MIN` and at most `FULL_KEPT_MAX` full backups remain.
-fn count_expired(full: &[FullBackup], keep_from_ms: u64) -> usize {
-    let expired_by_time = full
+/// later. At least `FULL_BACKUPS_RETAINED_MIN` and at most `FULL_BACKUPS_RETAINED_MAX` full backups remain.
+fn count_expired(full_backups: &[FullBackup], keep_from_ms: u64) -> usize {
+    let expired_by_time = full_backups
         .iter()
-        .rposition(|full| full.taken_ms <= keep_from_ms)
+        .rposition(|full_backup| full_backup.taken_ms <= keep_from_ms)
         .unwrap_or(0);
     expired_by_time
-        .max(full.len().saturating_sub(FULL_KEPT_MAX))
-        .min(full.len().saturating_sub(FULL_KEPT_MIN))
+        .max(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MAX))
+        .min(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MIN))
 }

@@ -8,28 +8,28 @@ use super::ClusterTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply, StateMark};
+use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess, StateMark};
 
 pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::BOOTSTRAP_MARK))
+    rows::get(table, Space::State, &keys::state(tag::STATE_MARK))
 }
 
 /// Sets the mark if none exists or the current one is `expected_mark`, and returns the resulting
 /// mark.
 pub(super) fn set_mark(
     cluster: &mut ClusterTxn<'_>,
-    replaces: Option<u128>,
+    expected_mark: Option<u128>,
     new_mark: StateMark,
 ) -> Result<ClusterReply, TableError> {
     let current = load(cluster.table)?;
-    if let Some(current) = current.filter(|current| Some(current.mark) != replaces) {
-        return Ok(Ok(ClusterDone::StateMark(current)));
+    if let Some(current) = current.filter(|current| Some(current.mark) != expected_mark) {
+        return Ok(Ok(ClusterSuccess::StateMark(current)));
     }
     rows::put(
         cluster.table,
         Space::State,
-        keys::state(tag::BOOTSTRAP_MARK),
+        keys::state(tag::STATE_MARK),
         &new_mark,
     )?;
-    Ok(Ok(ClusterDone::StateMark(new_mark)))
+    Ok(Ok(ClusterSuccess::StateMark(new_mark)))
 }

@@ -7,15 +7,15 @@
 //! closed bucket, so the result is valid for that round of closing; a late finish from another
 //! round is rejected.
 
-use super::owners::{self, Usage};
+use super::owners::{self, OwnerUsage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::cluster::{
-    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRejection, ClusterReply,
-    ConfigKey, Quota,
+    Bucket, BucketChange, BucketSettings, BucketState, ClusterRejection, ClusterReply,
+    ClusterSuccess, ConfigKey, Quota,
 };
 use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::limits::BUCKETS_PER_USER_MAX;
@@ -25,7 +25,7 @@ use tenfour_types::{BucketId, BucketName, MetaGroupId};
 pub(super) struct BucketRow {
     pub(super) bucket: Bucket,
     /// Number of the current or most recent attempt to close the bucket.
-    round: u64,
+    closing_round: u64,
 }
 
 pub(super) fn create(
@@ -72,17 +72,17 @@ pub(super) fn create(
         cluster,
         &BucketRow {
             bucket: bucket.clone(),
-            round: 0,
+            closing_round: 0,
         },
     )?;
     settings::save(cluster, id, initial_settings)?;
     add_to_index(cluster, &bucket)?;
     cluster.bump_config_version()?;
-    Ok(Ok(ClusterDone::Bucket(bucket)))
+    Ok(Ok(ClusterSuccess::Bucket(bucket)))
 }
 
 /// Changes a bucket's settings.
-pub(super) fn change(
+pub(super) fn change_settings(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     change: &BucketChange,
@@ -119,30 +119,34 @@ pub(super) fn close(
     };
     if row.bucket.state == BucketState::Closing {
         cluster.wait_for_all_fences();
-        return Ok(Ok(ClusterDone::Closing { round: row.round }));
+        return Ok(Ok(ClusterSuccess::Closing {
+            round: row.closing_round,
+        }));
     }
-    cluster.counters.round += 1;
-    row.round = cluster.counters.round;
+    cluster.counters.closing_round += 1;
+    row.closing_round = cluster.counters.closing_round;
     row.bucket.state = BucketState::Closing;
     save(cluster, &row)?;
     cluster.append_fence(&Fence::BucketClosed(bucket))?;
     cluster.bump_config_version()?;
-    Ok(Ok(ClusterDone::Closing { round: row.round }))
+    Ok(Ok(ClusterSuccess::Closing {
+        round: row.closing_round,
+    }))
 }
 
 pub(super) fn finish_close(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     round: u64,
-    empty: bool,
+    is_empty: bool,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut row) = find(cluster, bucket)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
-    if row.bucket.state != BucketState::Closing || row.round != round {
+    if row.bucket.state != BucketState::Closing || row.closing_round != round {
         return Ok(Err(ClusterRejection::NotClosing));
     }
-    if empty {
+    if is_empty {
         remove_from_index(cluster, &row.bucket)?;
         cluster.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
         settings::save(cluster, bucket, &BucketSettings::default())?;
@@ -154,19 +158,19 @@ pub(super) fn finish_close(
         cluster.append_fence(&Fence::BucketReopened(bucket))?;
     }
     cluster.bump_config_version()?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Transfers a removed user's buckets to another user, so that a later user with the same access
 /// key does not inherit them.
 pub(super) fn transfer_ownership(
     cluster: &mut ClusterTxn<'_>,
-    from: &str,
-    to: &str,
+    old_owner: &str,
+    new_owner: &str,
 ) -> Result<(), TableError> {
-    for mut row in scan(cluster.table, |bucket| bucket.owner == from)? {
+    for mut row in scan(cluster.table, |bucket| bucket.owner == old_owner)? {
         remove_from_index(cluster, &row.bucket)?;
-        to.clone_into(&mut row.bucket.owner);
+        new_owner.clone_into(&mut row.bucket.owner);
         save(cluster, &row)?;
         add_to_index(cluster, &row.bucket)?;
     }
@@ -191,8 +195,8 @@ fn add_to_index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), Tab
         keys::state_number(tag::BUCKET_ID, bucket.id.0),
         &bucket.name,
     )?;
-    let usage = Usage::for_bucket(&settings::load(cluster.table, bucket.id)?);
-    owners::record(cluster, &bucket.owner, Usage::default(), usage)
+    let usage = OwnerUsage::for_bucket(&settings::load(cluster.table, bucket.id)?);
+    owners::record(cluster, &bucket.owner, OwnerUsage::default(), usage)
 }
 
 fn remove_from_index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
@@ -203,8 +207,8 @@ fn remove_from_index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<()
         Space::State,
         &keys::state_number(tag::BUCKET_ID, bucket.id.0),
     );
-    let usage = Usage::for_bucket(&settings::load(cluster.table, bucket.id)?);
-    owners::record(cluster, &bucket.owner, usage, Usage::default())
+    let usage = OwnerUsage::for_bucket(&settings::load(cluster.table, bucket.id)?);
+    owners::record(cluster, &bucket.owner, usage, OwnerUsage::default())
 }
 
 fn is_below_bucket_limit(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {
@@ -214,8 +218,8 @@ fn is_below_bucket_limit(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, 
     if cluster.tracks_entries() {
         return Ok(owners::usage(cluster.table, owner)?.buckets < limit);
     }
-    let owned = scan(cluster.table, |bucket| bucket.owner == owner)?.len();
-    Ok(owned < BUCKETS_PER_USER_MAX && (owned as u64) < limit)
+    let bucket_count = scan(cluster.table, |bucket| bucket.owner == owner)?.len();
+    Ok(bucket_count < BUCKETS_PER_USER_MAX && (bucket_count as u64) < limit)
 }
 
 fn find(cluster: &ClusterTxn<'_>, bucket: BucketId) -> Result<Option<BucketRow>, TableError> {

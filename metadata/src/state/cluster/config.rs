@@ -6,7 +6,7 @@ use super::entries::{TAGS, row_key};
 use super::{Counters, identities, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{Config, ConfigBatch, ConfigEntry, ConfigKey, User};
@@ -17,7 +17,7 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the whole config: buckets, users and slots.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
-    Ok(Arc::new(Config::default().apply_batch(page(
+    Ok(Arc::new(Config::default().apply_batch(read_page(
         table,
         None,
         usize::MAX,
@@ -30,7 +30,7 @@ pub fn cluster_config_after(
     table: &dyn Table,
     base: &Arc<Config>,
 ) -> Result<Arc<Config>, TableError> {
-    match updates(table, base.version, usize::MAX)? {
+    match read_updates(table, base.version, usize::MAX)? {
         Some(batch) if batch.version == base.version => Ok(Arc::clone(base)),
         Some(batch) => Ok(Arc::new(Config::clone(base).apply_batch(batch))),
         None => cluster_config(table),
@@ -42,7 +42,7 @@ pub fn config_page(
     table: &dyn Table,
     after: Option<&ConfigKey>,
 ) -> Result<ConfigBatch, TableError> {
-    page(table, after, BATCH_BYTES)
+    read_page(table, after, BATCH_BYTES)
 }
 
 /// Returns the entries that changed after the given version, or `None` if the change log no longer
@@ -51,13 +51,13 @@ pub fn config_updates(
     table: &dyn Table,
     base_version: ConfigVersion,
 ) -> Result<Option<ConfigBatch>, TableError> {
-    updates(table, base_version, BATCH_BYTES)
+    read_updates(table, base_version, BATCH_BYTES)
 }
 
 /// Returns a final batch that has only the current version and the slots.
 pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
-        entries: vec![slots(table)?],
+        entries: vec![slots_entry(table)?],
         ..empty_batch(table)?
     })
 }
@@ -73,11 +73,11 @@ fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     })
 }
 
-fn slots(table: &dyn Table) -> Result<ConfigEntry, TableError> {
+fn slots_entry(table: &dyn Table) -> Result<ConfigEntry, TableError> {
     splitting::slots(table).map(|(slots, grouping)| ConfigEntry::Slots(slots, grouping))
 }
 
-fn page(
+fn read_page(
     table: &dyn Table,
     after: Option<&ConfigKey>,
     bytes_max: usize,
@@ -100,25 +100,25 @@ fn page(
         rows::scan_prefix(table, Space::State, &[tag], &start, &mut |key, row| {
             if bytes >= bytes_max {
                 batch.is_last = false;
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             bytes += key.len() + row.len();
             batch.entries.push(decode(key, row)?);
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         })?;
     }
     Ok(batch)
 }
 
-fn updates(
+fn read_updates(
     table: &dyn Table,
     base_version: ConfigVersion,
     bytes_max: usize,
 ) -> Result<Option<ConfigBatch>, TableError> {
     let mut batch = empty_batch(table)?;
-    let newest = std::mem::replace(&mut batch.version, base_version);
-    let (mut seen, mut bytes) = (BTreeSet::new(), 0);
-    while batch.version < newest && bytes < bytes_max {
+    let newest_version = std::mem::replace(&mut batch.version, base_version);
+    let (mut seen_keys, mut bytes) = (BTreeSet::new(), 0);
+    while batch.version < newest_version && bytes < bytes_max {
         batch.version.0 += 1;
         let log_key = keys::state_number(tag::CONFIG_LOG, batch.version.0);
         let Some(changed_keys) = rows::get::<Vec<ConfigKey>>(table, Space::State, &log_key)? else {
@@ -126,13 +126,13 @@ fn updates(
         };
         for key in changed_keys
             .into_iter()
-            .filter(|key| seen.insert(key.clone()))
+            .filter(|key| seen_keys.insert(key.clone()))
         {
             let row_key = row_key(&key);
             let row = table.get(Space::State, &row_key)?;
             bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
             batch.entries.push(match (key, row) {
-                (ConfigKey::Slots, _) => slots(table)?,
+                (ConfigKey::Slots, _) => slots_entry(table)?,
                 (_, Some(row)) => decode(&row_key, &row)?,
                 (ConfigKey::Bucket(name), None) => ConfigEntry::Bucket(name, None),
                 (ConfigKey::Settings(bucket), None) => ConfigEntry::Settings(bucket, None),
@@ -141,8 +141,8 @@ fn updates(
             });
         }
     }
-    batch.is_last = batch.version == newest;
-    Ok((base_version <= newest).then_some(batch))
+    batch.is_last = batch.version == newest_version;
+    Ok((base_version <= newest_version).then_some(batch))
 }
 
 /// Decodes a row with one of [`TAGS`].

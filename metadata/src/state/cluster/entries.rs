@@ -4,7 +4,7 @@
 use super::{ClusterTxn, parse_key_number};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::ConfigKey;
 use tenfour_types::level::CONFIG_ENTRIES;
@@ -20,7 +20,7 @@ pub(super) const TAGS: [u8; 4] = [
 
 pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
     match key {
-        ConfigKey::Slots => keys::state(tag::GROUPING),
+        ConfigKey::Slots => keys::state(tag::SLOT_ASSIGNMENT),
         ConfigKey::Bucket(name) => keys::state_text(tag::BUCKET_NAME, name.as_str()),
         ConfigKey::Settings(bucket) => keys::state_number(tag::SETTINGS, bucket.0),
         ConfigKey::User(access_key) => keys::state_text(tag::USER, access_key),
@@ -28,7 +28,7 @@ pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
     }
 }
 
-fn count(table: &dyn Table) -> Result<u64, TableError> {
+fn entry_count(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::ENTRY_COUNT))?.unwrap_or(0))
 }
 
@@ -49,17 +49,17 @@ impl ClusterTxn<'_> {
         if self.tracks_entries() {
             let existed = self.has_entry(&key)?;
             if existed != row.is_some() && key != ConfigKey::Slots {
-                let count = count(self.table)?;
-                let count = if existed {
-                    count.saturating_sub(1)
+                let old_count = entry_count(self.table)?;
+                let new_count = if existed {
+                    old_count.saturating_sub(1)
                 } else {
-                    count + 1
+                    old_count + 1
                 };
                 rows::put(
                     self.table,
                     Space::State,
                     keys::state(tag::ENTRY_COUNT),
-                    &count,
+                    &new_count,
                 )?;
             }
             self.changed_keys.insert(key);
@@ -88,11 +88,11 @@ impl ClusterTxn<'_> {
         if !self.tracks_entries() {
             return Ok(false);
         }
-        let mut added = 0;
+        let mut new_entries = 0;
         for key in keys {
-            added += u64::from(!self.has_entry(&key)?);
+            new_entries += u64::from(!self.has_entry(&key)?);
         }
-        Ok(added > 0 && count(self.table)? + added > CONFIG_ENTRIES_MAX)
+        Ok(new_entries > 0 && entry_count(self.table)? + new_entries > CONFIG_ENTRIES_MAX)
     }
 
     /// Counts the entries that were written before the level was raised.
@@ -101,7 +101,7 @@ impl ClusterTxn<'_> {
         for tag in TAGS {
             rows::scan_prefix(self.table, Space::State, &[tag], &[tag], &mut |_, _| {
                 count += 1;
-                Ok(Scan::Continue)
+                Ok(ScanControl::Continue)
             })?;
         }
         rows::put(
@@ -117,7 +117,7 @@ impl ClusterTxn<'_> {
         if !self.tracks_entries() {
             return Ok(());
         }
-        let (version, changed) = (
+        let (version, changed_keys) = (
             self.counters.config.0,
             std::mem::take(&mut self.changed_keys),
         );
@@ -125,9 +125,9 @@ impl ClusterTxn<'_> {
             self.table,
             Space::State,
             keys::state_number(tag::CONFIG_LOG, version),
-            &changed,
+            &changed_keys,
         )?;
-        let mut expired = Vec::new();
+        let mut expired_keys = Vec::new();
         rows::scan_prefix(
             self.table,
             Space::State,
@@ -135,13 +135,13 @@ impl ClusterTxn<'_> {
             &[tag::CONFIG_LOG],
             &mut |key, _| {
                 if parse_key_number(key)? + CONFIG_LOG_VERSIONS > version {
-                    return Ok(Scan::Stop);
+                    return Ok(ScanControl::Stop);
                 }
-                expired.push(key.to_vec());
-                Ok(Scan::Continue)
+                expired_keys.push(key.to_vec());
+                Ok(ScanControl::Continue)
             },
         )?;
-        for key in expired {
+        for key in expired_keys {
             self.table.remove(Space::State, &key);
         }
         Ok(())

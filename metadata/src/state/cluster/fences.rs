@@ -4,8 +4,8 @@
 use super::{ClusterTxn, Counters, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError, TableMut};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
+use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
@@ -26,10 +26,10 @@ pub fn pending_fences(
         &start,
         &mut |key, value| {
             if fences.len() == limit {
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             fences.push((parse_key_number(key)?, rows::decode(value)?));
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     Ok(fences)
@@ -48,19 +48,28 @@ pub fn resume_fences(
     table: &mut dyn TableMut,
     group_positions: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
-    let last = Counters::load(table)?.fence;
-    for &(group, number) in group_positions {
-        let mut next = number.saturating_add(1);
-        let start = keys::state_number(tag::FENCE, next);
+    let last_fence = Counters::load(table)?.fence;
+    for &(group, committed_fence) in group_positions {
+        let mut next_fence = committed_fence.saturating_add(1);
+        let start = keys::state_number(tag::FENCE, next_fence);
         rows::scan_prefix(table, Space::State, &[tag::FENCE], &start, &mut |key, _| {
-            let follows = parse_key_number(key)? == next;
-            next += u64::from(follows);
-            Ok(if follows { Scan::Continue } else { Scan::Stop })
+            let is_contiguous = parse_key_number(key)? == next_fence;
+            next_fence += u64::from(is_contiguous);
+            Ok(if is_contiguous {
+                ScanControl::Continue
+            } else {
+                ScanControl::Stop
+            })
         })?;
-        if next != last + 1 {
+        if next_fence != last_fence + 1 {
             return Ok(Some(group));
         }
-        rows::put(table, Space::State, keys::fence_done(group), &number)?;
+        rows::put(
+            table,
+            Space::State,
+            keys::fence_done(group),
+            &committed_fence,
+        )?;
     }
     Ok(None)
 }
@@ -72,10 +81,10 @@ pub(super) fn mark_committed(
     group: MetaGroupId,
     number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let groups = splitting::group_count(cluster.table)?;
+    let group_count = splitting::group_count(cluster.table)?;
     let number = number.min(cluster.counters.fence);
-    if !(1..=groups).contains(&group.0) || number <= last_committed(cluster.table, group)? {
-        return Ok(Ok(ClusterDone::Done));
+    if !(1..=group_count).contains(&group.0) || number <= last_committed(cluster.table, group)? {
+        return Ok(Ok(ClusterSuccess::Done));
     }
     rows::put(
         cluster.table,
@@ -84,7 +93,7 @@ pub(super) fn mark_committed(
         &number,
     )?;
     let mut committed_by_all = number;
-    for group in 1..=groups {
+    for group in 1..=group_count {
         committed_by_all = committed_by_all.min(last_committed(cluster.table, MetaGroupId(group))?);
     }
     let mut obsolete_keys = Vec::new();
@@ -95,16 +104,16 @@ pub(super) fn mark_committed(
         &[tag::FENCE],
         &mut |key, _| {
             if parse_key_number(key)? > committed_by_all {
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             obsolete_keys.push(key.to_vec());
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     for key in obsolete_keys {
         cluster.table.remove(Space::State, &key);
     }
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 impl ClusterTxn<'_> {

@@ -10,21 +10,21 @@ use super::ClusterTxn;
 use super::map::{load, publish};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRejection, ClusterReply, RebalanceRate,
+    ClusterRejection, ClusterReply, ClusterSuccess, RebalanceRate,
 };
 use tenfour_metadata_client::api::index::{Fence, SlotMove};
-use tenfour_placement::{ClusterMap, NodeState, TargetState, replace_node};
-use tenfour_types::{Epoch, NodeId, TargetId};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, replace_node};
+use tenfour_types::{DiskId, Epoch, NodeId};
 
 /// Admits the nodes in a single epoch, making their disks eligible for slots. Also cancels a drain.
 pub(super) fn admit(
     cluster: &mut ClusterTxn<'_>,
     nodes: &[NodeId],
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    let mut map = old.clone();
+    let old_map = load(cluster.table)?;
+    let mut map = old_map.clone();
     for &node in nodes {
         let Some(node_info) = map.nodes.get(&node) else {
             return Ok(Err(ClusterRejection::NoSuchNode));
@@ -32,15 +32,15 @@ pub(super) fn admit(
         if node_info.state == NodeState::Out {
             return Ok(Err(ClusterRejection::NodeIsOut(node)));
         }
-        transition_targets(
+        transition_disks(
             &mut map,
             node,
-            &[TargetState::Held, TargetState::Draining],
-            TargetState::Up,
+            &[DiskState::Held, DiskState::Draining],
+            DiskState::Up,
         );
     }
-    reopen(cluster, &old, nodes)?;
-    publish(cluster, &old, map)
+    reopen(cluster, &old_map, nodes)?;
+    publish(cluster, &old_map, map)
 }
 
 /// Makes the metadata groups accept commits with shards on these nodes again, in case an unfinished
@@ -50,15 +50,15 @@ pub(super) fn reopen(
     map: &ClusterMap,
     nodes: &[NodeId],
 ) -> Result<(), TableError> {
-    let node_targets = map
-        .targets
+    let node_disks = map
+        .disks
         .iter()
-        .filter(|(_, target)| nodes.contains(&target.node));
-    let targets: Vec<TargetId> = node_targets.map(|(id, _)| *id).collect();
-    if targets.is_empty() {
+        .filter(|(_, disk)| nodes.contains(&disk.node));
+    let disks: Vec<DiskId> = node_disks.map(|(id, _)| *id).collect();
+    if disks.is_empty() {
         Ok(())
     } else {
-        cluster.append_fence(&Fence::TargetsOpened(targets))
+        cluster.append_fence(&Fence::DisksOpened(disks))
     }
 }
 
@@ -68,55 +68,55 @@ pub(super) fn drain(
     cluster: &mut ClusterTxn<'_>,
     node: NodeId,
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    let mut map = old.clone();
+    let old_map = load(cluster.table)?;
+    let mut map = old_map.clone();
     if !map.nodes.contains_key(&node) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    transition_targets(
+    transition_disks(
         &mut map,
         node,
-        &[TargetState::Held, TargetState::Up],
-        TargetState::Draining,
+        &[DiskState::Held, DiskState::Up],
+        DiskState::Draining,
     );
-    if !has_eligible_target(&map) {
+    if !has_eligible_disk(&map) {
         return Ok(Err(ClusterRejection::LastNode));
     }
-    publish(cluster, &old, map)
+    publish(cluster, &old_map, map)
 }
 
 /// Moves the slots of `old_node` to `new_node`, which must not have been admitted yet. This admits
 /// `new_node` and drains `old_node`.
 pub(super) fn replace(
     cluster: &mut ClusterTxn<'_>,
-    from: NodeId,
-    to: NodeId,
+    old_node: NodeId,
+    new_node: NodeId,
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    let mut map = old.clone();
-    if !map.nodes.contains_key(&from) || !map.nodes.contains_key(&to) {
+    let old_map = load(cluster.table)?;
+    let mut map = old_map.clone();
+    if !map.nodes.contains_key(&old_node) || !map.nodes.contains_key(&new_node) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    let mut new_targets = map
-        .targets
+    let mut new_disks = map
+        .disks
         .values()
-        .filter(|target| target.node == to)
+        .filter(|disk| disk.node == new_node)
         .peekable();
-    if from == to
-        || new_targets.peek().is_none()
-        || new_targets.any(|target| target.state != TargetState::Held)
+    if old_node == new_node
+        || new_disks.peek().is_none()
+        || new_disks.any(|disk| disk.state != DiskState::Held)
     {
-        return Ok(Err(ClusterRejection::NotWaiting(to)));
+        return Ok(Err(ClusterRejection::NotAwaitingAdmission(new_node)));
     }
-    transition_targets(&mut map, to, &[TargetState::Held], TargetState::Up);
-    transition_targets(
+    transition_disks(&mut map, new_node, &[DiskState::Held], DiskState::Up);
+    transition_disks(
         &mut map,
-        from,
-        &[TargetState::Up, TargetState::Held],
-        TargetState::Draining,
+        old_node,
+        &[DiskState::Up, DiskState::Held],
+        DiskState::Draining,
     );
-    map.groups = replace_node(&map, from, to);
-    publish(cluster, &old, map)
+    map.groups = replace_node(&map, old_node, new_node);
+    publish(cluster, &old_map, map)
 }
 
 /// Appends a fence after which commits with shards on this node are rejected. The node must be
@@ -126,10 +126,10 @@ pub(super) fn close(
     node: NodeId,
 ) -> Result<ClusterReply, TableError> {
     let map = load(cluster.table)?;
-    Ok(match targets_if_empty(&map, node) {
-        Ok(targets) => {
-            cluster.append_fence(&Fence::TargetsClosed(targets))?;
-            Ok(ClusterDone::Done)
+    Ok(match disks_if_empty(&map, node) {
+        Ok(disks) => {
+            cluster.append_fence(&Fence::DisksClosed(disks))?;
+            Ok(ClusterSuccess::Done)
         }
         Err(error) => Err(error),
     })
@@ -140,39 +140,34 @@ pub(super) fn remove(
     cluster: &mut ClusterTxn<'_>,
     node: NodeId,
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    let mut map = old.clone();
-    let targets = match targets_if_empty(&map, node) {
-        Ok(targets) => targets,
+    let old_map = load(cluster.table)?;
+    let mut map = old_map.clone();
+    let disks = match disks_if_empty(&map, node) {
+        Ok(disks) => disks,
         Err(error) => return Ok(Err(error)),
     };
     map.nodes.remove(&node);
-    map.targets.retain(|id, _| !targets.contains(id));
+    map.disks.retain(|id, _| !disks.contains(id));
     rows::put(cluster.table, Space::State, keys::removed_node(node), &())?;
-    for target in &targets {
-        rows::put(
-            cluster.table,
-            Space::State,
-            keys::removed_target(*target),
-            &(),
-        )?;
+    for disk in &disks {
+        rows::put(cluster.table, Space::State, keys::removed_disk(*disk), &())?;
     }
-    cluster.append_fence(&Fence::TargetsClosed(targets))?;
-    publish(cluster, &old, map)
+    cluster.append_fence(&Fence::DisksClosed(disks))?;
+    publish(cluster, &old_map, map)
 }
 
 /// Returns the node's disks, provided that the node is out or drained and no slot references them.
-fn targets_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
+fn disks_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<DiskId>, ClusterRejection> {
     let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
-    let node_targets = || map.targets.iter().filter(|(_, target)| target.node == node);
+    let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node);
     if node_info.state != NodeState::Out
-        && node_targets().any(|(_, target)| target.state == TargetState::Up)
+        && node_disks().any(|(_, disk)| disk.state == DiskState::Up)
     {
         return Err(ClusterRejection::NotDrained(node));
     }
-    let targets: Vec<TargetId> = node_targets().map(|(id, _)| *id).collect();
-    match map.slots_referencing(&targets) {
-        0 => Ok(targets),
+    let disks: Vec<DiskId> = node_disks().map(|(id, _)| *id).collect();
+    match map.slots_referencing(&disks) {
+        0 => Ok(disks),
         slots => Err(ClusterRejection::NodeStillNeeded {
             node,
             slots: slots as u32,
@@ -184,28 +179,28 @@ fn targets_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, Clu
 pub fn was_removed(
     table: &dyn Table,
     node: NodeId,
-    targets: &[(TargetId, u32)],
+    disks: &[(DiskId, u32)],
 ) -> Result<bool, TableError> {
-    let mut removed = table
+    let mut is_removed = table
         .get(Space::State, &keys::removed_node(node))?
         .is_some();
-    for (target, _) in targets {
-        removed |= table
-            .get(Space::State, &keys::removed_target(*target))?
+    for (disk, _) in disks {
+        is_removed |= table
+            .get(Space::State, &keys::removed_disk(*disk))?
             .is_some();
     }
-    Ok(removed)
+    Ok(is_removed)
 }
 
 /// Returns the ids of all removed nodes and disks, sorted.
-pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), TableError> {
+pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<DiskId>), TableError> {
     let nodes = ids_with_tag(table, tag::REMOVED_NODE)?
         .into_iter()
         .map(NodeId);
-    let targets = ids_with_tag(table, tag::REMOVED_TARGET)?
+    let disks = ids_with_tag(table, tag::REMOVED_DISK)?
         .into_iter()
-        .map(TargetId);
-    Ok((nodes.collect(), targets.collect()))
+        .map(DiskId);
+    Ok((nodes.collect(), disks.collect()))
 }
 
 /// Returns the ids encoded in the keys with this tag.
@@ -221,7 +216,7 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
                 TableError::Corrupt("invalid key of a removed node or disk".into())
             })?,
         );
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     Ok(numbers)
 }
@@ -233,27 +228,27 @@ pub(super) fn move_slots(
     epoch: Epoch,
     moves: &[SlotMove],
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    if old.epoch != epoch {
+    let old_map = load(cluster.table)?;
+    if old_map.epoch != epoch {
         return Ok(Err(ClusterRejection::StaleMap));
     }
-    let mut map = old.clone();
+    let mut map = old_map.clone();
     for slot_move in moves {
-        let is_up = old
-            .targets
+        let is_up = old_map
+            .disks
             .get(&slot_move.to)
-            .is_some_and(|target| target.state == TargetState::Up);
+            .is_some_and(|disk| disk.state == DiskState::Up);
         let slot = map
             .groups
             .get_mut(slot_move.group.0 as usize)
-            .and_then(|row| row.slots.get_mut(slot_move.index.get()));
+            .and_then(|placement_group| placement_group.slots.get_mut(slot_move.index.get()));
         if let Some(slot) =
-            slot.filter(|slot| is_up && slot.target == slot_move.from && slot.sources.is_empty())
+            slot.filter(|slot| is_up && slot.disk == slot_move.from && slot.sources.is_empty())
         {
-            *slot = slot.moved_to(slot_move.to, &old);
+            *slot = slot.moved_to(slot_move.to, &old_map);
         }
     }
-    publish(cluster, &old, map)
+    publish(cluster, &old_map, map)
 }
 
 pub(super) fn set_rebalance_rate(
@@ -266,7 +261,7 @@ pub(super) fn set_rebalance_rate(
         keys::state(tag::REBALANCE_RATE),
         rate,
     )?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the rebalance rate last set by an operator, or the default.
@@ -274,22 +269,27 @@ pub fn rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::REBALANCE_RATE))?.unwrap_or_default())
 }
 
-fn transition_targets(map: &mut ClusterMap, node: NodeId, from: &[TargetState], to: TargetState) {
-    let targets = map
-        .targets
+fn transition_disks(
+    map: &mut ClusterMap,
+    node: NodeId,
+    from_states: &[DiskState],
+    to_state: DiskState,
+) {
+    let disks = map
+        .disks
         .values_mut()
-        .filter(|target| target.node == node && from.contains(&target.state));
-    targets.for_each(|target| target.state = to);
+        .filter(|disk| disk.node == node && from_states.contains(&disk.state));
+    disks.for_each(|disk| disk.state = to_state);
 }
 
 /// Whether any disk is eligible for slots.
-fn has_eligible_target(map: &ClusterMap) -> bool {
-    let is_in = |node: &NodeId| {
+fn has_eligible_disk(map: &ClusterMap) -> bool {
+    let is_not_out = |node: &NodeId| {
         map.nodes
             .get(node)
             .is_some_and(|node| node.state != NodeState::Out)
     };
-    map.targets
+    map.disks
         .values()
-        .any(|target| target.state == TargetState::Up && is_in(&target.node))
+        .any(|disk| disk.state == DiskState::Up && is_not_out(&disk.node))
 }

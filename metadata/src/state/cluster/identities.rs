@@ -5,13 +5,13 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange,
     Quota,
 };
 
 /// Returns the revision of the last identity change, or 0 if there has been none.
 pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES))?.unwrap_or_default())
+    Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES_REVISION))?.unwrap_or_default())
 }
 
 /// Bumps the revision after access keys were changed outside an `IdentityChange`, so that
@@ -23,7 +23,7 @@ pub(super) fn on_access_keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(),
         revision => rows::put(
             cluster.table,
             Space::State,
-            keys::state(tag::IDENTITIES),
+            keys::state(tag::IDENTITIES_REVISION),
             &(revision + 1),
         ),
     }
@@ -32,8 +32,8 @@ pub(super) fn on_access_keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(),
 /// Returns the user's quota.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
     let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::user_document(access_key));
-    let stored: Option<(String, String)> = rows::get(table, Space::State, &key)?;
-    Ok(stored
+    let document: Option<(String, String)> = rows::get(table, Space::State, &key)?;
+    Ok(document
         .map(|(_, text)| Quota::parse(&text))
         .unwrap_or_default())
 }
@@ -56,7 +56,7 @@ pub(super) fn change(
     if revision != change.revision {
         return Ok(Err(ClusterRejection::IdentitiesChanged));
     }
-    if let Some(error) = exceeded_limit(cluster, change)? {
+    if let Some(error) = check_limits(cluster, change)? {
         return Ok(Err(error));
     }
     for user in &change.put_users {
@@ -77,28 +77,30 @@ pub(super) fn change(
     rows::put(
         cluster.table,
         Space::State,
-        keys::state(tag::IDENTITIES),
+        keys::state(tag::IDENTITIES_REVISION),
         &(revision + 1),
     )?;
     cluster.bump_config_version()?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
-fn exceeded_limit(
+fn check_limits(
     cluster: &ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<Option<ClusterRejection>, TableError> {
-    let texts = change
+    let added_documents = change
         .documents
         .iter()
         .filter_map(|(name, text)| Some((name, text.as_ref()?)));
-    let lengths = texts.clone().map(|(name, text)| name.len() + text.len());
+    let lengths = added_documents
+        .clone()
+        .map(|(name, text)| name.len() + text.len());
     let is_too_large = lengths.clone().any(|bytes| bytes > IDENTITY_BYTES_MAX);
     if cluster.tracks_entries() {
         if is_too_large {
             return Ok(Some(ClusterRejection::IdentityTooLarge));
         }
-        let documents = texts.map(|(name, _)| ConfigKey::Document(name.clone()));
+        let documents = added_documents.map(|(name, _)| ConfigKey::Document(name.clone()));
         let users = change
             .put_users
             .iter()
@@ -109,12 +111,12 @@ fn exceeded_limit(
     }
     let mut replaced_bytes = 0;
     for (name, _) in &change.documents {
-        let stored: Option<(String, String)> = rows::get(
+        let document: Option<(String, String)> = rows::get(
             cluster.table,
             Space::State,
             &keys::state_text(tag::IDENTITY_DOCUMENT, name),
         )?;
-        replaced_bytes += stored.map_or(0, |(name, text)| name.len() + text.len());
+        replaced_bytes += document.map_or(0, |(name, text)| name.len() + text.len());
     }
     let added_bytes = lengths.sum::<usize>().saturating_sub(replaced_bytes);
     let fits = !is_too_large && settings::fits_in_message(cluster.table, added_bytes)?;

@@ -9,7 +9,7 @@ use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterReply, GroupMove, Location, Locations,
+    ClusterReply, ClusterSuccess, GroupMove, Location, Locations,
 };
 use tenfour_types::MetaGroupId;
 
@@ -29,7 +29,7 @@ pub(super) fn save(
         keys::state(tag::LOCATIONS),
         locations,
     )?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Records a group's voters. Of two reports, the one from the later position in the group's log
@@ -41,26 +41,26 @@ pub(super) fn record_location(
     log_position: u64,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut locations) = locations(cluster.table)? else {
-        return Ok(Ok(ClusterDone::Done));
+        return Ok(Ok(ClusterSuccess::Done));
     };
     if locations
         .groups
         .get(&group)
-        .is_some_and(|existing| existing.since > log_position)
+        .is_some_and(|existing| existing.membership_index > log_position)
     {
-        return Ok(Ok(ClusterDone::Done));
+        return Ok(Ok(ClusterSuccess::Done));
     }
     // A membership read before the move started must not finish the move.
-    let is_finished = |current: &mut GroupMove| {
-        let is_done = !replicas.contains(&current.from) || replicas.contains(&current.to);
-        current.group == group && (current.is_cancelled || is_done)
+    let is_finished = |group_move: &mut GroupMove| {
+        let is_done = !replicas.contains(&group_move.from) || replicas.contains(&group_move.to);
+        group_move.group == group && (group_move.is_cancelled || is_done)
     };
-    locations.current.take_if(is_finished);
+    locations.current_move.take_if(is_finished);
     locations.groups.insert(
         group,
         Location {
             replicas: replicas.clone(),
-            since: log_position,
+            membership_index: log_position,
         },
     );
     save(cluster, &locations)
@@ -75,19 +75,19 @@ pub(super) fn set_auto_balance(
     save(
         cluster,
         &Locations {
-            is_spread: enabled,
+            is_auto_spread_enabled: enabled,
             ..locations
         },
     )
 }
 
 pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, TableError> {
-    let current = locations(table)?.and_then(|locations| locations.current);
-    Ok(current.is_some_and(|current| current.group == group))
+    let current_move = locations(table)?.and_then(|locations| locations.current_move);
+    Ok(current_move.is_some_and(|group_move| group_move.group == group))
 }
 
 /// Gives the child of a split the location of its parent.
-pub(super) fn inherit(
+pub(super) fn inherit_parent_location(
     cluster: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
     child: MetaGroupId,

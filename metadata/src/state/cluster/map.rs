@@ -12,12 +12,12 @@ use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::{Fence, MOVES_MAX, SlotMove};
 use tenfour_placement::{
     ClusterMap, PlacementGroup, default_group_count, diff, group_count_max, plan, rebalance, refill,
 };
-use tenfour_types::{Epoch, GroupId, Level, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Epoch, Level, PlacementGroupId, ShardIndex};
 
 pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::MAP))?.unwrap_or_default())
@@ -45,18 +45,18 @@ pub(super) fn plan_groups(
 /// Records that repair found all shards of these slots at their home.
 pub(super) fn mark_slots_repaired(
     cluster: &mut ClusterTxn<'_>,
-    target: TargetId,
+    disk: DiskId,
     epoch: Epoch,
-    slots: &[(GroupId, ShardIndex)],
+    slots: &[(PlacementGroupId, ShardIndex)],
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    let mut map = old.clone();
+    let old_map = load(cluster.table)?;
+    let mut map = old_map.clone();
     for &(group, index) in slots {
         let slot = map
             .groups
             .get_mut(group.0 as usize)
             .and_then(|placement_group| placement_group.slots.get_mut(index.get()));
-        let Some(slot) = slot.filter(|slot| slot.target == target) else {
+        let Some(slot) = slot.filter(|slot| slot.disk == disk) else {
             continue;
         };
         let key = keys::slot_moved(group, index);
@@ -66,66 +66,66 @@ pub(super) fn mark_slots_repaired(
             cluster.table.remove(Space::State, &key);
         }
     }
-    publish(cluster, &old, map)
+    publish(cluster, &old_map, map)
 }
 
 pub(super) fn build_groups(
     cluster: &mut ClusterTxn<'_>,
     count: Option<u32>,
 ) -> Result<ClusterReply, TableError> {
-    let old = load(cluster.table)?;
-    if !old.groups.is_empty() {
-        return Ok(Err(ClusterRejection::GroupsExist));
+    let old_map = load(cluster.table)?;
+    if !old_map.groups.is_empty() {
+        return Ok(Err(ClusterRejection::PlacementGroupsExist));
     }
     // The count is limited because every gateway and node holds the whole map.
     let max_groups = group_count_max(cluster_level(cluster.table)?);
     if count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
-        return Ok(Err(ClusterRejection::GroupCount));
+        return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
-    let mut map = old.clone();
+    let mut map = old_map.clone();
     let count = count.map_or_else(
-        || default_group_count(map.targets.len()),
+        || default_group_count(map.disks.len()),
         |count| count as usize,
     );
     map.groups = plan(&map, count);
     if map.groups.is_empty() {
-        return Ok(Err(ClusterRejection::NoTargets));
+        return Ok(Err(ClusterRejection::NoDisks));
     }
-    publish(cluster, &old, map)
+    publish(cluster, &old_map, map)
 }
 
 /// Stores `new_map` under a new epoch, unless nothing changed, and notifies the other metadata
 /// groups of the moved slots.
 pub(super) fn publish(
     cluster: &mut ClusterTxn<'_>,
-    old: &ClusterMap,
-    mut new: ClusterMap,
+    old_map: &ClusterMap,
+    mut new_map: ClusterMap,
 ) -> Result<ClusterReply, TableError> {
-    if new == *old {
-        return Ok(Ok(ClusterDone::Epoch(old.epoch)));
+    if new_map == *old_map {
+        return Ok(Ok(ClusterSuccess::Epoch(old_map.epoch)));
     }
-    let epoch = Epoch(old.epoch.0 + 1);
-    new.epoch = epoch;
-    let moved: Vec<SlotMove> = diff(&old.groups, &new.groups)
+    let epoch = Epoch(old_map.epoch.0 + 1);
+    new_map.epoch = epoch;
+    let slot_moves: Vec<SlotMove> = diff(&old_map.groups, &new_map.groups)
         .into_iter()
-        .map(|moved| SlotMove {
-            group: moved.group,
-            index: moved.index,
-            from: moved.from,
-            to: moved.to,
+        .map(|slot_move| SlotMove {
+            group: slot_move.group,
+            index: slot_move.index,
+            from: slot_move.from,
+            to: slot_move.to,
         })
         .collect();
-    for slot in &moved {
-        let key = keys::slot_moved(slot.group, slot.index);
+    for slot_move in &slot_moves {
+        let key = keys::slot_moved(slot_move.group, slot_move.index);
         rows::put(cluster.table, Space::State, key, &epoch)?;
     }
-    for moves in moved.chunks(MOVES_MAX) {
+    for moves in slot_moves.chunks(MOVES_MAX) {
         cluster.append_fence(&Fence::Moves {
             epoch,
             moves: moves.to_vec(),
         })?;
     }
     cluster.append_fence(&Fence::Epoch(epoch))?;
-    rows::put(cluster.table, Space::State, keys::state(tag::MAP), &new)?;
-    Ok(Ok(ClusterDone::Epoch(epoch)))
+    rows::put(cluster.table, Space::State, keys::state(tag::MAP), &new_map)?;
+    Ok(Ok(ClusterSuccess::Epoch(epoch)))
 }

@@ -35,12 +35,12 @@ pub use splitting::splits;
 
 use super::keys::{self, tag};
 use super::rows;
-use crate::table::{Scan, Space, Table, TableError, TableMut};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{
-    BucketSettings, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, ConfigKey,
+    BucketSettings, ClusterCommand, ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey,
     StateMark, User,
 };
 use tenfour_metadata_client::api::index::Fence;
@@ -53,11 +53,11 @@ const REPLIES_MAX: u64 = 4096;
 
 /// Outcome of a cluster command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ClusterApplied {
+pub struct ClusterOutcome {
     pub reply: ClusterReply,
     /// The reply must be held back until every other metadata group has committed all fences up to
     /// this number; 0 for none.
-    pub fence: u64,
+    pub awaited_fence: u64,
 }
 
 /// Applies a command. A command with an id is applied at most once: a retry gets the original reply
@@ -66,30 +66,30 @@ pub fn apply_cluster(
     table: &mut dyn TableMut,
     id: Option<CommandId>,
     command: &ClusterCommand,
-) -> Result<ClusterApplied, TableError> {
+) -> Result<ClusterOutcome, TableError> {
     if let Some(id) = id
-        && let Some(recorded) = rows::get(table, Space::Replies, &keys::command(id))?
+        && let Some(recorded_outcome) = rows::get(table, Space::Replies, &keys::command(id))?
     {
-        return Ok(recorded);
+        return Ok(recorded_outcome);
     }
     let mut cluster = ClusterTxn::load(table)?;
     let counters_before = cluster.counters;
-    let reply = cluster.run(command)?;
+    let reply = cluster.apply_command(command)?;
     if reply.is_err() {
         // A rejection reveals state whose fences may not have reached every group yet.
         cluster.wait_for_all_fences();
     }
-    let applied = ClusterApplied {
+    let outcome = ClusterOutcome {
         reply,
-        fence: cluster.awaited_fence,
+        awaited_fence: cluster.awaited_fence,
     };
     if let Some(id) = id {
-        cluster.record_reply(id, &applied)?;
+        cluster.record_reply(id, &outcome)?;
     }
     if cluster.counters != counters_before {
         cluster.counters.save(cluster.table)?;
     }
-    Ok(applied)
+    Ok(outcome)
 }
 
 /// The part of `ClusterStatus` that comes from group 0's tables. The server adds the last-heard
@@ -102,22 +102,22 @@ pub struct ClusterOverview {
     /// Live leases and their holders.
     pub leases: Vec<(LeaseId, String)>,
     /// Metadata groups that have not committed the newest fence.
-    pub fences_pending: Vec<MetaGroupId>,
+    pub groups_with_pending_fences: Vec<MetaGroupId>,
     pub last_fence: u64,
     /// The last fence that each of metadata groups 1..n has committed.
-    pub fences_done: Vec<(MetaGroupId, u64)>,
+    pub committed_fences: Vec<(MetaGroupId, u64)>,
     /// Identifies this metadata state to the nodes.
     pub state_mark: Option<StateMark>,
     /// The feature level, which determines what may be sent and stored.
     pub level: Level,
     /// Number of the last scrub request; 0 if there has been none.
-    pub scrub: u64,
+    pub last_scrub_request: u64,
     /// Cluster time in milliseconds since the Unix epoch; 0 if never set.
     pub time_ms: u64,
 }
 
 /// Returns the cluster's identity, leases and fence progress.
-pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
+pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError> {
     let index_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?)
         .map(MetaGroupId)
         .collect();
@@ -133,7 +133,7 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
         .map(|(group, _)| *group)
         .collect();
     let mut leases = Vec::new();
-    for_each_row(table, tag::HOLDER, |key, holder: String| {
+    for_each_row(table, tag::LEASE_HOLDER, |key, holder: String| {
         leases.push((LeaseId(parse_key_number(key)?), holder));
         Ok(())
     })?;
@@ -141,19 +141,19 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
     let (state_mark, level, scrub) = (
         bootstrap_mark::load(table)?,
         cluster_level(table)?,
-        last_scrub(table)?,
+        last_scrub_request(table)?,
     );
-    let time_ms = settings::time(table)?;
+    let time_ms = settings::cluster_time_ms(table)?;
     Ok(ClusterOverview {
         cluster,
         index_groups,
         leases,
-        fences_pending,
+        groups_with_pending_fences: fences_pending,
         last_fence,
-        fences_done,
+        committed_fences: fences_done,
         state_mark,
         level,
-        scrub,
+        last_scrub_request: scrub,
         time_ms,
     })
 }
@@ -189,7 +189,7 @@ impl<'a> ClusterTxn<'a> {
         })
     }
 
-    fn run(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
+    fn apply_command(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
         if let ClusterCommand::Bootstrap {
             cluster,
             index_groups,
@@ -202,22 +202,22 @@ impl<'a> ClusterTxn<'a> {
             return self.raise_level(*level);
         }
         if ClusterIdentity::load(self.table)?.is_none() {
-            return Ok(Err(ClusterRejection::Bootstrapped));
+            return Ok(Err(ClusterRejection::WrongBootstrapState));
         }
         match command {
             ClusterCommand::Bootstrap { .. } | ClusterCommand::RaiseLevel { .. } => {
-                Ok(Err(ClusterRejection::Bootstrapped))
+                Ok(Err(ClusterRejection::WrongBootstrapState))
             }
             ClusterCommand::RegisterNode {
                 node,
                 endpoints,
                 rack,
-                targets,
-            } => nodes::register(self, *node, endpoints, rack, targets),
+                disks,
+            } => nodes::register(self, *node, endpoints, rack, disks),
             ClusterCommand::SetNodeState { node, state } => {
                 nodes::set_node_state(self, *node, *state)
             }
-            ClusterCommand::PoisonTarget { target } => nodes::poison(self, *target),
+            ClusterCommand::PoisonDisk { disk } => nodes::poison(self, *disk),
             ClusterCommand::BuildGroups { count } => map::build_groups(self, *count),
             ClusterCommand::CreateBucket {
                 name,
@@ -231,7 +231,7 @@ impl<'a> ClusterTxn<'a> {
                 settings,
             } => buckets::create(self, name, owner, *created_ms, settings),
             ClusterCommand::ChangeBucket { bucket, change } => {
-                buckets::change(self, *bucket, change)
+                buckets::change_settings(self, *bucket, change)
             }
             ClusterCommand::ChangeIdentities { change } => identities::change(self, change),
             ClusterCommand::DistributeQuota {
@@ -245,8 +245,8 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::FinishCloseBucket {
                 bucket,
                 round,
-                empty,
-            } => buckets::finish_close(self, *bucket, *round, *empty),
+                is_empty,
+            } => buckets::finish_close(self, *bucket, *round, *is_empty),
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
@@ -254,23 +254,25 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::FenceDone { group, number } => {
                 fences::mark_committed(self, *group, *number)
             }
-            ClusterCommand::ReplaceTarget { node, target } => {
-                replaced::replace(self, *node, *target)
+            ClusterCommand::ReplaceDisk { node, disk } => {
+                replaced::assign_replacement_id(self, *node, *disk)
             }
-            ClusterCommand::SlotsRepaired {
-                target,
-                epoch,
-                slots,
-            } => map::mark_slots_repaired(self, *target, *epoch, slots),
+            ClusterCommand::SlotsRepaired { disk, epoch, slots } => {
+                map::mark_slots_repaired(self, *disk, *epoch, slots)
+            }
             ClusterCommand::SetStateMark {
-                replaces,
+                expected_mark: replaces,
                 state_mark,
             } => bootstrap_mark::set_mark(self, *replaces, *state_mark),
-            ClusterCommand::BeginBackup { after } => backups::begin(self, *after),
+            ClusterCommand::StartBackup {
+                last_known_number: after,
+            } => backups::start(self, *after),
             ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
-            ClusterCommand::BeginFullBackup { after } => backups::begin_full(self, *after),
-            ClusterCommand::FinishSeriesBackup(finished) => {
-                backups::finish_in_series(self, finished)
+            ClusterCommand::StartFullBackup {
+                last_known_number: after,
+            } => backups::start_full(self, *after),
+            ClusterCommand::FinishSeriesBackup(finished_backup) => {
+                backups::finish_in_series(self, finished_backup)
             }
             ClusterCommand::Scrub => self.request_scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit(self, nodes),
@@ -280,25 +282,27 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNode { node } => growth::close(self, *node),
             ClusterCommand::SetRebalanceRate { rate } => growth::set_rebalance_rate(self, rate),
-            ClusterCommand::SplitGroup { group } => splitting::begin(self, *group),
+            ClusterCommand::SplitGroup { group } => splitting::start(self, *group),
             ClusterCommand::GroupCopied {
                 group,
                 replica,
                 has_copy,
-            } => splitting::set_copied(self, *group, *replica, *has_copy),
+            } => splitting::set_has_copy(self, *group, *replica, *has_copy),
             ClusterCommand::DivideGroup { group, voters } => {
                 splitting::divide(self, *group, voters)
             }
             ClusterCommand::SplitDone { group } => splitting::finish(self, *group),
             ClusterCommand::CancelSplit => splitting::cancel(self),
-            ClusterCommand::LimitGroups { objects } => splitting::set_objects_max(self, *objects),
+            ClusterCommand::SetSplitThreshold { objects } => {
+                splitting::set_objects_max(self, *objects)
+            }
             ClusterCommand::MoveGroup { group, from, to } => {
-                moving::begin(self, *group, *from, *to)
+                moving::start(self, *group, *from, *to)
             }
             ClusterCommand::GroupLocated {
                 group,
                 replicas,
-                since,
+                membership_index: since,
             } => locations::record_location(self, *group, replicas, *since),
             ClusterCommand::CancelMove => moving::cancel(self),
             ClusterCommand::SpreadGroups { is_enabled } => {
@@ -314,12 +318,12 @@ impl<'a> ClusterTxn<'a> {
         root: Option<&User>,
     ) -> Result<ClusterReply, TableError> {
         match ClusterIdentity::load(self.table)? {
-            Some(existing) if existing.cluster == cluster => return Ok(Ok(ClusterDone::Done)),
-            Some(_) => return Ok(Err(ClusterRejection::Bootstrapped)),
+            Some(existing) if existing.cluster == cluster => return Ok(Ok(ClusterSuccess::Done)),
+            Some(_) => return Ok(Err(ClusterRejection::WrongBootstrapState)),
             None => {}
         }
         if !(1..=KEY_SLOTS).contains(&index_groups) {
-            return Ok(Err(ClusterRejection::GroupCount));
+            return Ok(Err(ClusterRejection::InvalidGroupCount));
         }
         let identity = ClusterIdentity {
             cluster,
@@ -337,7 +341,7 @@ impl<'a> ClusterTxn<'a> {
             self.save_user(user)?;
         }
         self.bump_config_version()?;
-        Ok(Ok(ClusterDone::Done))
+        Ok(Ok(ClusterSuccess::Done))
     }
 
     /// Also bumps the config version, because config watchers pick up the level with it.
@@ -354,19 +358,19 @@ impl<'a> ClusterTxn<'a> {
                 self.bump_config_version()?;
             }
         }
-        Ok(Ok(ClusterDone::Done))
+        Ok(Ok(ClusterSuccess::Done))
     }
 
     /// Requests a scrub. Needs no fence: nodes learn of it from heartbeat responses.
     fn request_scrub(&mut self) -> Result<ClusterReply, TableError> {
-        let request_number = last_scrub(self.table)? + 1;
+        let request_number = last_scrub_request(self.table)? + 1;
         rows::put(
             self.table,
             Space::State,
             keys::state(tag::SCRUB),
             &request_number,
         )?;
-        Ok(Ok(ClusterDone::Scrub(request_number)))
+        Ok(Ok(ClusterSuccess::Scrub(request_number)))
     }
 
     fn grant_lease(&mut self, holder: &str) -> Result<ClusterReply, TableError> {
@@ -375,38 +379,44 @@ impl<'a> ClusterTxn<'a> {
         }
         self.counters.lease += 1;
         let lease = LeaseId(self.counters.lease);
-        let key = keys::state_number(tag::HOLDER, lease.0);
+        let key = keys::state_number(tag::LEASE_HOLDER, lease.0);
         rows::put(self.table, Space::State, key, &holder)?;
         self.append_fence(&Fence::LeaseGranted(lease))?;
-        Ok(Ok(ClusterDone::Lease(lease)))
+        Ok(Ok(ClusterSuccess::Lease(lease)))
     }
 
     /// Returns the holder's live leases. An empty holder name matches none.
     fn leases_of(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
-            for_each_row(self.table, tag::HOLDER, |key, stored_holder: String| {
-                if stored_holder == holder {
-                    leases.push(LeaseId(parse_key_number(key)?));
-                }
-                Ok(())
-            })?;
+            for_each_row(
+                self.table,
+                tag::LEASE_HOLDER,
+                |key, stored_holder: String| {
+                    if stored_holder == holder {
+                        leases.push(LeaseId(parse_key_number(key)?));
+                    }
+                    Ok(())
+                },
+            )?;
         }
         Ok(leases)
     }
 
     fn end_lease(&mut self, lease: LeaseId) -> Result<ClusterReply, TableError> {
-        let key = keys::state_number(tag::HOLDER, lease.0);
+        let key = keys::state_number(tag::LEASE_HOLDER, lease.0);
         if self.table.get(Space::State, &key)?.is_none() {
             return Ok(Err(ClusterRejection::NoSuchLease));
         }
         self.remove_lease(lease)?;
-        Ok(Ok(ClusterDone::Done))
+        Ok(Ok(ClusterSuccess::Done))
     }
 
     fn remove_lease(&mut self, lease: LeaseId) -> Result<(), TableError> {
-        self.table
-            .remove(Space::State, &keys::state_number(tag::HOLDER, lease.0));
+        self.table.remove(
+            Space::State,
+            &keys::state_number(tag::LEASE_HOLDER, lease.0),
+        );
         self.append_fence(&Fence::LeaseEnded(lease))
     }
 
@@ -431,19 +441,19 @@ impl<'a> ClusterTxn<'a> {
     }
 
     /// Records a reply, and evicts the oldest beyond `REPLIES_MAX`.
-    fn record_reply(&mut self, id: CommandId, applied: &ClusterApplied) -> Result<(), TableError> {
+    fn record_reply(&mut self, id: CommandId, outcome: &ClusterOutcome) -> Result<(), TableError> {
         let number = self.counters.replies;
         self.counters.replies += 1;
-        rows::put(self.table, Space::Replies, keys::command(id), applied)?;
+        rows::put(self.table, Space::Replies, keys::command(id), outcome)?;
         self.table.put(
             Space::State,
             keys::state_number(tag::REPLY_ORDER, number),
             keys::command(id),
         );
-        if let Some(oldest) = number.checked_sub(REPLIES_MAX) {
-            let key = keys::state_number(tag::REPLY_ORDER, oldest);
-            if let Some(evicted) = self.table.get(Space::State, &key)? {
-                self.table.remove(Space::Replies, &evicted);
+        if let Some(oldest_number) = number.checked_sub(REPLIES_MAX) {
+            let key = keys::state_number(tag::REPLY_ORDER, oldest_number);
+            if let Some(evicted_key) = self.table.get(Space::State, &key)? {
+                self.table.remove(Space::Replies, &evicted_key);
             }
             self.table.remove(Space::State, &key);
         }
@@ -451,7 +461,7 @@ impl<'a> ClusterTxn<'a> {
     }
 }
 
-fn last_scrub(table: &dyn Table) -> Result<u64, TableError> {
+fn last_scrub_request(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::SCRUB))?.unwrap_or(0))
 }
 
@@ -480,7 +490,7 @@ struct Counters {
     bucket: u64,
     lease: u64,
     fence: u64,
-    round: u64,
+    closing_round: u64,
     replies: u64,
 }
 
@@ -501,7 +511,7 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
 ) -> Result<(), TableError> {
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
         visit(key, rows::decode(value)?)?;
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })
 }
 

@@ -7,15 +7,15 @@ use crate::table::TableError;
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, GroupMove, Location};
 use tenfour_types::MetaGroupId;
 
-pub(super) fn begin(
+pub(super) fn start(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     from: u64,
     to: u64,
 ) -> Result<ClusterReply, TableError> {
     let mut locations = locations(cluster.table)?.unwrap_or_default();
-    if let Some(current) = &locations.current {
-        return Ok(Err(ClusterRejection::MoveInProgress(current.group)));
+    if let Some(current_move) = &locations.current_move {
+        return Ok(Err(ClusterRejection::MoveInProgress(current_move.group)));
     }
     // The child of a split starts on its parent's replicas.
     if let Some(split) = splitting::splits(cluster.table)?.current
@@ -29,7 +29,7 @@ pub(super) fn begin(
     if !exists || from == to || !locations.groups.get(&group).is_none_or(can_move) {
         return Ok(Err(ClusterRejection::CannotMove(group)));
     }
-    locations.current = Some(GroupMove {
+    locations.current_move = Some(GroupMove {
         group,
         from,
         to,
@@ -41,9 +41,9 @@ pub(super) fn begin(
 /// Cancels the move in progress.
 pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = locations(cluster.table)?.unwrap_or_default();
-    let Some(current) = &mut locations.current else {
+    let Some(current_move) = &mut locations.current_move else {
         return Ok(Err(ClusterRejection::NoMoveToCancel));
     };
-    current.is_cancelled = true;
+    current_move.is_cancelled = true;
     save(cluster, &locations)
 }

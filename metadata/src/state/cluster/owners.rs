@@ -12,24 +12,24 @@ use tenfour_types::limits::{
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Usage {
+pub(super) struct OwnerUsage {
     pub(super) buckets: u64,
     /// Bytes of settings beyond each bucket's allowance.
-    bytes: u64,
+    settings_bytes: u64,
 }
 
-impl Usage {
+impl OwnerUsage {
     pub(super) fn for_bucket(settings: &BucketSettings) -> Self {
         Self {
             buckets: 1,
-            bytes: settings
-                .limited_bytes()
+            settings_bytes: settings
+                .size_limited_bytes()
                 .saturating_sub(BUCKET_ALLOWANCE_BYTES) as u64,
         }
     }
 }
 
-pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<Usage, TableError> {
+pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<OwnerUsage, TableError> {
     Ok(rows::get(
         table,
         Space::State,
@@ -43,10 +43,10 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<Usage, TableError>
 pub(super) fn check(
     table: &dyn Table,
     owner: &str,
-    old: Usage,
-    new: Usage,
+    old_usage: OwnerUsage,
+    new_usage: OwnerUsage,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
-    if new.bytes <= old.bytes {
+    if new_usage.settings_bytes <= old_usage.settings_bytes {
         return Ok(Ok(()));
     }
     let user: Option<User> = rows::get(table, Space::State, &keys::state_text(tag::USER, owner))?;
@@ -56,7 +56,9 @@ pub(super) fn check(
     } else {
         OWNER_SETTINGS_BYTES_MAX
     };
-    let fits = usage(table, owner)?.bytes + (new.bytes - old.bytes) <= limit_bytes;
+    let fits = usage(table, owner)?.settings_bytes
+        + (new_usage.settings_bytes - old_usage.settings_bytes)
+        <= limit_bytes;
     Ok(if fits {
         Ok(())
     } else {
@@ -68,19 +70,22 @@ pub(super) fn check(
 pub(super) fn record(
     cluster: &mut ClusterTxn<'_>,
     owner: &str,
-    old: Usage,
-    new: Usage,
+    old_usage: OwnerUsage,
+    new_usage: OwnerUsage,
 ) -> Result<(), TableError> {
-    if !cluster.tracks_entries() || old == new {
+    if !cluster.tracks_entries() || old_usage == new_usage {
         return Ok(());
     }
-    let Usage { buckets, bytes } = usage(cluster.table, owner)?;
-    let usage = Usage {
-        buckets: (buckets + new.buckets).saturating_sub(old.buckets),
-        bytes: (bytes + new.bytes).saturating_sub(old.bytes),
+    let OwnerUsage {
+        buckets,
+        settings_bytes: bytes,
+    } = usage(cluster.table, owner)?;
+    let usage = OwnerUsage {
+        buckets: (buckets + new_usage.buckets).saturating_sub(old_usage.buckets),
+        settings_bytes: (bytes + new_usage.settings_bytes).saturating_sub(old_usage.settings_bytes),
     };
     let key = keys::state_text(tag::OWNER_USAGE, owner);
-    if usage == Usage::default() {
+    if usage == OwnerUsage::default() {
         cluster.table.remove(Space::State, &key);
         return Ok(());
     }

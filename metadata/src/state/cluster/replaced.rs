@@ -8,61 +8,70 @@ use super::{ClusterTxn, for_each_row, map};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
-use tenfour_types::{NodeId, TargetId};
+use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
+use tenfour_types::{DiskId, NodeId};
 
 /// Lower ids are reserved for operators to choose.
-pub(super) const FIRST_ASSIGNED_ID: TargetId = TargetId(1_000_000);
+pub(super) const FIRST_ASSIGNED_ID: DiskId = DiskId(1_000_000);
 
 /// Returns the id for the replacement of a lost disk, allocating one if needed.
-pub(super) fn replace(
+pub(super) fn assign_replacement_id(
     cluster: &mut ClusterTxn<'_>,
     node: NodeId,
-    target: TargetId,
+    lost_disk: DiskId,
 ) -> Result<ClusterReply, TableError> {
     let map = map::load(cluster.table)?;
-    if map.node_of(target) != Some(node) {
-        return Ok(Err(ClusterRejection::TargetRejected(target)));
+    if map.node_of(lost_disk) != Some(node) {
+        return Ok(Err(ClusterRejection::DiskRejected(lost_disk)));
     }
-    let mut last = target;
-    while let Some(next) =
-        rows::get::<TargetId>(cluster.table, Space::State, &keys::replaced(last))?
+    let mut last_id = lost_disk;
+    while let Some(next_id) =
+        rows::get::<DiskId>(cluster.table, Space::State, &keys::replaced_disk(last_id))?
     {
-        if !map.targets.contains_key(&next) {
-            return Ok(Ok(ClusterDone::Target(next)));
+        if !map.disks.contains_key(&next_id) {
+            return Ok(Ok(ClusterSuccess::Disk(next_id)));
         }
-        last = next;
+        last_id = next_id;
     }
-    let mut next = FIRST_ASSIGNED_ID;
-    for_each_row(cluster.table, tag::REPLACED, |_, assigned: TargetId| {
-        next = next.max(TargetId(assigned.0.saturating_add(1)));
-        Ok(())
-    })?;
-    while map.targets.contains_key(&next) {
-        next = TargetId(next.0.wrapping_add(1));
+    let mut next_id = FIRST_ASSIGNED_ID;
+    for_each_row(
+        cluster.table,
+        tag::REPLACED_DISK,
+        |_, assigned_id: DiskId| {
+            next_id = next_id.max(DiskId(assigned_id.0.saturating_add(1)));
+            Ok(())
+        },
+    )?;
+    while map.disks.contains_key(&next_id) {
+        next_id = DiskId(next_id.0.wrapping_add(1));
     }
-    rows::put(cluster.table, Space::State, keys::replaced(last), &next)?;
-    Ok(Ok(ClusterDone::Target(next)))
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::replaced_disk(last_id),
+        &next_id,
+    )?;
+    Ok(Ok(ClusterSuccess::Disk(next_id)))
 }
 
 /// Returns `(lost, replacement)` for each of `new_disks` that replaces a lost disk.
 pub(super) fn find_replacements(
     table: &dyn Table,
-    new_targets: &[TargetId],
-) -> Result<Vec<(TargetId, TargetId)>, TableError> {
+    new_disks: &[DiskId],
+) -> Result<Vec<(DiskId, DiskId)>, TableError> {
     let mut pairs = Vec::new();
-    if new_targets.is_empty() {
+    if new_disks.is_empty() {
         return Ok(pairs);
     }
-    for_each_row(table, tag::REPLACED, |key, replacement: TargetId| {
-        let target = key
+    for_each_row(table, tag::REPLACED_DISK, |key, replacement: DiskId| {
+        let lost_id = key
             .get(1..)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u32::from_be_bytes);
-        let target =
-            target.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
-        if new_targets.contains(&replacement) {
-            pairs.push((TargetId(target), replacement));
+        let lost_id =
+            lost_id.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
+        if new_disks.contains(&replacement) {
+            pairs.push((DiskId(lost_id), replacement));
         }
         Ok(())
     })?;

@@ -1,12 +1,12 @@
 //! Bucket settings: one row for each bucket with non-default settings, deleted with the bucket.
 
 use super::ClusterTxn;
-use super::owners::{self, Usage};
+use super::owners::{self, OwnerUsage};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, BucketSettings, ClusterDone, ClusterRejection, ClusterReply, ConfigKey,
+    BucketChange, BucketSettings, ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey,
     SETTING_BYTES_MAX,
 };
 use tenfour_metadata_client::api::index::Fence;
@@ -61,14 +61,14 @@ pub(super) fn check(
             Err(ClusterRejection::SettingTooLong)
         });
     }
-    if new.limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
+    if new.size_limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
         return Ok(Err(ClusterRejection::BucketSettingsTooLarge));
     }
     owners::check(
         cluster.table,
         owner,
-        old.map(Usage::for_bucket).unwrap_or_default(),
-        Usage::for_bucket(new),
+        old.map(OwnerUsage::for_bucket).unwrap_or_default(),
+        OwnerUsage::for_bucket(new),
     )
 }
 
@@ -94,7 +94,7 @@ pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, T
     ] {
         rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
             total += key.len() + value.len();
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         })?;
     }
     Ok(total <= CONFIG_BYTES_MAX)
@@ -125,7 +125,7 @@ pub(super) fn change(
         }
     }
     if old_settings.object_lock.is_some() && settings.versioning != Versioning::Enabled {
-        return Ok(Err(ClusterRejection::VersioningNeeded));
+        return Ok(Err(ClusterRejection::CannotSuspendVersioning));
     }
     if let Err(error) = check(cluster, owner, Some(&old_settings), &settings)? {
         return Ok(Err(error));
@@ -137,16 +137,16 @@ pub(super) fn change(
         owners::record(
             cluster,
             owner,
-            Usage::for_bucket(&old_settings),
-            Usage::for_bucket(&settings),
+            OwnerUsage::for_bucket(&old_settings),
+            OwnerUsage::for_bucket(&settings),
         )?;
         cluster.bump_config_version()?;
     }
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the cluster time last sent to the groups, or 0 if never set.
-pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
+pub(super) fn cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_TIME))?.unwrap_or(0))
 }
 
@@ -155,7 +155,7 @@ pub(super) fn set_time(
     cluster: &mut ClusterTxn<'_>,
     now_ms: u64,
 ) -> Result<ClusterReply, TableError> {
-    if now_ms > time(cluster.table)? {
+    if now_ms > cluster_time_ms(cluster.table)? {
         rows::put(
             cluster.table,
             Space::State,
@@ -164,5 +164,5 @@ pub(super) fn set_time(
         )?;
         cluster.append_fence(&Fence::Time(now_ms))?;
     }
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }

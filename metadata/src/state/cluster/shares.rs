@@ -6,7 +6,7 @@ use super::{ClusterTxn, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::{BucketId, MetaGroupId};
 
@@ -18,18 +18,20 @@ pub(super) fn allocate(
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
-    let key = keys::state_number(tag::SHARES, bucket.0);
+    let key = keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0);
     let stored_revision: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
     // Accept a revision later than the stored one: after a restore from a backup that started
     // before that revision, the groups may be ahead of group 0. After a split, require a share for
     // every group, because a caller that is unaware of the split would leave the new group without
     // a limit.
-    let (groups, was_split) = (
+    let (total_groups, was_split) = (
         splitting::group_count(cluster.table)?,
         splitting::was_split(cluster.table)?,
     );
-    let includes = |group| shares.iter().any(|(listed, _)| *listed == group);
-    if revision < stored_revision || (was_split && !(1..=groups).map(MetaGroupId).all(includes)) {
+    let has_share = |group| shares.iter().any(|(share_group, _)| *share_group == group);
+    if revision < stored_revision
+        || (was_split && !(1..=total_groups).map(MetaGroupId).all(has_share))
+    {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
     let revision = revision.saturating_add(1);
@@ -39,12 +41,13 @@ pub(super) fn allocate(
         revision,
         shares: shares.to_vec(),
     })?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Deletes the revision of a removed bucket.
 pub(super) fn remove(cluster: &mut ClusterTxn<'_>, bucket: BucketId) {
-    cluster
-        .table
-        .remove(Space::State, &keys::state_number(tag::SHARES, bucket.0));
+    cluster.table.remove(
+        Space::State,
+        &keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0),
+    );
 }

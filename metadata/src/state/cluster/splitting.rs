@@ -11,7 +11,7 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, Grouping, INDEX_GROUPS_MAX,
     OBJECTS_MAX_DEFAULT, Split, SplitPhase, Splits,
 };
 use tenfour_metadata_client::api::index::Fence;
@@ -34,11 +34,11 @@ struct SplitRow {
     /// Replicas whose copy has caught up and is following the parent.
     replicas_with_copy: BTreeSet<u64>,
     /// Number of the fence that divided the groups; `None` until then.
-    fence: Option<u64>,
+    split_fence: Option<u64>,
 }
 
 fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
-    if let Some(assignment) = rows::get(table, Space::State, &keys::state(tag::GROUPING))? {
+    if let Some(assignment) = rows::get(table, Space::State, &keys::state(tag::SLOT_ASSIGNMENT))? {
         return Ok(assignment);
     }
     let slots = ClusterIdentity::load(table)?
@@ -67,13 +67,13 @@ pub(super) fn was_split(table: &dyn Table) -> Result<bool, TableError> {
     Ok(!slot_assignment(table)?.grouping.parents.is_empty())
 }
 
-fn current(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
+fn current_split(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::SPLIT))
 }
 
 fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
     rows::put(cluster.table, Space::State, keys::state(tag::SPLIT), row)?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the split in progress and the threshold for automatic splits.
@@ -85,22 +85,23 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
     let Some(SplitRow {
         parent,
         child,
-        replicas_with_copy: copied,
-        fence,
+        replicas_with_copy,
+        split_fence: fence,
         ..
-    }) = current(table)?
+    }) = current_split(table)?
     else {
         return Ok(Splits {
             current: None,
             objects_max,
         });
     };
-    let child_fence: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
+    let child_committed_fence: Option<u64> =
+        rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match fence {
         None => SplitPhase::Copying,
         // The child has committed a later fence, so a majority of its replicas has its whole
         // initial state.
-        Some(_) if child_fence > fence => SplitPhase::Trimming,
+        Some(_) if child_committed_fence > fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
     Ok(Splits {
@@ -108,23 +109,23 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
             parent,
             child,
             phase,
-            copied,
+            replicas_with_copy,
         }),
         objects_max,
     })
 }
 
-pub(super) fn begin(
+pub(super) fn start(
     cluster: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if let Some(row) = current(cluster.table)? {
+    if let Some(row) = current_split(cluster.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
-    let (groups, SlotAssignment { slots, .. }) =
+    let (total_groups, SlotAssignment { slots, .. }) =
         (group_count(cluster.table)?, slot_assignment(cluster.table)?);
-    if groups >= INDEX_GROUPS_MAX {
-        return Ok(Err(ClusterRejection::GroupCount));
+    if total_groups >= INDEX_GROUPS_MAX {
+        return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let parent_slots = (0..)
         .zip(&slots)
@@ -137,7 +138,7 @@ pub(super) fn begin(
     if locations::is_moving(cluster.table, parent)? {
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
-    let child = MetaGroupId(groups + 1);
+    let child = MetaGroupId(total_groups + 1);
     cluster.append_fence(&Fence::SplitStarted {
         parent,
         child,
@@ -148,20 +149,20 @@ pub(super) fn begin(
         child,
         slots: moved_slots,
         replicas_with_copy: BTreeSet::new(),
-        fence: None,
+        split_fence: None,
     };
-    Ok(save(cluster, &row)?.map(|_| ClusterDone::Group(child)))
+    Ok(save(cluster, &row)?.map(|_| ClusterSuccess::Group(child)))
 }
 
 /// Records whether a replica has its copy of the group.
-pub(super) fn set_copied(
+pub(super) fn set_has_copy(
     cluster: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     replica: u64,
     has_copy: bool,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut row) = cancellable_split(cluster.table, child)? else {
-        return Ok(Ok(ClusterDone::Done));
+        return Ok(Ok(ClusterSuccess::Done));
     };
     if has_copy {
         row.replicas_with_copy.insert(replica);
@@ -176,7 +177,7 @@ fn cancellable_split(
     table: &dyn Table,
     child: MetaGroupId,
 ) -> Result<Option<SplitRow>, TableError> {
-    Ok(current(table)?.filter(|row| row.child == child && row.fence.is_none()))
+    Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence.is_none()))
 }
 
 /// Assigns the split's slots to the child.
@@ -188,7 +189,7 @@ pub(super) fn divide(
     // Recheck the voters: one may have lost its copy since the command was proposed.
     let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.replicas_with_copy);
     let Some(mut row) = cancellable_split(cluster.table, child)?.filter(is_ready) else {
-        return Ok(Ok(ClusterDone::Done));
+        return Ok(Ok(ClusterSuccess::Done));
     };
     let mut assignment = slot_assignment(cluster.table)?;
     for (slot, group) in (0..).zip(&mut assignment.slots) {
@@ -197,17 +198,17 @@ pub(super) fn divide(
         }
     }
     let version = ConfigVersion(cluster.counters.config.0 + 1);
-    assignment.grouping.since = version;
+    assignment.grouping.last_split_version = version;
     assignment.grouping.parents.insert(child, row.parent);
     let (parent, slots) = (row.parent, assignment.slots.clone());
     cluster.append_fence(&Fence::Split {
         parent,
         child,
         slots,
-        since: version,
+        config_version: version,
     })?;
     // The child starts with the parent's state as of this fence.
-    row.fence = Some(cluster.counters.fence);
+    row.split_fence = Some(cluster.counters.fence);
     rows::put(
         cluster.table,
         Space::State,
@@ -215,7 +216,7 @@ pub(super) fn divide(
         &cluster.counters.fence,
     )?;
     cluster.set_entry(ConfigKey::Slots, Some(&assignment))?;
-    locations::inherit(cluster, parent, child)?;
+    locations::inherit_parent_location(cluster, parent, child)?;
     // This is the child's first fence, and announces the split to all other processes.
     cluster.bump_config_version()?;
     save(cluster, &row)
@@ -226,38 +227,40 @@ pub(super) fn finish(
     cluster: &mut ClusterTxn<'_>,
     child: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if current(cluster.table)?.is_some_and(|row| row.child == child && row.fence.is_some()) {
+    if current_split(cluster.table)?
+        .is_some_and(|row| row.child == child && row.split_fence.is_some())
+    {
         cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
     }
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Cancels a split that has not divided the slots yet.
 pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let Some(row) = current(cluster.table)?.filter(|row| row.fence.is_none()) else {
+    let Some(row) = current_split(cluster.table)?.filter(|row| row.split_fence.is_none()) else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
     cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
     cluster.append_fence(&Fence::SplitCancelled { parent: row.parent })?;
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Sets the object count above which a group is split automatically. 0 disables this; `None`
 /// restores the default.
 pub(super) fn set_objects_max(
     cluster: &mut ClusterTxn<'_>,
-    objects: Option<u64>,
+    objects_max: Option<u64>,
 ) -> Result<ClusterReply, TableError> {
-    match objects {
-        Some(objects) => rows::put(
+    match objects_max {
+        Some(objects_max) => rows::put(
             cluster.table,
             Space::State,
             keys::state(tag::OBJECTS_MAX),
-            &objects,
+            &objects_max,
         )?,
         None => cluster
             .table
             .remove(Space::State, &keys::state(tag::OBJECTS_MAX)),
     }
-    Ok(Ok(ClusterDone::Done))
+    Ok(Ok(ClusterSuccess::Done))
 }

@@ -4,7 +4,7 @@ use super::{ClusterTxn, buckets, for_each_row, identities, owners};
 use crate::state::keys::{self, tag};
 use crate::table::{Space, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, User,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, IDENTITY_BYTES_MAX, User,
 };
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
@@ -19,7 +19,7 @@ impl ClusterTxn<'_> {
         self.save_user(user)?;
         identities::on_access_keys_changed(self)?;
         self.bump_config_version()?;
-        Ok(Ok(ClusterDone::Done))
+        Ok(Ok(ClusterSuccess::Done))
     }
 
     /// Rejects an access key that no client could log in with, or an oversized user. An existing
@@ -28,13 +28,15 @@ impl ClusterTxn<'_> {
         &self,
         user: &User,
     ) -> Result<Result<(), ClusterRejection>, TableError> {
-        let stored = self
+        let existing_row = self
             .table
             .get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
-        if stored.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
-            return Ok(Err(ClusterRejection::AccessKeyLength));
+        if existing_row.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
+            return Ok(Err(ClusterRejection::InvalidAccessKeyLength));
         }
-        let bytes_max = stored.map_or(0, |row| row.len()).max(IDENTITY_BYTES_MAX);
+        let bytes_max = existing_row
+            .map_or(0, |row| row.len())
+            .max(IDENTITY_BYTES_MAX);
         if self.tracks_entries() && user.secret_key.len() + user.display_name.len() > bytes_max {
             return Ok(Err(ClusterRejection::IdentityTooLarge));
         }
@@ -56,7 +58,7 @@ impl ClusterTxn<'_> {
         self.delete_user_rows(access_key)?;
         identities::on_access_keys_changed(self)?;
         self.bump_config_version()?;
-        Ok(Ok(ClusterDone::Done))
+        Ok(Ok(ClusterSuccess::Done))
     }
 
     pub(super) fn delete_user_rows(&mut self, access_key: &str) -> Result<(), TableError> {

@@ -10,14 +10,22 @@ use tenfour_types::Retention;
 
 /// Returns the command with any date before `now_ms` raised to `now_ms`.
 pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<'_, IndexCommand> {
-    if date_of(command).is_none_or(|date_ms| date_ms >= now_ms) {
+    if timestamp_of(command).is_none_or(|date_ms| date_ms >= now_ms) {
         return Cow::Borrowed(command);
     }
     let mut command = command.clone();
     match &mut command {
-        IndexCommand::PutVersion { manifest, new, .. }
-        | IndexCommand::CompleteVersion { manifest, new, .. } => {
-            extend_retention(new, now_ms - manifest.modified_ms);
+        IndexCommand::PutVersion {
+            manifest,
+            new_version,
+            ..
+        }
+        | IndexCommand::CompleteVersion {
+            manifest,
+            new_version,
+            ..
+        } => {
+            extend_retention(new_version, now_ms - manifest.modified_ms);
             manifest.modified_ms = now_ms;
         }
         IndexCommand::PutObject { manifest, .. }
@@ -37,7 +45,7 @@ pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<
     Cow::Owned(command)
 }
 
-fn date_of(command: &IndexCommand) -> Option<u64> {
+fn timestamp_of(command: &IndexCommand) -> Option<u64> {
     match command {
         IndexCommand::PutObject { manifest, .. }
         | IndexCommand::PutVersion { manifest, .. }
@@ -55,12 +63,12 @@ fn date_of(command: &IndexCommand) -> Option<u64> {
     }
 }
 
-fn extend_retention(new: &mut NewVersion, delta_ms: u64) {
-    if let Some(Retention { until_ms, .. }) = new
+fn extend_retention(new_version: &mut NewVersion, delta_ms: u64) {
+    if let Some(Retention { until_ms, .. }) = new_version
         .attributes
         .retention
         .as_mut()
-        .filter(|_| new.is_retained_by_default)
+        .filter(|_| new_version.is_retained_by_default)
     {
         *until_ms = until_ms.saturating_add(delta_ms);
     }
@@ -76,7 +84,7 @@ mod tests {
 
     #[test]
     fn dates_are_clamped_to_cluster_time() {
-        let put = |modified_ms, until_ms, is_retained_by_default| {
+        let put_version = |modified_ms, until_ms, is_retained_by_default| {
             let retention = Some(Retention {
                 mode: RetentionMode::Compliance,
                 until_ms,
@@ -105,7 +113,7 @@ mod tests {
                     body: Body::Extents(Vec::new()),
                 },
                 stripes: Vec::new(),
-                new: NewVersion {
+                new_version: NewVersion {
                     attributes,
                     is_retained_by_default,
                     ..NewVersion::default()
@@ -113,17 +121,17 @@ mod tests {
             }
         };
         assert_eq!(
-            *clamp_dates(&put(40, 70, true), 100),
-            put(100, 130, true),
+            *clamp_dates(&put_version(40, 70, true), 100),
+            put_version(100, 130, true),
             "the bucket's default retention keeps its duration"
         );
         assert_eq!(
-            *clamp_dates(&put(40, 170, false), 100),
-            put(100, 170, false),
+            *clamp_dates(&put_version(40, 170, false), 100),
+            put_version(100, 170, false),
             "an explicit retention date is unchanged"
         );
         assert!(matches!(
-            clamp_dates(&put(100, 130, true), 100),
+            clamp_dates(&put_version(100, 130, true), 100),
             Cow::Borrowed(_)
         ));
     }

@@ -35,22 +35,22 @@ pub(super) fn encrypt(
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
     let FoundVersion {
-        row: old,
+        row: old_row,
         is_current,
     } = source_version;
-    let admitted = reject!(stripes::check(
+    let validated_stripes = reject!(stripes::check(
         group,
         id,
         lease,
-        old.manifest.size,
+        old_row.manifest.size,
         &copy.extents,
         &copy.stripes
     )?);
 
-    let mut new = old.clone();
-    new.attributes.encryption = Some(Box::new(copy.encryption.clone()));
-    new.manifest.version = id;
-    match &mut new.manifest.body {
+    let mut new_row = old_row.clone();
+    new_row.attributes.encryption = Some(Box::new(copy.encryption.clone()));
+    new_row.manifest.version = id;
+    match &mut new_row.manifest.body {
         Body::Extents(extents) => extents.clone_from(&copy.extents),
         // The old part rows belong to the retired manifest, so the new ones go under another upload
         // id.
@@ -73,9 +73,9 @@ pub(super) fn encrypt(
             *upload = UploadId(id);
         }
     }
-    admitted.write(group.table)?;
-    new.put(group.table, new.key_at(object, is_current))?;
-    versions::queue_version_release(group, id, object, old)?;
+    validated_stripes.write(group.table)?;
+    new_row.put(group.table, new_row.row_key(object, is_current))?;
+    versions::queue_version_release(group, id, object, old_row)?;
     Ok(Ok(IndexDone::Done))
 }
 

@@ -7,7 +7,7 @@
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError, TableMut};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::api::index::{
@@ -54,11 +54,11 @@ pub(super) fn enqueue(
         .backlogs
         .entry(notification.target.clone())
         .or_default();
-    if backlog.waiting >= BACKLOG_MAX {
+    if backlog.pending >= BACKLOG_MAX {
         backlog.dropped += 1;
         return outbox.save(group);
     }
-    backlog.waiting += 1;
+    backlog.pending += 1;
     let event = Event {
         number: outbox.next_event_number,
         bucket,
@@ -80,50 +80,53 @@ pub(super) fn enqueue(
 
 /// Removes a target's delivered or abandoned events with numbers below `end_number`. Anything
 /// beyond `REMOVE_BATCH_MAX` is left for the next call.
-pub(super) fn acknowledge(
+pub(super) fn remove_events(
     group: &mut IndexTxn<'_>,
     target: &str,
-    below: u64,
+    end_number: u64,
     error: &str,
-    dropped: &[u64],
+    dropped_numbers: &[u64],
 ) -> Result<IndexReply, TableError> {
     let mut outbox = Outbox::load(group.table)?;
     let Some(backlog) = outbox.backlogs.get_mut(target) else {
         return Ok(Ok(IndexDone::Done));
     };
     let old_backlog = backlog.clone();
-    let (start, end) = (keys::event(target, None), keys::event(target, Some(below)));
+    let (start, end) = (
+        keys::event(target, None),
+        keys::event(target, Some(end_number)),
+    );
     let mut removed_keys = Vec::new();
     rows::scan_prefix(group.table, Space::State, &start, &start, &mut |key, _| {
         if key >= &end[..] || removed_keys.len() == REMOVE_BATCH_MAX {
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
         removed_keys.push(key.to_vec());
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     // Count only the events removed now, so that a repeated command does not count them twice.
-    let dropped: BTreeSet<Vec<u8>> = dropped
+    let dropped_keys: BTreeSet<Vec<u8>> = dropped_numbers
         .iter()
         .map(|number| keys::event(target, Some(*number)))
         .collect();
     backlog.dropped += removed_keys
         .iter()
-        .filter(|key| dropped.contains(*key))
+        .filter(|key| dropped_keys.contains(*key))
         .count() as u64;
-    backlog.waiting = backlog.waiting.saturating_sub(removed_keys.len() as u64);
-    backlog.delivered_below = backlog.delivered_below.max(below);
+    backlog.pending = backlog.pending.saturating_sub(removed_keys.len() as u64);
+    backlog.delivered_below = backlog.delivered_below.max(end_number);
     // A late sender may report a failure for events that another sender has delivered, so an empty
     // backlog keeps no error.
-    let is_empty = backlog.waiting == 0;
+    let is_empty = backlog.pending == 0;
     backlog.error = error
         .chars()
         .take(if is_empty { 0 } else { ERROR_CHARS_MAX })
         .collect();
-    let changed = *backlog != old_backlog;
+    let has_changed = *backlog != old_backlog;
     removed_keys
         .iter()
         .for_each(|key| group.table.remove(Space::State, key));
-    if changed {
+    if has_changed {
         outbox.save(group)?;
     }
     Ok(Ok(IndexDone::Done))
@@ -139,19 +142,18 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
         &[tag::EVENT],
         &mut |key, _| {
             removed_keys.push(key.to_vec());
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     removed_keys
         .iter()
         .for_each(|key| table.remove(Space::State, key));
     let Outbox {
-        next_event_number: next,
-        ..
+        next_event_number, ..
     } = Outbox::load(table)?;
-    if next > 0 {
+    if next_event_number > 0 {
         let outbox = Outbox {
-            next_event_number: next,
+            next_event_number,
             backlogs: BTreeMap::new(),
         };
         rows::put(table, Space::State, keys::state(tag::OUTBOX), &outbox)?;
@@ -160,15 +162,19 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
 }
 
 /// Returns the oldest pending events of a target.
-pub(super) fn page(table: &dyn Table, target: &str, limit: u32) -> Result<EventPage, TableError> {
+pub(super) fn list_events(
+    table: &dyn Table,
+    target: &str,
+    limit: u32,
+) -> Result<EventPage, TableError> {
     let backlogs = Outbox::load(table)?.backlogs;
     let (start, mut events) = (keys::event(target, None), Vec::new());
     rows::scan_prefix(table, Space::State, &start, &start, &mut |_, value| {
         if events.len() == (limit as usize).min(PAGE_MAX) {
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
         events.push(rows::decode(value)?);
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     Ok(EventPage { events, backlogs })
 }

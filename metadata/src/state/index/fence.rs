@@ -1,18 +1,18 @@
 //! Applies fences (ordered changes from the cluster configuration group, group 0) and watermarks
 //! (progress reports from gateways). Both are monotonic.
 
-use super::release::{advance, release};
+use super::release::{advance_floor, queue_release};
 use super::{IndexTxn, lease_row, malformed, reject, slots, split, usage, versions};
 use crate::state::keys::{self, tag};
-use crate::state::rows::{self, BucketFence, LeaseRow, Released};
-use crate::table::{Scan, Space, TableError};
+use crate::state::rows::{self, BucketFence, LeaseRow, ReleaseItem};
+use crate::table::{ScanControl, Space, TableError};
 use tenfour_metadata_client::api::index::{
     Fence, IndexDone, IndexRejection, IndexReply, SlotMove, Watermark,
 };
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
 /// Maximum number of replies pruned per watermark; the next watermark continues.
-const REPLIES_PER_ROUND: usize = 8192;
+const REPLIES_PRUNED_MAX: usize = 8192;
 /// Number of ended leases whose replies are kept. A gateway that stalls for longer can no longer
 /// learn the outcome of its commands.
 const ENDED_LEASES_MAX: usize = 64;
@@ -22,23 +22,23 @@ const MOVE_EPOCHS_MAX: usize = 256;
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
 pub(super) fn apply(
     group: &mut IndexTxn<'_>,
-    number: u64,
+    fence_number: u64,
     fence: &Fence,
 ) -> Result<IndexReply, TableError> {
-    if number <= group.head.fence {
+    if fence_number <= group.head.last_fence {
         return Ok(Ok(IndexDone::Done));
     }
-    if number != group.head.fence + 1 {
+    if fence_number != group.head.last_fence + 1 {
         return Ok(Err(malformed("fence is out of order")));
     }
     if let Fence::Slots(slots) | Fence::Split { slots, .. } = fence {
         reject!(split::check_slots(slots));
     }
-    group.head.fence = number;
+    group.head.last_fence = fence_number;
     match fence {
         Fence::Config(version) => group.head.config = group.head.config.max(*version),
         Fence::Epoch(epoch) => group.head.epoch = group.head.epoch.max(*epoch),
-        Fence::Moves { epoch, moves } => record_moves(group, number, *epoch, moves)?,
+        Fence::Moves { epoch, moves } => record_moves(group, fence_number, *epoch, moves)?,
         // This fence carries only the initial assignment from bootstrap. Later assignments arrive
         // with splits.
         Fence::Slots(assignment) if slots::grouping_version(group.table)? == ConfigVersion(0) => {
@@ -49,18 +49,18 @@ pub(super) fn apply(
             parent,
             child,
             slots,
-        } => split::begin(group, *parent, *child, slots)?,
+        } => split::start(group, *parent, *child, slots)?,
         Fence::SplitCancelled { parent } => split::cancel(group, *parent)?,
         Fence::Split {
             parent: _,
             child,
             slots,
-            since,
+            config_version: since,
         } => split::apply_split(group, *child, slots, *since)?,
         Fence::LeaseGranted(lease) => {
             // The new lease has read nothing yet, and can only read this state or a later one.
             let watermark = Watermark {
-                reads_below: group.at_index,
+                reads_below: group.log_index,
                 ..Watermark::default()
             };
             let row = LeaseRow {
@@ -70,7 +70,7 @@ pub(super) fn apply(
             };
             rows::put(group.table, Space::State, keys::lease(*lease), &row)?;
         }
-        Fence::LeaseEnded(lease) => end_lease(group, number, *lease)?,
+        Fence::LeaseEnded(lease) => end_lease(group, fence_number, *lease)?,
         Fence::BucketClosed(bucket) => {
             rows::put(
                 group.table,
@@ -96,16 +96,14 @@ pub(super) fn apply(
             revision,
             shares,
         } => usage::set_share(group, *bucket, *revision, shares)?,
-        Fence::TargetsClosed(targets) => {
-            for target in targets {
-                rows::put(group.table, Space::State, keys::closed_target(*target), &())?;
+        Fence::DisksClosed(disks) => {
+            for disk in disks {
+                rows::put(group.table, Space::State, keys::closed_disk(*disk), &())?;
             }
         }
-        Fence::TargetsOpened(targets) => {
-            targets.iter().for_each(|target| {
-                group
-                    .table
-                    .remove(Space::State, &keys::closed_target(*target));
+        Fence::DisksOpened(disks) => {
+            disks.iter().for_each(|disk| {
+                group.table.remove(Space::State, &keys::closed_disk(*disk));
             });
         }
         Fence::Time(now_ms) => {
@@ -119,34 +117,36 @@ pub(super) fn apply(
         }
     }
     group.head.save(group.table)?;
-    advance(group)?;
+    advance_floor(group)?;
     Ok(Ok(IndexDone::Done))
 }
 
 /// Advances a lease's watermark.
-pub(super) fn watermark(
+pub(super) fn advance_watermark(
     group: &mut IndexTxn<'_>,
     lease: LeaseId,
-    reported: Watermark,
+    new_watermark: Watermark,
 ) -> Result<IndexReply, TableError> {
     let Some(mut row) = lease_row(group.table, lease)?.filter(|row| row.ended_by_fence.is_none())
     else {
         return Ok(Err(IndexRejection::LeaseEnded));
     };
-    let previous = row.watermark;
+    let old_watermark = row.watermark;
     row.watermark = Watermark {
-        commands_below: previous.commands_below.max(reported.commands_below),
-        stripes_below: previous.stripes_below.max(reported.stripes_below),
+        commands_below: old_watermark
+            .commands_below
+            .max(new_watermark.commands_below),
+        stripes_below: old_watermark.stripes_below.max(new_watermark.stripes_below),
         // No read can be ahead of the current log index.
-        reads_below: previous
+        reads_below: old_watermark
             .reads_below
-            .max(reported.reads_below.min(group.at_index)),
+            .max(new_watermark.reads_below.min(group.log_index)),
     };
     let did_prune = prune_replies(group, lease, &mut row)?;
-    if did_prune || row.watermark != previous {
+    if did_prune || row.watermark != old_watermark {
         rows::put(group.table, Space::State, keys::lease(lease), &row)?;
     }
-    advance(group)?;
+    advance_floor(group)?;
     Ok(Ok(IndexDone::Done))
 }
 
@@ -157,28 +157,28 @@ fn prune_replies(
     lease: LeaseId,
     row: &mut LeaseRow,
 ) -> Result<bool, TableError> {
-    let below = row.watermark.commands_below;
-    let from = row.pruned_below;
-    if from >= below {
+    let end_sequence = row.watermark.commands_below;
+    let start_sequence = row.pruned_below;
+    if start_sequence >= end_sequence {
         return Ok(false);
     }
     let reply_key = |sequence| keys::command(CommandId { lease, sequence });
-    let (end, mut pruned) = (reply_key(below), Vec::new());
+    let (end, mut pruned_keys) = (reply_key(end_sequence), Vec::new());
     group
         .table
-        .scan(Space::Replies, &reply_key(from), &mut |key, _| {
-            if key >= end.as_slice() || pruned.len() == REPLIES_PER_ROUND {
-                return Ok(Scan::Stop);
+        .scan(Space::Replies, &reply_key(start_sequence), &mut |key, _| {
+            if key >= end.as_slice() || pruned_keys.len() == REPLIES_PRUNED_MAX {
+                return Ok(ScanControl::Stop);
             }
-            pruned.push(key.to_vec());
-            Ok(Scan::Continue)
+            pruned_keys.push(key.to_vec());
+            Ok(ScanControl::Continue)
         })?;
-    let last = pruned
+    let last_pruned = pruned_keys
         .last()
-        .filter(|_| pruned.len() == REPLIES_PER_ROUND)
+        .filter(|_| pruned_keys.len() == REPLIES_PRUNED_MAX)
         .and_then(|key| keys::parse_command(key));
-    row.pruned_below = last.map_or(below, |id| id.sequence + 1);
-    for key in pruned {
+    row.pruned_below = last_pruned.map_or(end_sequence, |id| id.sequence + 1);
+    for key in pruned_keys {
         group.table.remove(Space::Replies, &key);
     }
     Ok(true)
@@ -187,7 +187,11 @@ fn prune_replies(
 /// Ends a lease: its commits are rejected from now on, and its reads no longer keep replaced data
 /// from being released. Its replies are kept for a while, so that retries of earlier commands still
 /// get their original outcome.
-fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
+fn end_lease(
+    group: &mut IndexTxn<'_>,
+    fence_number: u64,
+    lease: LeaseId,
+) -> Result<(), TableError> {
     let mut leases = rows::leases(group.table)?;
     let Some(row) = leases
         .get_mut(&lease)
@@ -195,23 +199,26 @@ fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<()
     else {
         return Ok(());
     };
-    row.ended_by_fence = Some(number);
+    row.ended_by_fence = Some(fence_number);
     rows::put(group.table, Space::State, keys::lease(lease), row)?;
-    let mut ended: Vec<(u64, LeaseId)> = leases
+    let mut ended_leases: Vec<(u64, LeaseId)> = leases
         .iter()
         .filter_map(|(&lease, row)| Some((row.ended_by_fence?, lease)))
         .collect();
-    ended.sort_unstable();
+    ended_leases.sort_unstable();
     // Queue only the lease that has just exceeded the limit; older ones were queued by earlier
     // calls.
-    if ended.len() > ENDED_LEASES_MAX {
-        let oldest = ended.len() - ENDED_LEASES_MAX - 1;
-        for &(_, lease) in ended.get(oldest..=oldest).unwrap_or_default() {
+    if ended_leases.len() > ENDED_LEASES_MAX {
+        let expired_index = ended_leases.len() - ENDED_LEASES_MAX - 1;
+        for &(_, lease) in ended_leases
+            .get(expired_index..=expired_index)
+            .unwrap_or_default()
+        {
             let id = CommandId {
                 lease: LeaseId(0),
-                sequence: number,
+                sequence: fence_number,
             };
-            release(group, id, 0, Released::Lease(lease))?;
+            queue_release(group, id, 0, ReleaseItem::Lease(lease))?;
         }
     }
     Ok(())
@@ -219,15 +226,20 @@ fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<()
 
 fn record_moves(
     group: &mut IndexTxn<'_>,
-    number: u64,
+    fence_number: u64,
     epoch: Epoch,
     moves: &[SlotMove],
 ) -> Result<(), TableError> {
-    for slot in moves {
-        let key = keys::moves(epoch, Some(slot.group), Some(slot.index));
-        rows::put(group.table, Space::State, key, &(slot.from, slot.to))?;
+    for slot_move in moves {
+        let key = keys::moves(epoch, Some(slot_move.group), Some(slot_move.index));
+        rows::put(
+            group.table,
+            Space::State,
+            key,
+            &(slot_move.from, slot_move.to),
+        )?;
     }
-    group.head.moves_until = group.head.moves_until.max(epoch);
+    group.head.last_move_epoch = group.head.last_move_epoch.max(epoch);
     let key = keys::state(tag::MOVE_EPOCHS);
     let mut epochs: Vec<Epoch> = rows::get(group.table, Space::State, &key)?.unwrap_or_default();
     if epochs.last() == Some(&epoch) {
@@ -235,13 +247,13 @@ fn record_moves(
     }
     epochs.push(epoch);
     if epochs.len() > MOVE_EPOCHS_MAX {
-        let oldest = epochs.remove(0);
-        group.head.moves_since = oldest;
+        let oldest_epoch = epochs.remove(0);
+        group.head.moves_kept_after = oldest_epoch;
         let id = CommandId {
             lease: LeaseId(0),
-            sequence: number,
+            sequence: fence_number,
         };
-        release(group, id, 0, Released::Moves(oldest))?;
+        queue_release(group, id, 0, ReleaseItem::Moves(oldest_epoch))?;
     }
     rows::put(group.table, Space::State, key, &epochs)
 }

@@ -6,17 +6,17 @@ use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, LifecycleRound};
 
 /// Returns the last recorded progress of the latest lifecycle scan.
-pub(super) fn round(table: &dyn Table) -> Result<LifecycleRound, TableError> {
+pub(super) fn load_progress(table: &dyn Table) -> Result<LifecycleRound, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE))?.unwrap_or_default())
 }
 
 /// Records the progress if it is ahead of the stored progress.
 pub(super) fn record_progress(
     table: &mut dyn TableMut,
-    new: &LifecycleRound,
+    progress: &LifecycleRound,
 ) -> Result<IndexReply, TableError> {
-    if *new > round(table)? {
-        rows::put(table, Space::State, keys::state(tag::LIFECYCLE), new)?;
+    if *progress > load_progress(table)? {
+        rows::put(table, Space::State, keys::state(tag::LIFECYCLE), progress)?;
     }
     Ok(Ok(IndexDone::Done))
 }

@@ -6,7 +6,7 @@
 use super::slots;
 use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, VersionRow};
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{ListEntry, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 
@@ -26,36 +26,41 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         slots::ownership_filter(table)?,
     );
     loop {
-        let mut seek_to = None;
+        let mut seek_key = None;
         rows::scan_prefix(
             table,
             Space::Objects,
             &key_prefix,
             &start,
-            &mut |row, value| {
+            &mut |row_key, value| {
                 if owned_slots
                     .as_ref()
-                    .is_some_and(|owned_slots| !owned_slots.owns_row(row))
+                    .is_some_and(|owned_slots| !owned_slots.owns_row(row_key))
                 {
-                    return Ok(Scan::Continue);
+                    return Ok(ScanControl::Continue);
                 }
                 if page.entries.len() == limit {
                     page.has_more = true;
-                    return Ok(Scan::Stop);
+                    return Ok(ScanControl::Stop);
                 }
-                let key = row.get(8..).and_then(|key| std::str::from_utf8(key).ok());
+                let key = row_key
+                    .get(8..)
+                    .and_then(|key| std::str::from_utf8(key).ok());
                 let key = key.ok_or_else(|| TableError::Corrupt("invalid object key".into()))?;
-                if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
-                    seek_to = Some(keys::prefix_end(keys::object(request.bucket, common)));
+                if let Some(rolled_up_prefix) = common_prefix(key, &request.prefix, delimiter) {
+                    seek_key = Some(keys::prefix_end(keys::object(
+                        request.bucket,
+                        rolled_up_prefix,
+                    )));
                     page.entries
-                        .push(ListEntry::CommonPrefix(common.to_owned()));
-                    return Ok(Scan::Stop);
+                        .push(ListEntry::CommonPrefix(rolled_up_prefix.to_owned()));
+                    return Ok(ScanControl::Stop);
                 }
-                page.entries.push(entry(key, value)?);
-                Ok(Scan::Continue)
+                page.entries.push(list_entry(key, value)?);
+                Ok(ScanControl::Continue)
             },
         )?;
-        match seek_to {
+        match seek_key {
             Some(next_start) => start = next_start,
             None => return Ok(page),
         }
@@ -70,11 +75,11 @@ fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) 
         return key_prefix.to_vec();
     };
     let next_start = match common_prefix(after, &request.prefix, delimiter) {
-        Some(common) => keys::prefix_end(keys::object(request.bucket, common)),
+        Some(rolled_up_prefix) => keys::prefix_end(keys::object(request.bucket, rolled_up_prefix)),
         None => {
-            let mut next = keys::object(request.bucket, after);
-            next.push(0);
-            next
+            let mut next_key = keys::object(request.bucket, after);
+            next_key.push(0);
+            next_key
         }
     };
     next_start.max(key_prefix.to_vec())
@@ -92,7 +97,7 @@ pub(super) fn common_prefix<'a>(
     key.get(..prefix.len() + position + delimiter.len())
 }
 
-fn entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
+fn list_entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
     let (
         attributes,
         ManifestHead {

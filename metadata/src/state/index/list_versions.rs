@@ -9,7 +9,7 @@ use super::slots::{self, SlotMap};
 use super::versions;
 use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, VersionRow};
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use std::collections::VecDeque;
 use tenfour_metadata_client::api::index::{
     VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
@@ -58,15 +58,15 @@ pub(super) fn list(
             page.is_truncated = true;
             break;
         }
-        if let Some(common) = common_prefix(&key, &request.prefix, delimiter) {
-            cursors.skip_prefix(common);
-            bytes += common.len();
+        if let Some(rolled_up_prefix) = common_prefix(&key, &request.prefix, delimiter) {
+            cursors.skip_prefix(rolled_up_prefix);
+            bytes += rolled_up_prefix.len();
             page.entries
-                .push(VersionListEntry::CommonPrefix(common.to_owned()));
+                .push(VersionListEntry::CommonPrefix(rolled_up_prefix.to_owned()));
             continue;
         }
-        let is_latest = match &cursors.resume_at {
-            Some((resume_at, newest)) if *resume_at == key => *newest == attributes.id,
+        let is_latest = match &cursors.resume_point {
+            Some((resume_key, newest_id)) if *resume_key == key => *newest_id == attributes.id,
             _ => last_key.as_ref() != Some(&key),
         };
         last_key = Some(key.clone());
@@ -111,7 +111,7 @@ struct Cursor {
     /// Prefix shared by all row keys.
     key_prefix: Vec<u8>,
     start: Vec<u8>,
-    buffered: VecDeque<Row>,
+    buffered_rows: VecDeque<Row>,
     /// Number of rows to read in the next batch.
     readahead: usize,
     is_exhausted: bool,
@@ -119,14 +119,14 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn new(key_prefix: Vec<u8>, readahead: usize, key_of: fn(&[u8]) -> Option<String>) -> Self {
+    fn new(key_prefix: Vec<u8>, readahead: usize, parse_key: fn(&[u8]) -> Option<String>) -> Self {
         Self {
             start: key_prefix.clone(),
             key_prefix,
-            buffered: VecDeque::new(),
+            buffered_rows: VecDeque::new(),
             readahead,
             is_exhausted: false,
-            parse_key: key_of,
+            parse_key,
         }
     }
 
@@ -135,14 +135,14 @@ impl Cursor {
         table: &dyn Table,
         owned_slots: Option<&SlotMap>,
     ) -> Result<Option<&Row>, TableError> {
-        if self.buffered.is_empty() && !self.is_exhausted {
+        if self.buffered_rows.is_empty() && !self.is_exhausted {
             let Self {
                 key_prefix,
                 start,
-                buffered,
-                readahead: limit,
+                buffered_rows: buffered,
+                readahead: readahead_rows,
                 is_exhausted: is_done,
-                parse_key: key_of,
+                parse_key,
             } = self;
             *is_done = true;
             rows::scan_prefix(
@@ -152,9 +152,9 @@ impl Cursor {
                 start,
                 &mut |row_key, value| {
                     if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_row(row_key)) {
-                        return Ok(Scan::Continue);
+                        return Ok(ScanControl::Continue);
                     }
-                    let key = key_of(row_key)
+                    let key = parse_key(row_key)
                         .ok_or_else(|| TableError::Corrupt("invalid version key".into()))?;
                     let (attributes, head) = VersionRow::decode_head(value)?;
                     buffered.push_back(Row {
@@ -163,26 +163,30 @@ impl Cursor {
                         attributes,
                         head,
                     });
-                    *is_done = buffered.len() < *limit;
-                    Ok(if *is_done { Scan::Continue } else { Scan::Stop })
+                    *is_done = buffered.len() < *readahead_rows;
+                    Ok(if *is_done {
+                        ScanControl::Continue
+                    } else {
+                        ScanControl::Stop
+                    })
                 },
             )?;
-            *limit = (*limit * INITIAL_READAHEAD).min(LIST_KEYS_MAX + 1);
+            *readahead_rows = (*readahead_rows * INITIAL_READAHEAD).min(LIST_KEYS_MAX + 1);
             if let Some(last) = buffered.back() {
                 *start = [last.row_key.as_slice(), &[0]].concat();
             }
         }
-        Ok(self.buffered.front())
+        Ok(self.buffered_rows.front())
     }
 
     /// Advances the cursor to `target_key`. Never moves backwards.
     fn seek(&mut self, target_key: Vec<u8>) {
         while self
-            .buffered
+            .buffered_rows
             .front()
             .is_some_and(|row| row.row_key < target_key)
         {
-            self.buffered.pop_front();
+            self.buffered_rows.pop_front();
         }
         self.start = std::mem::take(&mut self.start).max(target_key);
     }
@@ -195,7 +199,7 @@ struct Cursors<'a> {
     noncurrent: Cursor,
     /// The object key at which the previous page ended, if that key still has versions, and its
     /// newest version.
-    resume_at: Option<(String, VersionId)>,
+    resume_point: Option<(String, VersionId)>,
     /// Filters out rows left over from a split.
     owned_slots: Option<SlotMap>,
 }
@@ -207,8 +211,9 @@ impl<'a> Cursors<'a> {
         readahead: usize,
     ) -> Result<Self, TableError> {
         let (bucket, prefix) = (request.bucket, request.prefix.as_str());
-        let parse_current = |row: &[u8]| {
-            row.get(8..)
+        let parse_current = |row_key: &[u8]| {
+            row_key
+                .get(8..)
                 .and_then(|key| String::from_utf8(key.to_vec()).ok())
         };
         let current = Cursor::new(keys::object(bucket, prefix), readahead, parse_current);
@@ -222,7 +227,7 @@ impl<'a> Cursors<'a> {
             request,
             current,
             noncurrent,
-            resume_at: None,
+            resume_point: None,
             owned_slots: slots::ownership_filter(table)?,
         })
     }
@@ -233,42 +238,43 @@ impl<'a> Cursors<'a> {
         let Some((key, version)) = &request.after else {
             return Ok(());
         };
-        if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
-            self.skip_prefix(common);
+        if let Some(rolled_up_prefix) = common_prefix(key, &request.prefix, delimiter) {
+            self.skip_prefix(rolled_up_prefix);
             return Ok(());
         }
         let bucket = request.bucket;
-        let past_key = [keys::object(bucket, key), vec![0]].concat();
+        let key_successor = [keys::object(bucket, key), vec![0]].concat();
         let (Some(version), Ok(object_key)) = (*version, ObjectKey::new(key)) else {
-            self.current.seek(past_key);
+            self.current.seek(key_successor);
             self.noncurrent
                 .seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
             return Ok(());
         };
         let newest = versions::find(self.table, (bucket, &object_key), None)?;
-        let after = match version {
+        let marker_id = match version {
             VersionRef::Id(id) => Some(id),
             VersionRef::Null => versions::find(self.table, (bucket, &object_key), Some(version))?
-                .map(|null| null.row.attributes.id),
+                .map(|null_version| null_version.row.attributes.id),
         };
-        let Some(after) = after else {
+        let Some(marker_id) = marker_id else {
             // The position of the deleted null version is unknown. Restart at the key: duplicates
             // are better than omissions.
             self.current.seek(keys::object(bucket, key));
             self.noncurrent.seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
         };
-        let is_older = |newest: &versions::FoundVersion| {
-            newest.is_current && newest.row.attributes.id.order < after.order
+        let is_older_than_marker = |newest: &versions::FoundVersion| {
+            newest.is_current && newest.row.attributes.id.order < marker_id.order
         };
-        self.current.seek(if newest.as_ref().is_some_and(is_older) {
-            keys::object(bucket, key)
-        } else {
-            past_key
-        });
+        self.current
+            .seek(if newest.as_ref().is_some_and(is_older_than_marker) {
+                keys::object(bucket, key)
+            } else {
+                key_successor
+            });
         self.noncurrent
-            .seek([keys::noncurrent(bucket, key, after), vec![0]].concat());
-        self.resume_at = newest.map(|newest| (key.clone(), newest.row.attributes.id));
+            .seek([keys::noncurrent(bucket, key, marker_id), vec![0]].concat());
+        self.resume_point = newest.map(|newest| (key.clone(), newest.row.attributes.id));
         Ok(())
     }
 
@@ -285,23 +291,23 @@ impl<'a> Cursors<'a> {
 
     /// Returns the next version. A key's current version precedes its noncurrent ones.
     fn next(&mut self) -> Result<Option<Row>, TableError> {
-        let noncurrent = self
+        let noncurrent_key = self
             .noncurrent
             .peek(self.table, self.owned_slots.as_ref())?
             .map(|row| row.key.as_str());
-        let current = self
+        let current_key = self
             .current
             .peek(self.table, self.owned_slots.as_ref())?
             .map(|row| row.key.as_str());
-        let is_current = match (current, noncurrent) {
-            (Some(current), Some(noncurrent)) => current <= noncurrent,
-            (current, _) => current.is_some(),
+        let is_current = match (current_key, noncurrent_key) {
+            (Some(current_key), Some(noncurrent_key)) => current_key <= noncurrent_key,
+            (current_key, _) => current_key.is_some(),
         };
         let cursor = if is_current {
             &mut self.current
         } else {
             &mut self.noncurrent
         };
-        Ok(cursor.buffered.pop_front())
+        Ok(cursor.buffered_rows.pop_front())
     }
 }

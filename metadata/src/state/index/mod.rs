@@ -42,12 +42,13 @@ mod usage;
 mod versions;
 
 pub use query::query_index;
-pub use restored::{relocate, was_decided};
+pub use restored::{is_garbage, relocate};
 pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
 pub use split::{
-    group_of_tables, is_leaving_counted, is_trimmed, may_hold_stripes_of, split_at, split_off,
+    group_of_tables, is_leaving_counted, is_trimmed, may_hold_stripes_of, split_log_index,
+    split_off,
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub use usage::is_usage_consistent;
@@ -81,7 +82,7 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
 /// this for each of them, in order, on the same overlay.
 pub fn apply_index(
     table: &mut dyn TableMut,
-    at_index: u64,
+    log_index: u64,
     envelope: &Envelope<IndexCommand>,
 ) -> Result<IndexReply, TableError> {
     let head = GroupHead::load(table)?;
@@ -90,16 +91,16 @@ pub fn apply_index(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *number,
             fence,
         ),
-        IndexCommand::Watermark { lease, watermark } => fence::watermark(
+        IndexCommand::Watermark { lease, watermark } => fence::advance_watermark(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *lease,
             *watermark,
@@ -108,7 +109,7 @@ pub fn apply_index(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *epoch,
             shards,
@@ -117,7 +118,7 @@ pub fn apply_index(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             shards,
         ),
@@ -125,7 +126,7 @@ pub fn apply_index(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *limit,
         ),
@@ -133,15 +134,15 @@ pub fn apply_index(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *limit,
         ),
-        IndexCommand::CountLeaving { limit } => usage::leaving::backfill(
+        IndexCommand::CountLeavingUsage { limit } => usage::leaving::backfill(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *limit,
         ),
@@ -149,26 +150,26 @@ pub fn apply_index(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             *limit,
         ),
         IndexCommand::RecordLifecycle(round) => lifecycle::record_progress(table, round),
         IndexCommand::RemoveEvents {
             target,
-            below,
+            below: end_number,
             error,
-            dropped,
-        } => events::acknowledge(
+            dropped: dropped_numbers,
+        } => events::remove_events(
             &mut IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             },
             target,
-            *below,
+            *end_number,
             error,
-            dropped,
+            dropped_numbers,
         ),
         command => {
             let lease = match admit(table, &head, envelope)? {
@@ -178,13 +179,13 @@ pub fn apply_index(
             let mut group = IndexTxn {
                 table,
                 head,
-                at_index,
+                log_index,
             };
             let command = dates::clamp_dates(command, versions::cluster_time(group.table)?);
-            let reply = run(&mut group, envelope.id, &lease, &command)?;
+            let reply = apply_client_command(&mut group, envelope.id, &lease, &command)?;
             if !matches!(
                 reply,
-                Err(IndexRejection::StaleEpoch { .. } | IndexRejection::Moved)
+                Err(IndexRejection::StaleEpoch { .. } | IndexRejection::KeyMoved)
             ) {
                 rows::put(
                     group.table,
@@ -200,14 +201,14 @@ pub fn apply_index(
 
 /// The number of the last fence that this group has committed.
 pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(GroupHead::load(table)?.fence)
+    Ok(GroupHead::load(table)?.last_fence)
 }
 
 /// State for applying one command to the tables.
 struct IndexTxn<'a> {
     table: &'a mut dyn TableMut,
     head: GroupHead,
-    at_index: u64,
+    log_index: u64,
 }
 
 enum Admission {
@@ -248,7 +249,7 @@ fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, Tabl
     rows::get(table, Space::State, &keys::lease(lease))
 }
 
-fn run(
+fn apply_client_command(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
@@ -277,7 +278,7 @@ fn run(
             precondition,
             manifest,
             stripes,
-            new,
+            new_version,
         } => object::put(
             group,
             id,
@@ -286,7 +287,7 @@ fn run(
             precondition,
             manifest,
             stripes,
-            Some(new),
+            Some(new_version),
         ),
         IndexCommand::DeleteObject {
             bucket,
@@ -335,7 +336,7 @@ fn run(
             upload,
             precondition,
             manifest,
-            new,
+            new_version,
         } => multipart::complete(
             group,
             id,
@@ -343,7 +344,7 @@ fn run(
             *upload,
             precondition,
             manifest,
-            Some(new),
+            Some(new_version),
         ),
         IndexCommand::DeleteVersion {
             bucket,
@@ -352,7 +353,7 @@ fn run(
             conditions,
             marker,
             deleted_ms,
-            bypass_governance: bypass,
+            bypass_governance,
         } => versions::delete(
             group,
             id,
@@ -361,15 +362,21 @@ fn run(
             conditions,
             marker,
             *deleted_ms,
-            *bypass,
+            *bypass_governance,
         ),
         IndexCommand::ChangeAttributes {
             bucket,
             key,
             version,
             change,
-            notice,
-        } => versions::change(group, (*bucket, key), *version, change, notice.as_ref()),
+            notification,
+        } => versions::change_attributes(
+            group,
+            (*bucket, key),
+            *version,
+            change,
+            notification.as_ref(),
+        ),
         IndexCommand::AbortUpload {
             bucket,
             key,
@@ -403,7 +410,7 @@ fn run(
         | IndexCommand::SpreadShards { .. }
         | IndexCommand::IndexStripes { .. }
         | IndexCommand::CountUsage { .. }
-        | IndexCommand::CountLeaving { .. }
+        | IndexCommand::CountLeavingUsage { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::RecordLifecycle(_)
         | IndexCommand::RemoveEvents { .. } => Ok(Err(malformed("not a client command"))),
@@ -424,7 +431,7 @@ fn check_bucket_and_key(
         // running.
         let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
         let error = if was_split {
-            IndexRejection::Moved
+            IndexRejection::KeyMoved
         } else {
             malformed("the key belongs to another group")
         };

@@ -7,14 +7,14 @@
 //! lost response).
 
 use super::object::CurrentObject;
-use super::release::release;
+use super::release::queue_release;
 use super::usage::{self, UsageRow};
 use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes, versions};
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{
-    self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, Released, UploadRow,
+    self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, ReleaseItem, UploadRow,
 };
-use crate::table::{Scan, Space, TableError};
+use crate::table::{ScanControl, Space, TableError};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, NewVersion, Part, Precondition, Usage,
@@ -56,8 +56,8 @@ pub(super) fn put_part(
         )));
     }
     reject!(check_bucket_and_key(group, object)?);
-    reject!(check_open(group, object, upload)?);
-    let admitted = reject!(stripes::check(
+    reject!(check_upload_exists(group, object, upload)?);
+    let validated_stripes = reject!(stripes::check(
         group,
         id,
         lease,
@@ -75,7 +75,7 @@ pub(super) fn put_part(
         usage_before,
         Usage::parts(part.size)
     )?);
-    admitted.write(group.table)?;
+    validated_stripes.write(group.table)?;
     let upload_key = open_upload_key(object, upload);
     usage::record_change(
         group.table,
@@ -86,7 +86,7 @@ pub(super) fn put_part(
     )?;
     rows::put(group.table, Space::Parts, key, part)?;
     if let Some(old_part) = old_part {
-        release(group, id, 0, Released::Extents(old_part.extents))?;
+        queue_release(group, id, 0, ReleaseItem::Extents(old_part.extents))?;
     }
     Ok(Ok(IndexDone::Done))
 }
@@ -100,7 +100,7 @@ pub(super) fn complete(
     upload: UploadId,
     precondition: &Precondition,
     manifest: &Manifest,
-    new: Option<&NewVersion>,
+    new_version: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, bucket_and_key)?);
     let completed_key = keys::upload(
@@ -113,12 +113,12 @@ pub(super) fn complete(
         let CompletedRow { version, etag } = rows::decode_head(&row)?;
         let id =
             rows::decode(&row).map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
-        return Ok(Ok(match new {
+        return Ok(Ok(match new_version {
             None => IndexDone::Completed { version, etag },
             Some(_) => IndexDone::CompletedVersion { version, etag, id },
         }));
     }
-    reject!(check_open(group, bucket_and_key, upload)?);
+    reject!(check_upload_exists(group, bucket_and_key, upload)?);
     let parts = match &manifest.body {
         Body::Parts {
             upload: body_upload,
@@ -136,42 +136,49 @@ pub(super) fn complete(
     let current = CurrentObject::load(group.table, bucket_and_key)?;
     reject!(current.check_precondition(precondition));
 
-    let completed = CompletedRow {
+    let completed_row = CompletedRow {
         version: id,
         etag: manifest.etag,
     };
-    let (parts, object) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
-    let result = match new {
+    let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
+    let result = match new_version {
         None => {
             reject!(current.check_replaceable(group)?);
             reject!(usage::check_quota(
                 group.table,
                 bucket_and_key.0,
-                current.usage().plus(parts),
-                object
+                current.usage().saturating_add(parts_usage),
+                object_usage
             )?);
             current.replace(group, id, bucket_and_key, Some(manifest))?;
-            rows::put(group.table, Space::Uploads, completed_key, &completed)?;
+            rows::put(group.table, Space::Uploads, completed_key, &completed_row)?;
             IndexDone::Completed {
                 version: id,
                 etag: manifest.etag,
             }
         }
-        Some(new) => {
-            let prior = reject!(versions::prior_versions(
+        Some(new_version) => {
+            let prior_versions = reject!(versions::prior_versions(
                 group,
                 bucket_and_key,
-                new.versioning
+                new_version.versioning
             )?);
             reject!(usage::check_quota(
                 group.table,
                 bucket_and_key.0,
-                prior.displaced().plus(parts),
-                object
+                prior_versions.replaced_usage().saturating_add(parts_usage),
+                object_usage
             )?);
-            let version = versions::add_object(group, id, bucket_and_key, prior, new, manifest)?;
+            let version = versions::add_object(
+                group,
+                id,
+                bucket_and_key,
+                prior_versions,
+                new_version,
+                manifest,
+            )?;
             let row = CompletedVersionRow {
-                completed,
+                completed: completed_row,
                 id: version,
             };
             rows::put(group.table, Space::Uploads, completed_key, &row)?;
@@ -187,16 +194,16 @@ pub(super) fn complete(
         group.table,
         bucket_and_key.0,
         UsageRow::Upload(&upload_key),
-        parts,
+        parts_usage,
         Usage::default(),
     )?;
     group.table.remove(Space::Uploads, &upload_key);
     if !unlisted_parts.is_empty() {
-        release(
+        queue_release(
             group,
             id,
             1,
-            Released::Parts {
+            ReleaseItem::Parts {
                 upload,
                 numbers: unlisted_parts,
             },
@@ -213,21 +220,21 @@ pub(super) fn abort(
     upload: UploadId,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    reject!(check_open(group, object, upload)?);
+    reject!(check_upload_exists(group, object, upload)?);
     let (upload_key, (bytes, _)) = (
         open_upload_key(object, upload),
-        usage::parts_bytes(group.table, upload)?,
+        usage::parts_size_and_count(group.table, upload)?,
     );
-    let parts = Usage::parts(bytes);
+    let parts_usage = Usage::parts(bytes);
     usage::record_change(
         group.table,
         object.0,
         UsageRow::Upload(&upload_key),
-        parts,
+        parts_usage,
         Usage::default(),
     )?;
     group.table.remove(Space::Uploads, &upload_key);
-    release(group, id, 0, Released::Upload(upload))?;
+    queue_release(group, id, 0, ReleaseItem::Upload(upload))?;
     Ok(Ok(IndexDone::Done))
 }
 
@@ -235,15 +242,15 @@ fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload: UploadId) -> V
     keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload)
 }
 
-fn check_open(
+fn check_upload_exists(
     group: &IndexTxn<'_>,
     object: (BucketId, &ObjectKey),
     upload: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let open = group
+    let upload_row = group
         .table
         .get(Space::Uploads, &open_upload_key(object, upload))?;
-    Ok(if open.is_some() {
+    Ok(if upload_row.is_some() {
         Ok(())
     } else {
         Err(IndexRejection::NoSuchUpload)
@@ -256,12 +263,12 @@ fn check_parts(
     group: &IndexTxn<'_>,
     upload: UploadId,
     size: u64,
-    listed: &[PartRef],
+    listed_parts: &[PartRef],
 ) -> Result<Result<(Vec<u32>, u64), IndexRejection>, TableError> {
-    if !listed.is_sorted_by(|previous, next| previous.number < next.number) {
+    if !listed_parts.is_sorted_by(|previous, next| previous.number < next.number) {
         return Ok(Err(IndexRejection::InvalidPartOrder));
     }
-    let mut stored: BTreeMap<u32, PartHead> = BTreeMap::new();
+    let mut stored_parts: BTreeMap<u32, PartHead> = BTreeMap::new();
     let prefix = keys::command(upload.0);
     rows::scan_prefix(
         group.table,
@@ -270,28 +277,28 @@ fn check_parts(
         &prefix,
         &mut |_, value| {
             let head: PartHead = rows::decode_head(value)?;
-            stored.insert(head.number, head);
-            Ok(Scan::Continue)
+            stored_parts.insert(head.number, head);
+            Ok(ScanControl::Continue)
         },
     )?;
-    let all_parts_bytes = stored.values().fold(0u64, |all_parts_bytes, head| {
+    let all_parts_bytes = stored_parts.values().fold(0u64, |all_parts_bytes, head| {
         all_parts_bytes.saturating_add(head.size)
     });
-    let mut total = 0u64;
-    for (index, part) in listed.iter().enumerate() {
-        match stored.remove(&part.number) {
+    let mut listed_bytes = 0u64;
+    for (index, part) in listed_parts.iter().enumerate() {
+        match stored_parts.remove(&part.number) {
             Some(head) if head.version == part.version && head.size == part.bytes => {}
             _ => return Ok(Err(IndexRejection::InvalidPart(part.number))),
         }
-        if index + 1 < listed.len() && part.bytes < PART_BYTES_MIN {
+        if index + 1 < listed_parts.len() && part.bytes < PART_BYTES_MIN {
             return Ok(Err(IndexRejection::PartTooSmall(part.number)));
         }
-        total = total.saturating_add(part.bytes);
+        listed_bytes = listed_bytes.saturating_add(part.bytes);
     }
-    if total != size {
+    if listed_bytes != size {
         return Ok(Err(malformed(
             "the part sizes do not add up to the object size",
         )));
     }
-    Ok(Ok((stored.into_keys().collect(), all_parts_bytes)))
+    Ok(Ok((stored_parts.into_keys().collect(), all_parts_bytes)))
 }

@@ -1,11 +1,11 @@
 //! Atomic PUT and DELETE of objects, with preconditions.
 
-use super::release::release;
+use super::release::queue_release;
 use super::{
     IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
 };
 use crate::state::keys;
-use crate::state::rows::{self, LeaseRow, ManifestHead, Released, ReplacedRow, VersionRow};
+use crate::state::rows::{self, LeaseRow, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, NewVersion, Precondition, Usage,
@@ -22,7 +22,7 @@ pub(super) fn put(
     precondition: &Precondition,
     manifest: &Manifest,
     stripes: &[StripeRow],
-    new: Option<&NewVersion>,
+    new_version: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
         return Ok(Err(malformed(
@@ -35,7 +35,7 @@ pub(super) fn put(
     reject!(check_bucket_and_key(group, object)?);
     let current = CurrentObject::load(group.table, object)?;
     reject!(current.check_precondition(precondition));
-    let admitted = reject!(stripes::check(
+    let validated_stripes = reject!(stripes::check(
         group,
         id,
         lease,
@@ -45,7 +45,7 @@ pub(super) fn put(
     )?);
 
     // Write the stripe rows before releasing anything, because a release may modify the same rows.
-    let Some(new) = new else {
+    let Some(new_version) = new_version else {
         reject!(current.check_replaceable(group)?);
         reject!(usage::check_quota(
             group.table,
@@ -53,20 +53,29 @@ pub(super) fn put(
             current.usage(),
             Usage::object(manifest.size)
         )?);
-        admitted.write(group.table)?;
+        validated_stripes.write(group.table)?;
         current.replace(group, id, object, Some(manifest))?;
         return Ok(Ok(IndexDone::Done));
     };
-    let prior = reject!(versions::prior_versions(group, object, new.versioning)?);
+    let prior_versions = reject!(versions::prior_versions(
+        group,
+        object,
+        new_version.versioning
+    )?);
     reject!(usage::check_quota(
         group.table,
         object.0,
-        prior.displaced(),
+        prior_versions.replaced_usage(),
         Usage::object(manifest.size)
     )?);
-    admitted.write(group.table)?;
+    validated_stripes.write(group.table)?;
     Ok(Ok(IndexDone::Version(versions::add_object(
-        group, id, object, prior, new, manifest,
+        group,
+        id,
+        object,
+        prior_versions,
+        new_version,
+        manifest,
     )?)))
 }
 
@@ -90,7 +99,7 @@ pub(super) fn delete(
 
 /// The object's state before a command.
 pub(super) struct CurrentObject {
-    key: Vec<u8>,
+    row_key: Vec<u8>,
     attributes: Attributes,
     row: Option<(ManifestHead, Vec<u8>)>,
 }
@@ -100,17 +109,17 @@ impl CurrentObject {
         table: &dyn Table,
         (bucket, key): (BucketId, &ObjectKey),
     ) -> Result<Self, TableError> {
-        let key = keys::object(bucket, key.as_str());
-        let Some(row) = table.get(Space::Objects, &key)? else {
+        let row_key = keys::object(bucket, key.as_str());
+        let Some(row) = table.get(Space::Objects, &row_key)? else {
             return Ok(Self {
-                key,
+                row_key,
                 attributes: Attributes::default(),
                 row: None,
             });
         };
         let (attributes, head) = VersionRow::decode_head(&row)?;
         Ok(Self {
-            key,
+            row_key,
             attributes,
             row: Some((head, row)),
         })
@@ -147,25 +156,26 @@ impl CurrentObject {
         group: &mut IndexTxn<'_>,
         id: CommandId,
         (bucket, key): (BucketId, &ObjectKey),
-        new: Option<&Manifest>,
+        new_manifest: Option<&Manifest>,
     ) -> Result<(), TableError> {
-        let usage_after = new.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
+        let usage_after =
+            new_manifest.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
         usage::record_change(
             group.table,
             bucket,
-            usage::UsageRow::Version(&self.key),
+            usage::UsageRow::Version(&self.row_key),
             self.usage(),
             usage_after,
         )?;
-        match new {
-            Some(manifest) => rows::put(group.table, Space::Objects, self.key, manifest)?,
-            None => group.table.remove(Space::Objects, &self.key),
+        match new_manifest {
+            Some(manifest) => rows::put(group.table, Space::Objects, self.row_key, manifest)?,
+            None => group.table.remove(Space::Objects, &self.row_key),
         }
         let Some((head, old_row)) = self.row else {
             return Ok(());
         };
-        let replaced = ReplacedRow {
-            replaced_at: group.at_index,
+        let replaced_row = ReplacedRow {
+            replaced_at_index: group.log_index,
             bucket,
             key: key.as_str().to_owned(),
             manifest: VersionRow::decode(&old_row)?.manifest,
@@ -174,8 +184,8 @@ impl CurrentObject {
             group.table,
             Space::Past,
             keys::command(head.version),
-            &replaced,
+            &replaced_row,
         )?;
-        release(group, id, 0, Released::Version(head.version))
+        queue_release(group, id, 0, ReleaseItem::Version(head.version))
     }
 }

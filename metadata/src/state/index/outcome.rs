@@ -61,7 +61,7 @@ pub(super) fn state_without_row(
         // pruned.
         None if leases
             .last_key_value()
-            .is_some_and(|(newest, _)| stripe.lease < *newest) =>
+            .is_some_and(|(newest_lease, _)| stripe.lease < *newest_lease) =>
         {
             StripeState::Garbage
         }

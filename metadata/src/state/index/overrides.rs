@@ -14,11 +14,11 @@
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
     DisplacedShard, IndexDone, IndexRejection, IndexReply, STRIPES_MAX,
 };
-use tenfour_types::{Epoch, StripeId, StripeRow, TargetId};
+use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 
 /// Clears the overrides of shards that are now on their home disk.
 pub(super) fn clear(
@@ -31,15 +31,15 @@ pub(super) fn clear(
             "the map epoch is newer than this group's last fence",
         )));
     }
-    if epoch < group.head.moves_since {
+    if epoch < group.head.moves_kept_after {
         return Ok(Err(IndexRejection::StaleEpoch {
-            oldest: group.head.moves_since,
+            oldest: group.head.moves_kept_after,
         }));
     }
     for DisplacedShard {
         stripe,
         index,
-        target,
+        disk,
     } in shards
     {
         let key = stripe.to_bytes();
@@ -47,10 +47,10 @@ pub(super) fn clear(
             continue;
         };
         let has_moved = || {
-            stripes::moved_since(group.table, &group.head, row.group, epoch)
-                .map(|moved| moved.contains_key(index))
+            stripes::slots_moved_since(group.table, &group.head, row.group, epoch)
+                .map(|moved_slots| moved_slots.contains_key(index))
         };
-        if row.override_for(*index) != Some(*target) || has_moved()? {
+        if row.override_for(*index) != Some(*disk) || has_moved()? {
             continue;
         }
         let old_row = row.clone();
@@ -65,15 +65,15 @@ pub(super) fn clear(
 /// closed disks, and overrides that have changed or been cleared in the meantime.
 pub(super) fn relocate(
     group: &mut IndexTxn<'_>,
-    shards: &[(DisplacedShard, TargetId)],
+    shards: &[(DisplacedShard, DiskId)],
 ) -> Result<IndexReply, TableError> {
     for (
         DisplacedShard {
             stripe,
             index,
-            target,
+            disk,
         },
-        new_target,
+        new_disk,
     ) in shards
     {
         let key = stripe.to_bytes();
@@ -82,17 +82,17 @@ pub(super) fn relocate(
         };
         let is_closed = group
             .table
-            .get(Space::State, &keys::closed_target(*new_target))?
+            .get(Space::State, &keys::closed_disk(*new_disk))?
             .is_some();
         let old_row = row.clone();
         let entry = row
             .overrides
             .iter_mut()
-            .find(|entry| entry.index == *index && entry.target == *target);
+            .find(|entry| entry.index == *index && entry.disk == *disk);
         let Some(entry) = entry.filter(|_| !is_closed) else {
             continue;
         };
-        entry.target = *new_target;
+        entry.disk = *new_disk;
         secondary_index::update(group.table, Some(&old_row), Some(&row))?;
         rows::put(group.table, Space::Stripes, key.to_vec(), &row)?;
     }
@@ -118,12 +118,12 @@ pub(super) fn list(
         &start,
         &mut |key, _| {
             if stripe_ids.len() == limit {
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             stripe_ids.push(keys::parse_overridden(key).ok_or_else(|| {
                 TableError::Corrupt("invalid key in the index of stripes with overrides".into())
             })?);
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     stripe_ids

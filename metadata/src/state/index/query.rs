@@ -6,11 +6,11 @@ use super::{
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
-use crate::table::{MemoryTable, Scan, Space, Table, TableError};
+use crate::table::{MemoryTable, ScanControl, Space, Table, TableError};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::{
-    IndexQuery, IndexResponse, IndexResponseAt, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX,
-    Segment, UploadView,
+    IndexQuery, IndexResponse, ObjectView, Part, PartPage, SEGMENTS_MAX, Segment, UploadPartsPage,
+    UploadView, VersionedIndexResponse,
 };
 use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
 use tenfour_types::{
@@ -19,9 +19,9 @@ use tenfour_types::{
 };
 
 /// An upload header that listings include.
-const STORAGE_CLASS: &str = "x-amz-storage-class";
+const STORAGE_CLASS_HEADER: &str = "x-amz-storage-class";
 /// The header with an upload's initiator and grants.
-const ACL: &str = "x-amz-access-control-policy";
+const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Listings omit an [`ACL_HEADER`] longer than this, so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
@@ -30,7 +30,7 @@ pub fn query_index(
     table: &dyn Table,
     applied: u64,
     query: &IndexQuery,
-) -> Result<IndexResponseAt, TableError> {
+) -> Result<VersionedIndexResponse, TableError> {
     // Invalid bucket ids are key prefixes of other kinds of rows, which must not be returned.
     let is_invalid_bucket =
         bucket_of(query).is_some_and(|bucket| !keys::is_valid_bucket_id(bucket));
@@ -39,7 +39,7 @@ pub fn query_index(
     } else {
         execute(table, query)?
     };
-    Ok(IndexResponseAt {
+    Ok(VersionedIndexResponse {
         config: GroupHead::load(table)?.config,
         applied,
         response,
@@ -68,7 +68,7 @@ fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
 fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, TableError> {
     Ok(match query {
         IndexQuery::Object { bucket, key, range } => {
-            IndexResponse::Object(object(table, (*bucket, key), *range)?)
+            IndexResponse::Object(query_object(table, (*bucket, key), *range)?)
         }
         IndexQuery::ObjectPart {
             bucket,
@@ -84,7 +84,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             let manifest = find_manifest(table, (*bucket, key), *version, None)?;
             IndexResponse::Segments(
                 manifest
-                    .map(|manifest| segments(table, &manifest, *range))
+                    .map(|manifest| segments_in_range(table, &manifest, *range))
                     .transpose()?,
             )
         }
@@ -94,14 +94,20 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             prefix,
             after,
             limit,
-        } => IndexResponse::Uploads(uploads(table, *bucket, prefix, after.as_ref(), *limit)?),
+        } => IndexResponse::Uploads(list_uploads(
+            table,
+            *bucket,
+            prefix,
+            after.as_ref(),
+            *limit,
+        )?),
         IndexQuery::Parts {
             bucket,
             key,
             upload,
             after,
             limit,
-        } => IndexResponse::Parts(parts(table, (*bucket, key), *upload, *after, *limit)?),
+        } => IndexResponse::Parts(list_parts(table, (*bucket, key), *upload, *after, *limit)?),
         IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_empty(table, *bucket)?),
         IndexQuery::Stripes { after, limit } => {
             IndexResponse::Stripes(rows::stripes(table, *after, *limit)?)
@@ -113,13 +119,15 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             selectors,
             after,
             limit,
-        } => IndexResponse::StripesAt(secondary_index::rows_at(table, selectors, *after, *limit)?),
+        } => IndexResponse::StripesAt(secondary_index::rows_matching(
+            table, selectors, *after, *limit,
+        )?),
         IndexQuery::StripeIds {
             groups,
             after,
             up_to,
             limit,
-        } => IndexResponse::StripeIds(secondary_index::ids_of(
+        } => IndexResponse::StripeIds(secondary_index::stripe_ids_of_groups(
             table,
             groups,
             (*after, *up_to),
@@ -134,10 +142,16 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         IndexQuery::Version {
             bucket,
             key,
-            version: requested,
+            version: version_ref,
             range,
             part,
-        } => IndexResponse::Object(version(table, (*bucket, key), *requested, *range, *part)?),
+        } => IndexResponse::Object(query_version(
+            table,
+            (*bucket, key),
+            *version_ref,
+            *range,
+            *part,
+        )?),
         IndexQuery::VersionSegments {
             bucket,
             key,
@@ -148,7 +162,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
             IndexResponse::Segments(
                 manifest
-                    .map(|manifest| segments(table, &manifest, *range))
+                    .map(|manifest| segments_in_range(table, &manifest, *range))
                     .transpose()?,
             )
         }
@@ -157,7 +171,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         }
         IndexQuery::Time => IndexResponse::Time(versions::cluster_time(table)?),
         IndexQuery::Events { target, limit } => {
-            IndexResponse::Events(events::page(table, target, *limit)?)
+            IndexResponse::Events(events::list_events(table, target, *limit)?)
         }
         IndexQuery::ObjectParts {
             bucket,
@@ -173,7 +187,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
                 .transpose()?;
             IndexResponse::ObjectParts(parts)
         }
-        IndexQuery::Lifecycle => IndexResponse::Lifecycle(lifecycle::round(table)?),
+        IndexQuery::Lifecycle => IndexResponse::Lifecycle(lifecycle::load_progress(table)?),
         IndexQuery::Usage { buckets } => IndexResponse::Usage(usage::bucket_usage(table, buckets)?),
         IndexQuery::Repackable {
             after,
@@ -188,13 +202,13 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
     })
 }
 
-fn object(
+fn query_object(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
     range: Option<(u64, u64)>,
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    row.map(|row| view(table, row, range)).transpose()
+    row.map(|row| object_view(table, row, range)).transpose()
 }
 
 /// Like `query_object`, for a single part.
@@ -207,22 +221,22 @@ fn query_object_part(
     row.map(|row| part_view(table, row, number)).transpose()
 }
 
-fn version(
+fn query_version(
     table: &dyn Table,
     object: (BucketId, &ObjectKey),
     version: Option<VersionRef>,
     range: Option<(u64, u64)>,
     part: Option<u32>,
 ) -> Result<Option<ObjectView>, TableError> {
-    let found = versions::find(table, object, version)?.map(|found| found.row);
-    let view = |row| match part {
-        None => view(table, row, range),
+    let version_row = versions::find(table, object, version)?.map(|found| found.row);
+    let to_view = |row| match part {
+        None => object_view(table, row, range),
         Some(number) => part_view(table, row, number),
     };
-    found.map(view).transpose()
+    version_row.map(to_view).transpose()
 }
 
-fn view(
+fn object_view(
     table: &dyn Table,
     VersionRow {
         attributes,
@@ -230,7 +244,9 @@ fn view(
     }: VersionRow,
     range: Option<(u64, u64)>,
 ) -> Result<ObjectView, TableError> {
-    let segments = range.map_or(Ok(Vec::new()), |range| segments(table, &manifest, range))?;
+    let segments = range.map_or(Ok(Vec::new()), |range| {
+        segments_in_range(table, &manifest, range)
+    })?;
     let parts = match &manifest.body {
         Body::Extents(_) => None,
         Body::Parts { parts, .. } => Some(parts.len() as u32),
@@ -238,7 +254,7 @@ fn view(
     manifest.body = Body::Extents(Vec::new());
     Ok(ObjectView {
         manifest,
-        parts,
+        part_count: parts,
         segments,
         attributes,
     })
@@ -246,7 +262,7 @@ fn view(
 
 fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectView, TableError> {
     let Body::Parts { upload, parts } = &row.manifest.body else {
-        return view(table, row, Some((0, u64::MAX)));
+        return object_view(table, row, Some((0, u64::MAX)));
     };
     let (mut offset, mut requested_part) = (0, None);
     for (position, part) in (1..).zip(parts) {
@@ -261,7 +277,7 @@ fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectVi
         upload: *upload,
         parts: requested_part.into_iter().collect(),
     };
-    let view = view(table, row, range)?;
+    let view = object_view(table, row, range)?;
     Ok(ObjectView {
         manifest: Manifest {
             body,
@@ -280,28 +296,32 @@ fn find_manifest(
     id: Option<VersionId>,
 ) -> Result<Option<Manifest>, TableError> {
     let current = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    let noncurrent = || match id {
+    let find_noncurrent = || match id {
         // The read may have started before versioning was enabled on the bucket.
         None => {
-            let null = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
-            Ok(null.map(|found| found.row))
+            let null_version = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
+            Ok(null_version.map(|found| found.row))
         }
         Some(id) => VersionRow::get(table, &keys::noncurrent(bucket, key.as_str(), id)),
     };
-    let matches = |row: &VersionRow| row.manifest.version == version;
+    let is_requested = |row: &VersionRow| row.manifest.version == version;
     if let Some(row) = current
-        .filter(matches)
-        .map_or_else(noncurrent, |row| Ok(Some(row)))?
-        .filter(matches)
+        .filter(is_requested)
+        .map_or_else(find_noncurrent, |row| Ok(Some(row)))?
+        .filter(is_requested)
     {
         return Ok(Some(row.manifest));
     }
-    let replaced: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
-    let floor = GroupHead::load(table)?.floor;
-    let readable = |replaced: &ReplacedRow| {
-        replaced.replaced_at > floor && replaced.bucket == bucket && replaced.key == key.as_str()
+    let replaced_row: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
+    let floor = GroupHead::load(table)?.release_floor;
+    let is_readable = |replaced: &ReplacedRow| {
+        replaced.replaced_at_index > floor
+            && replaced.bucket == bucket
+            && replaced.key == key.as_str()
     };
-    Ok(replaced.filter(readable).map(|replaced| replaced.manifest))
+    Ok(replaced_row
+        .filter(is_readable)
+        .map(|replaced| replaced.manifest))
 }
 
 fn object_parts(
@@ -341,7 +361,7 @@ pub(super) fn part_row(
 }
 
 /// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object.
-fn segments(
+fn segments_in_range(
     table: &dyn Table,
     manifest: &Manifest,
     range: (u64, u64),
@@ -412,7 +432,7 @@ impl SegmentCollector<'_> {
     }
 }
 
-fn uploads(
+fn list_uploads(
     table: &dyn Table,
     bucket: BucketId,
     prefix: &str,
@@ -441,19 +461,20 @@ fn uploads(
                 .as_ref()
                 .is_some_and(|owned_slots| !owned_slots.owns_upload(key))
             {
-                return Ok(Scan::Continue);
+                return Ok(ScanControl::Continue);
             }
             if views.len() == limit {
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             let mut view = upload_view(key, value)?;
             // Drop the headers that listings do not show: with them, a page could exceed the
             // message size.
             view.headers.0.retain(|(name, value)| {
-                name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
+                name == STORAGE_CLASS_HEADER
+                    || (name == ACL_HEADER && value.len() <= LISTED_ACL_BYTES_MAX)
             });
             views.push(view);
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     Ok(views)
@@ -476,15 +497,15 @@ fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
     })
 }
 
-fn parts(
+fn list_parts(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
     upload: UploadId,
     after: u32,
     limit: u32,
-) -> Result<Option<PartView>, TableError> {
-    let row = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload);
-    let Some(value) = table.get(Space::Uploads, &row)? else {
+) -> Result<Option<UploadPartsPage>, TableError> {
+    let row_key = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload);
+    let Some(value) = table.get(Space::Uploads, &row_key)? else {
         return Ok(None);
     };
     let limit = limit.min(PARTS_MAX) as usize;
@@ -498,40 +519,44 @@ fn parts(
         &mut |_, value| {
             if parts.len() == limit {
                 has_more = limit > 0;
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             parts.push(Part {
                 extents: Vec::new(),
                 ..rows::decode(value)?
             });
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
-    Ok(Some(PartView {
-        upload: upload_view(&row, &value)?,
+    Ok(Some(UploadPartsPage {
+        upload: upload_view(&row_key, &value)?,
         parts,
         has_more,
     }))
 }
 
 fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
-    let (mut empty, owned_slots) = (true, slots::ownership_filter(table)?);
-    let object = keys::object(bucket, "");
-    let noncurrent = keys::noncurrent_of_prefix(bucket, "");
-    let upload = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
+    let (mut has_no_rows, owned_slots) = (true, slots::ownership_filter(table)?);
+    let object_prefix = keys::object(bucket, "");
+    let noncurrent_prefix = keys::noncurrent_of_prefix(bucket, "");
+    let upload_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
     for (space, prefix) in [
-        (Space::Objects, object),
-        (Space::Objects, noncurrent),
-        (Space::Uploads, upload),
+        (Space::Objects, object_prefix),
+        (Space::Objects, noncurrent_prefix),
+        (Space::Uploads, upload_prefix),
     ] {
         rows::scan_prefix(table, space, &prefix, &prefix, &mut |key, _| {
             let is_owned = |owned_slots: &slots::SlotMap| match space {
                 Space::Uploads => owned_slots.owns_upload(key),
                 _ => owned_slots.owns_row(key),
             };
-            empty &= !owned_slots.as_ref().is_none_or(is_owned);
-            Ok(if empty { Scan::Continue } else { Scan::Stop })
+            has_no_rows &= !owned_slots.as_ref().is_none_or(is_owned);
+            Ok(if has_no_rows {
+                ScanControl::Continue
+            } else {
+                ScanControl::Stop
+            })
         })?;
     }
-    Ok(empty)
+    Ok(has_no_rows)
 }

@@ -7,66 +7,66 @@
 
 use super::{IndexTxn, stripes};
 use crate::state::keys::{self, tag, upload_tag};
-use crate::state::rows::{self, GroupHead, Released, ReleasedRow, ReplacedRow};
-use crate::table::{Scan, Space, Table, TableError};
+use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedRow};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
 /// Rows freed per fence or watermark. May be exceeded by one large part.
-const ROWS_PER_ROUND: usize = 256;
+const ROWS_PER_WATERMARK: usize = 256;
 /// Rows freed by each command that queues a release.
 const ROWS_PER_COMMAND: usize = 4;
 
 /// Queues an item for release. `ordinal` distinguishes several items of one command.
-pub(super) fn release(
+pub(super) fn queue_release(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     ordinal: u8,
-    item: Released,
+    item: ReleaseItem,
 ) -> Result<(), TableError> {
-    let key = keys::released(group.at_index, id, ordinal);
+    let key = keys::released(group.log_index, id, ordinal);
     rows::put(
         group.table,
         Space::Released,
         key,
-        &ReleasedRow {
+        &ReleaseQueueRow {
             item,
             freed_count: 0,
         },
     )?;
-    drain(group, ROWS_PER_COMMAND)
+    free_releasable(group, ROWS_PER_COMMAND)
 }
 
 /// Recomputes the release floor (the log index up to which replaced data may be freed) after a
 /// watermark or the end of a lease, and frees a batch of rows.
-pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
+pub(super) fn advance_floor(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(group.table)?;
-    let live = leases
+    let live_leases = leases
         .values()
         .filter(|lease| lease.ended_by_fence.is_none());
     // With no live lease there are no readers, so everything so far can be freed.
-    let floor = live
+    let floor = live_leases
         .map(|lease| lease.watermark.reads_below)
         .min()
-        .unwrap_or(group.at_index);
-    if floor > group.head.floor {
-        group.head.floor = floor;
+        .unwrap_or(group.log_index);
+    if floor > group.head.release_floor {
+        group.head.release_floor = floor;
         group.head.save(group.table)?;
     }
-    drain(group, ROWS_PER_ROUND)
+    free_releasable(group, ROWS_PER_WATERMARK)
 }
 
-fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> {
-    let initial_released_from = group.head.released_from;
-    if group.head.floor < initial_released_from {
+fn free_releasable(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> {
+    let initial_freed_below = group.head.freed_below;
+    if group.head.release_floor < initial_freed_below {
         return Ok(());
     }
     while budget > 0 {
-        let Some((key, index, row)) = next_releasable(group)? else {
+        let Some((key, log_index, row)) = next_releasable(group)? else {
             break;
         };
-        group.head.released_from = index;
-        match free(group, row, &mut budget)? {
+        group.head.freed_below = log_index;
+        match free_item(group, row, &mut budget)? {
             None => group.table.remove(Space::Released, &key),
             Some(remainder) => {
                 rows::put(group.table, Space::Released, key, &remainder)?;
@@ -74,7 +74,7 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
             }
         }
     }
-    if group.head.released_from != initial_released_from {
+    if group.head.freed_below != initial_freed_below {
         group.head.save(group.table)?;
     }
     Ok(())
@@ -83,65 +83,67 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
 /// Returns the oldest queued item, if it is at or below the floor.
 fn next_releasable(
     group: &IndexTxn<'_>,
-) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
+) -> Result<Option<(Vec<u8>, u64, ReleaseQueueRow)>, TableError> {
     let mut next_item = None;
-    let start = group.head.released_from.to_be_bytes();
+    let start = group.head.freed_below.to_be_bytes();
     group
         .table
         .scan(Space::Released, &start, &mut |key, value| {
-            let index = keys::released_index(key)
+            let log_index = keys::released_index(key)
                 .ok_or_else(|| TableError::Corrupt("invalid key of a released row".into()))?;
-            if index <= group.head.floor {
-                next_item = Some((key.to_vec(), index, rows::decode(value)?));
+            if log_index <= group.head.release_floor {
+                next_item = Some((key.to_vec(), log_index, rows::decode(value)?));
             }
-            Ok(Scan::Stop)
+            Ok(ScanControl::Stop)
         })?;
     Ok(next_item)
 }
 
 /// Returns the oldest item that is still queued for release.
 pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
-    let (head, mut since) = (GroupHead::load(table)?, None);
+    let (head, mut oldest_index) = (GroupHead::load(table)?, None);
     table.scan(
         Space::Released,
-        &head.released_from.to_be_bytes(),
+        &head.freed_below.to_be_bytes(),
         &mut |key, _| {
-            since = keys::released_index(key);
-            Ok(Scan::Stop)
+            oldest_index = keys::released_index(key);
+            Ok(ScanControl::Stop)
         },
     )?;
-    Ok(since.map(|since| PendingRelease {
-        replaced_at_index: since,
-        is_releasable: since <= head.floor,
+    Ok(oldest_index.map(|index| PendingRelease {
+        replaced_at_index: index,
+        is_releasable: index <= head.release_floor,
     }))
 }
 
 /// Frees as much of the item as the budget allows, and returns the remainder, if any.
-fn free(
+fn free_item(
     group: &mut IndexTxn<'_>,
-    row: ReleasedRow,
+    row: ReleaseQueueRow,
     budget: &mut usize,
-) -> Result<Option<ReleasedRow>, TableError> {
-    let ReleasedRow {
+) -> Result<Option<ReleaseQueueRow>, TableError> {
+    let ReleaseQueueRow {
         item,
-        freed_count: done,
+        freed_count: items_freed,
     } = row;
     let progress = match &item {
-        Released::Version(version) => free_version(group, *version, done, budget)?,
-        Released::Extents(extents) => free_extents(group, extents, done, budget)?,
-        Released::Parts { upload, numbers } => free_parts(group, *upload, numbers, done, budget)?,
-        Released::Upload(upload) => free_upload(group, *upload, budget)?,
-        Released::Lease(lease) => free_lease(group, *lease, budget)?,
-        Released::Moves(epoch) => free_rows(
+        ReleaseItem::Version(version) => free_version(group, *version, items_freed, budget)?,
+        ReleaseItem::Extents(extents) => free_extents(group, extents, items_freed, budget)?,
+        ReleaseItem::Parts { upload, numbers } => {
+            free_parts(group, *upload, numbers, items_freed, budget)?
+        }
+        ReleaseItem::Upload(upload) => free_upload(group, *upload, budget)?,
+        ReleaseItem::Lease(lease) => free_lease(group, *lease, budget)?,
+        ReleaseItem::Moves(epoch) => free_rows(
             group,
             Space::State,
             &keys::moves(*epoch, None, None),
             budget,
         )?,
     };
-    Ok(progress.map(|done| ReleasedRow {
+    Ok(progress.map(|items_freed| ReleaseQueueRow {
         item,
-        freed_count: done,
+        freed_count: items_freed,
     }))
 }
 
@@ -167,8 +169,9 @@ fn free_version(
             let numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
             let progress = free_parts(group, *upload, &numbers, items_freed, budget)?;
             if progress.is_none() {
-                let completed = keys::upload(upload_tag::COMPLETED, bucket, &object_key, *upload);
-                group.table.remove(Space::Uploads, &completed);
+                let completed_key =
+                    keys::upload(upload_tag::COMPLETED, bucket, &object_key, *upload);
+                group.table.remove(Space::Uploads, &completed_key);
             }
             progress
         }
@@ -217,8 +220,8 @@ fn free_upload(
     upload: UploadId,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let parts = first_keys(group, Space::Parts, &keys::command(upload.0), *budget)?;
-    for key in parts {
+    let part_keys = first_keys(group, Space::Parts, &keys::command(upload.0), *budget)?;
+    for key in part_keys {
         if *budget == 0 {
             return Ok(Some(0));
         }
@@ -274,13 +277,13 @@ fn first_keys(
     prefix: &[u8],
     limit: usize,
 ) -> Result<Vec<Vec<u8>>, TableError> {
-    let mut keys_found = Vec::new();
+    let mut row_keys = Vec::new();
     rows::scan_prefix(group.table, space, prefix, prefix, &mut |key, _| {
-        if keys_found.len() == limit {
-            return Ok(Scan::Stop);
+        if row_keys.len() == limit {
+            return Ok(ScanControl::Stop);
         }
-        keys_found.push(key.to_vec());
-        Ok(Scan::Continue)
+        row_keys.push(key.to_vec());
+        Ok(ScanControl::Continue)
     })?;
-    Ok(keys_found)
+    Ok(row_keys)
 }

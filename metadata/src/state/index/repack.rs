@@ -1,12 +1,12 @@
 //! Repacking of small objects: finds objects that would be better stored in a shared stripe, and
 //! points them at new extents. Clients see no change.
 
-use super::release::release;
+use super::release::queue_release;
 use super::versions::{self, FoundVersion};
 use super::{IndexTxn, check_bucket_and_key, reject, slots, stripes};
 use crate::state::keys;
-use crate::state::rows::{self, LeaseRow, Released, VersionRow};
-use crate::table::{Scan, Space, Table, TableError};
+use crate::state::rows::{self, LeaseRow, ReleaseItem, VersionRow};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, RepackPage, Repackable,
 };
@@ -33,14 +33,15 @@ pub(super) fn find_candidates(
     bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
     let start = after.map_or(Vec::new(), |after| [after, &[0]].concat());
-    let (mut small_objects, mut rows, mut last_key, mut has_more) = (Vec::new(), 0, None, false);
+    let (mut small_objects, mut row_count, mut last_key, mut has_more) =
+        (Vec::new(), 0, None, false);
     let owned_slots = slots::ownership_filter(table)?;
     table.scan(Space::Objects, &start, &mut |row_key, value| {
-        has_more = rows == limit.min(ROWS_MAX);
+        has_more = row_count == limit.min(ROWS_MAX);
         if has_more {
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
-        (rows, last_key) = (rows + 1, Some(row_key.to_vec()));
+        (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
         // `parse_version` skips the rows that only point to a key's null version.
         let is_owned = owned_slots
             .as_ref()
@@ -69,7 +70,7 @@ pub(super) fn find_candidates(
                 });
             }
         }
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     let mut page = RepackPage {
         candidates: Vec::new(),
@@ -90,10 +91,10 @@ pub(super) fn find_candidates(
 fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
     let shard_bytes = shard_bytes(row.data_bytes as usize);
     let shard_of = |stripe_offset: u32| stripe_offset / shard_bytes as u32;
-    let shards = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
+    let shard_count = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
     let stripe_disk_bytes = (TOTAL_SHARDS * record_bytes(shard_bytes)) as u64;
     let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
-    shards > SHARDS_MAX || disk_bytes > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
+    shard_count > SHARDS_MAX || disk_bytes > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 
 /// Points a version at `new_extents`, provided that it still has `old_extents`.
@@ -103,31 +104,32 @@ pub(super) fn repack(
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
     version: VersionRef,
-    (from, to): (&[Extent], &[Extent]),
+    (old_extents, new_extents): (&[Extent], &[Extent]),
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    let is_unchanged = |found: &FoundVersion| matches!(&found.row.manifest.body, Body::Extents(extents) if extents == from);
-    let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_unchanged)
+    let is_unchanged = |version: &FoundVersion| matches!(&version.row.manifest.body, Body::Extents(extents) if extents == old_extents);
+    let Some(found_version) =
+        versions::find(group.table, object, Some(version))?.filter(is_unchanged)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
     let FoundVersion {
         mut row,
         is_current,
-    } = found;
-    let admitted = reject!(stripes::check(
+    } = found_version;
+    let validated_stripes = reject!(stripes::check(
         group,
         id,
         lease,
         row.manifest.size,
-        to,
+        new_extents,
         stripes
     )?);
-    admitted.write(group.table)?;
-    row.manifest.body = Body::Extents(to.to_vec());
-    row.put(group.table, row.key_at(object, is_current))?;
+    validated_stripes.write(group.table)?;
+    row.manifest.body = Body::Extents(new_extents.to_vec());
+    row.put(group.table, row.row_key(object, is_current))?;
     // The old extents stay readable until reads that started earlier have finished.
-    release(group, id, 0, Released::Extents(from.to_vec()))?;
+    queue_release(group, id, 0, ReleaseItem::Extents(old_extents.to_vec()))?;
     Ok(Ok(IndexDone::Done))
 }

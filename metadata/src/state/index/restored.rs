@@ -17,21 +17,16 @@ pub fn relocate(
     row: &StripeRow,
     overrides: Vec<Override>,
 ) -> Result<(), TableError> {
-    let relocated = StripeRow {
+    let new_row = StripeRow {
         overrides,
         ..row.clone()
     };
-    secondary_index::update(table, Some(row), Some(&relocated))?;
-    rows::put(
-        table,
-        Space::Stripes,
-        row.id.to_bytes().to_vec(),
-        &relocated,
-    )
+    secondary_index::update(table, Some(row), Some(&new_row))?;
+    rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), &new_row)
 }
 
 /// Whether a stripe without a row was abandoned or released before the backup, and so is garbage
 /// rather than newer data.
-pub fn was_decided(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
+pub fn is_garbage(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
     Ok(state_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
 }

@@ -10,27 +10,27 @@
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
-use crate::table::{Scan, Space, Table, TableError, TableMut};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexReply, STRIPES_MAX, StripePage, StripeSelector,
 };
-use tenfour_types::{GroupId, StripeId, StripeRow};
+use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
 /// Minimum initial number of stripes scanned per selector. With many selectors, a few stripes from
 /// each fill a page.
-const PER_SELECTOR_MIN: usize = 16;
+const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
 /// Returns the selectors under which a row is indexed.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
-    let overrides = overrides.flat_map(|overrides| {
+    let override_selectors = overrides.flat_map(|overrides| {
         [
             StripeSelector::OverrideFrom(row.group, overrides.index),
-            StripeSelector::OverrideOn(overrides.target),
+            StripeSelector::OverrideOn(overrides.disk),
         ]
     });
     let mut selectors: Vec<StripeSelector> = std::iter::once(StripeSelector::Group(row.group))
-        .chain(overrides)
+        .chain(override_selectors)
         .collect();
     selectors.sort_unstable();
     selectors.dedup();
@@ -80,14 +80,21 @@ pub(super) fn update(
     if backfill_progress(table)?.is_none() {
         return Ok(());
     }
-    let [old, new] = [old_row, new_row].map(|row| row.map_or_else(Vec::new, selectors_of));
+    let [old_selectors, new_selectors] =
+        [old_row, new_row].map(|row| row.map_or_else(Vec::new, selectors_of));
     let Some(stripe) = old_row.or(new_row).map(|row| row.id) else {
         return Ok(());
     };
-    for selector in old.iter().filter(|selector| !new.contains(selector)) {
+    for selector in old_selectors
+        .iter()
+        .filter(|selector| !new_selectors.contains(selector))
+    {
         table.remove(Space::State, &keys::stripe_index(*selector, Some(stripe)));
     }
-    for selector in new.iter().filter(|selector| !old.contains(selector)) {
+    for selector in new_selectors
+        .iter()
+        .filter(|selector| !old_selectors.contains(selector))
+    {
         rows::put(
             table,
             Space::State,
@@ -100,14 +107,14 @@ pub(super) fn update(
 
 /// Indexes the next batch of rows of a table that predates the index.
 pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
-    let up_to = match backfill_progress(group.table)? {
+    let last_indexed = match backfill_progress(group.table)? {
         Some(None) => return Ok(Ok(IndexDone::Done)),
-        Some(up_to) => up_to,
+        Some(last_indexed) => last_indexed,
         None => None,
     };
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let batch = rows::stripes(group.table, up_to, limit as u32)?;
-    let up_to = batch
+    let batch = rows::stripes(group.table, last_indexed, limit as u32)?;
+    let new_last_indexed = batch
         .last()
         .map(|row| row.id)
         .filter(|_| batch.len() == limit);
@@ -115,7 +122,7 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
         group.table,
         Space::State,
         keys::state(tag::STRIPE_INDEX_PROGRESS),
-        &up_to,
+        &new_last_indexed,
     )?;
     for row in &batch {
         update(group.table, None, Some(row))?;
@@ -124,7 +131,7 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
 }
 
 /// Returns the rows that match the selectors, or `None` while the index is incomplete.
-pub(super) fn rows_at(
+pub(super) fn rows_matching(
     table: &dyn Table,
     selectors: &[StripeSelector],
     after: Option<StripeId>,
@@ -138,12 +145,12 @@ pub(super) fn rows_at(
         up_to,
     } = scan_range(table, selectors, (after, None), limit)?;
     matches.dedup_by_key(|(stripe, _)| *stripe);
-    let row = |(stripe, _): (StripeId, StripeSelector)| {
+    let load_row = |(stripe, _): (StripeId, StripeSelector)| {
         rows::get(table, Space::Stripes, &stripe.to_bytes())
     };
     let matches: Result<_, TableError> = matches
         .into_iter()
-        .map(row)
+        .map(load_row)
         .filter_map(Result::transpose)
         .collect();
     Ok(Some(StripePage {
@@ -154,12 +161,12 @@ pub(super) fn rows_at(
 
 /// Returns the stripe ids of the placement groups without reading their rows, or `None` while the
 /// index is incomplete.
-pub(super) fn ids_of(
+pub(super) fn stripe_ids_of_groups(
     table: &dyn Table,
-    groups: &[GroupId],
+    groups: &[PlacementGroupId],
     range: (Option<StripeId>, Option<StripeId>),
     limit: u32,
-) -> Result<Option<StripePage<(StripeId, GroupId)>>, TableError> {
+) -> Result<Option<StripePage<(StripeId, PlacementGroupId)>>, TableError> {
     if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
@@ -191,21 +198,21 @@ fn scan_range(
     selectors.sort_unstable();
     selectors.dedup();
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let mut per_selector =
-        (2 * limit / selectors.len().max(1)).clamp(PER_SELECTOR_MIN.min(limit), limit);
+    let mut per_selector_limit =
+        (2 * limit / selectors.len().max(1)).clamp(ENTRIES_PER_SELECTOR_MIN.min(limit), limit);
     loop {
-        let mut page = scan_selectors(table, &selectors, (after, up_to), per_selector)?;
+        let mut page = scan_selectors(table, &selectors, (after, up_to), per_selector_limit)?;
         // If most selectors are empty, a few entries each do not fill the page: retry with more.
-        if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector < limit {
-            per_selector = (4 * per_selector).min(limit);
+        if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector_limit < limit {
+            per_selector_limit = (4 * per_selector_limit).min(limit);
             continue;
         }
         page.items.sort_unstable();
         if page.items.len() > limit
-            && let Some((last, _)) = page.items.get(limit - 1).copied()
+            && let Some((last_stripe, _)) = page.items.get(limit - 1).copied()
         {
-            page.items.retain(|(stripe, _)| *stripe <= last);
-            page.up_to = Some(last);
+            page.items.retain(|(stripe, _)| *stripe <= last_stripe);
+            page.up_to = Some(last_stripe);
         }
         return Ok(page);
     }
@@ -217,7 +224,7 @@ fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
     (after, up_to): (Option<StripeId>, Option<StripeId>),
-    per_selector: usize,
+    per_selector_limit: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
     let (mut entries, mut cutoff, mut position): (Vec<(StripeId, StripeSelector)>, _, _) =
         (Vec::new(), None, 0);
@@ -229,26 +236,26 @@ fn scan_selectors(
         let (mut count, mut next_position) = (0, selectors.len());
         table.scan(Space::State, &start, &mut |key, _| {
             let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else {
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             };
             if entry_selector != selector {
                 // Skip all selectors without stripes in one step.
                 next_position = selectors
                     .partition_point(|selector| *selector < entry_selector)
                     .max(position + 1);
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             next_position = position + 1;
             if cutoff.or(up_to).is_some_and(|end| stripe > end) {
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
-            if count == per_selector {
+            if count == per_selector_limit {
                 cutoff = entries.last().map(|(stripe, _)| *stripe);
-                return Ok(Scan::Stop);
+                return Ok(ScanControl::Stop);
             }
             entries.push((stripe, selector));
             count += 1;
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         })?;
         position = next_position;
     }
@@ -263,7 +270,7 @@ fn scan_selectors(
 /// stale entries.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(up_to) = backfill_progress(table)? else {
+    let Some(last_indexed) = backfill_progress(table)? else {
         return Ok(true);
     };
     let (mut expected, mut actual) = (Vec::new(), Vec::new());
@@ -274,7 +281,7 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
                 .into_iter()
                 .map(|selector| keys::stripe_index(selector, Some(row.id))),
         );
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     rows::scan_prefix(
         table,
@@ -283,11 +290,11 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         &[tag::STRIPE_INDEX],
         &mut |key, _| {
             actual.push(key.to_vec());
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     expected.sort_unstable();
-    Ok(if up_to.is_none() {
+    Ok(if last_indexed.is_none() {
         actual == expected
     } else {
         actual.iter().all(|key| expected.contains(key))

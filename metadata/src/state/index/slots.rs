@@ -11,20 +11,20 @@ use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 pub(super) struct SlotMap {
     group: MetaGroupId,
     /// One big-endian `u16` group id per slot.
-    groups: Vec<u8>,
+    slot_owners: Vec<u8>,
 }
 
 impl SlotMap {
     /// Returns `None` if group 0 has not assigned the slots yet; the group then owns all keys.
     pub(super) fn load(table: &dyn Table, group: MetaGroupId) -> Result<Option<Self>, TableError> {
-        let groups = table.get(Space::State, &keys::state(tag::SLOTS))?;
-        Ok(groups.map(|groups| Self { group, groups }))
+        let slot_owners = table.get(Space::State, &keys::state(tag::SLOTS))?;
+        Ok(slot_owners.map(|slot_owners| Self { group, slot_owners }))
     }
 
     pub(super) fn new(own_group: MetaGroupId, groups: &[MetaGroupId]) -> Self {
         Self {
             group: own_group,
-            groups: groups
+            slot_owners: groups
                 .iter()
                 .flat_map(|group| group.0.to_be_bytes())
                 .collect(),
@@ -32,12 +32,16 @@ impl SlotMap {
     }
 
     pub(super) fn save(&self, table: &mut dyn crate::table::TableMut) {
-        table.put(Space::State, keys::state(tag::SLOTS), self.groups.clone());
+        table.put(
+            Space::State,
+            keys::state(tag::SLOTS),
+            self.slot_owners.clone(),
+        );
     }
 
     pub(super) fn owns(&self, slot: u16) -> bool {
         let offset = usize::from(slot) * 2;
-        self.groups.get(offset..offset + 2) == Some(&self.group.0.to_be_bytes())
+        self.slot_owners.get(offset..offset + 2) == Some(&self.group.0.to_be_bytes())
     }
 
     pub(super) fn owns_key(&self, bucket: BucketId, key: &str) -> bool {
@@ -45,13 +49,13 @@ impl SlotMap {
     }
 
     /// Whether the group owns a row of the objects table.
-    pub(super) fn owns_row(&self, row: &[u8]) -> bool {
-        keys::parse_bucket_and_key(row).is_none_or(|(bucket, key)| self.owns_key(bucket, &key))
+    pub(super) fn owns_row(&self, row_key: &[u8]) -> bool {
+        keys::parse_bucket_and_key(row_key).is_none_or(|(bucket, key)| self.owns_key(bucket, &key))
     }
 
     /// Whether the group owns a row of the uploads table.
-    pub(super) fn owns_upload(&self, row: &[u8]) -> bool {
-        let parsed = keys::bucket_of_upload(row).zip(keys::parse_upload(row));
+    pub(super) fn owns_upload(&self, row_key: &[u8]) -> bool {
+        let parsed = keys::bucket_of_upload(row_key).zip(keys::parse_upload(row_key));
         parsed.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
     }
 }
@@ -95,7 +99,7 @@ pub(super) struct LeavingKeys {
 
 impl LeavingKeys {
     pub(super) fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
-        rows::get(table, Space::State, &keys::state(tag::LEAVING))
+        rows::get(table, Space::State, &keys::state(tag::LEAVING_KEYS))
     }
 
     /// Whether the split moves this key.

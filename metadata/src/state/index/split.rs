@@ -11,13 +11,13 @@
 //! original id, which names the parent. A shard is garbage only when neither group needs it, so
 //! stripe state queries go to the parent and all its descendants.
 
-use super::release::release;
+use super::release::queue_release;
 use super::slots::{self, LeavingKeys, SlotMap};
 use super::usage::leaving;
 use super::{IndexTxn, malformed, stripes};
 use crate::state::keys::{self, tag, upload_tag};
-use crate::state::rows::{self, GroupHead, Released, ReplacedRow, VersionRow};
-use crate::table::{Scan, Space, Table, TableError, TableMut};
+use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedRow, VersionRow};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
@@ -37,7 +37,7 @@ enum TrimProgress {
 }
 
 /// Records which keys will leave the parent, and starts counting their usage per bucket.
-pub(super) fn begin(
+pub(super) fn start(
     group: &mut IndexTxn<'_>,
     parent: MetaGroupId,
     child: MetaGroupId,
@@ -46,17 +46,17 @@ pub(super) fn begin(
     if parent != group.head.group {
         return Ok(());
     }
-    let leaving = LeavingKeys {
+    let leaving_keys = LeavingKeys {
         child,
         slots: slots.to_vec(),
     };
     rows::put(
         group.table,
         Space::State,
-        keys::state(tag::LEAVING),
-        &leaving,
+        keys::state(tag::LEAVING_KEYS),
+        &leaving_keys,
     )?;
-    leaving::begin(group.table)
+    leaving::start(group.table)
 }
 
 /// Discards the pending split and its usage counts.
@@ -64,7 +64,9 @@ pub(super) fn cancel(group: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<()
     if parent != group.head.group {
         return Ok(());
     }
-    group.table.remove(Space::State, &keys::state(tag::LEAVING));
+    group
+        .table
+        .remove(Space::State, &keys::state(tag::LEAVING_KEYS));
     leaving::clear(group.table)
 }
 
@@ -74,7 +76,7 @@ pub(super) fn apply_split(
     group: &mut IndexTxn<'_>,
     child: MetaGroupId,
     assignment: &[MetaGroupId],
-    since: ConfigVersion,
+    split_version: ConfigVersion,
 ) -> Result<(), TableError> {
     let this_group = group.head.group;
     let (old_slots, new_slots) = (
@@ -86,7 +88,7 @@ pub(super) fn apply_split(
             .as_ref()
             .is_none_or(|old_slots| old_slots.owns(slot))
     };
-    let changed: Vec<u16> = (0..KEY_SLOTS)
+    let changed_slots: Vec<u16> = (0..KEY_SLOTS)
         .filter(|slot| was_owned(*slot) != new_slots.owns(*slot))
         .collect();
     new_slots.save(group.table);
@@ -94,22 +96,24 @@ pub(super) fn apply_split(
         group.table,
         Space::State,
         keys::state(tag::GROUPING_VERSION),
-        &since,
+        &split_version,
     )?;
-    group.head.config = group.head.config.max(since);
-    if changed.is_empty() {
+    group.head.config = group.head.config.max(split_version);
+    if changed_slots.is_empty() {
         return Ok(());
     }
-    let matches_announced_split = LeavingKeys::load(group.table)?
-        .is_some_and(|leaving| leaving.child == child && leaving.slots == changed)
-        && super::usage::is_usage_counted(group.table)?
+    let matches_announced_split = LeavingKeys::load(group.table)?.is_some_and(|leaving_keys| {
+        leaving_keys.child == child && leaving_keys.slots == changed_slots
+    }) && super::usage::is_usage_counted(group.table)?
         && leaving::is_counted(group.table)?;
     if matches_announced_split {
-        leaving::hand_over(group.table)?;
+        leaving::split_usage(group.table)?;
     } else {
         leaving::recount(group.table)?;
     }
-    group.table.remove(Space::State, &keys::state(tag::LEAVING));
+    group
+        .table
+        .remove(Space::State, &keys::state(tag::LEAVING_KEYS));
     rows::put(
         group.table,
         Space::State,
@@ -120,7 +124,7 @@ pub(super) fn apply_split(
         group.table,
         Space::State,
         keys::split_at(child),
-        &group.at_index,
+        &group.log_index,
     )
 }
 
@@ -139,13 +143,13 @@ pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), Tab
         ..head
     }
     .save(table)?;
-    leaving::take_over(table)?;
+    leaving::adopt_child_usage(table)?;
     // The parent delivers the pending events.
     super::events::clear(table)
 }
 
 /// Returns the log index at which `child` was split from this group, if it was.
-pub fn split_at(table: &dyn Table, child: MetaGroupId) -> Result<Option<u64>, TableError> {
+pub fn split_log_index(table: &dyn Table, child: MetaGroupId) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::split_at(child))
 }
 
@@ -161,14 +165,15 @@ pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
 
 /// Whether the usage of the keys leaving for `child` is fully counted.
 pub fn is_leaving_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool, TableError> {
-    let is_for_child = LeavingKeys::load(table)?.is_some_and(|leaving| leaving.child == child);
+    let is_for_child =
+        LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child == child);
     Ok(is_for_child && leaving::is_counted(table)?)
 }
 
 /// Whether the group has applied the split at config version `split_version` and removed all rows
 /// that it no longer owns.
-pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, TableError> {
-    Ok(slots::grouping_version(table)? >= since
+pub fn is_trimmed(table: &dyn Table, split_version: ConfigVersion) -> Result<bool, TableError> {
+    Ok(slots::grouping_version(table)? >= split_version
         && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())
 }
 
@@ -182,12 +187,17 @@ pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, T
     let (Some(progress), Some(owned_slots)) = (progress, owned_slots) else {
         return Ok(Ok(IndexDone::Done));
     };
-    let next = match progress {
+    let next_progress = match progress {
         TrimProgress::Versions(up_to) => trim_versions(group, &owned_slots, &up_to, limit)?,
         TrimProgress::Uploads(up_to) => trim_uploads(group, &owned_slots, &up_to, limit)?,
     };
-    match next {
-        Some(next) => rows::put(group.table, Space::State, keys::state(tag::TRIM), &next)?,
+    match next_progress {
+        Some(next_progress) => rows::put(
+            group.table,
+            Space::State,
+            keys::state(tag::TRIM),
+            &next_progress,
+        )?,
         None => {
             group.table.remove(Space::State, &keys::state(tag::TRIM));
             leaving::clear(group.table)?;
@@ -200,7 +210,7 @@ type Row = (Vec<u8>, Vec<u8>);
 
 /// Scans up to `limit` rows after `up_to`. Returns those that the group no longer owns, and the
 /// last key scanned if more rows remain.
-fn foreign_rows(
+fn scan_unowned_rows(
     table: &dyn Table,
     space: Space,
     (prefix, up_to): (&[u8], &[u8]),
@@ -212,19 +222,19 @@ fn foreign_rows(
     } else {
         [up_to, &[0]].concat()
     };
-    let (mut foreign, mut last_key, mut count, mut has_more) = (Vec::new(), None, 0, false);
+    let (mut unowned_rows, mut last_key, mut count, mut has_more) = (Vec::new(), None, 0, false);
     rows::scan_prefix(table, space, prefix, &start, &mut |key, value| {
         has_more = count == limit;
         if has_more {
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
         (count, last_key) = (count + 1, Some(key.to_vec()));
         if !is_owned(key) {
-            foreign.push((key.to_vec(), value.to_vec()));
+            unowned_rows.push((key.to_vec(), value.to_vec()));
         }
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
-    Ok((foreign, last_key.filter(|_| has_more)))
+    Ok((unowned_rows, last_key.filter(|_| has_more)))
 }
 
 fn trim_versions(
@@ -233,11 +243,11 @@ fn trim_versions(
     up_to: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let (foreign, last_key) =
-        foreign_rows(group.table, Space::Objects, (&[], up_to), limit, |key| {
+    let (unowned_rows, last_key) =
+        scan_unowned_rows(group.table, Space::Objects, (&[], up_to), limit, |key| {
             owned_slots.owns_row(key)
         })?;
-    for (row_key, value) in foreign {
+    for (row_key, value) in unowned_rows {
         group.table.remove(Space::Objects, &row_key);
         // Skip the rows that only point to a key's null version.
         let Some((bucket, key)) = keys::parse_version(&row_key) else {
@@ -259,14 +269,19 @@ fn trim_versions(
             continue;
         }
         let version = manifest.version;
-        let past = ReplacedRow {
-            replaced_at: group.at_index,
+        let replaced_row = ReplacedRow {
+            replaced_at_index: group.log_index,
             bucket,
             key,
             manifest,
         };
-        rows::put(group.table, Space::Past, keys::command(version), &past)?;
-        release(group, version, 0, Released::Version(version))?;
+        rows::put(
+            group.table,
+            Space::Past,
+            keys::command(version),
+            &replaced_row,
+        )?;
+        queue_release(group, version, 0, ReleaseItem::Version(version))?;
     }
     Ok(Some(last_key.map_or(
         TrimProgress::Uploads(Vec::new()),
@@ -280,14 +295,18 @@ fn trim_uploads(
     up_to: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let range = (&[upload_tag::OPEN][..], up_to);
-    let (foreign, last_key) = foreign_rows(group.table, Space::Uploads, range, limit, |key| {
-        owned_slots.owns_upload(key)
-    })?;
-    for (row_key, _) in foreign {
+    let prefix_and_cursor = (&[upload_tag::OPEN][..], up_to);
+    let (unowned_rows, last_key) = scan_unowned_rows(
+        group.table,
+        Space::Uploads,
+        prefix_and_cursor,
+        limit,
+        |key| owned_slots.owns_upload(key),
+    )?;
+    for (row_key, _) in unowned_rows {
         group.table.remove(Space::Uploads, &row_key);
         if let Some((_, upload)) = keys::parse_upload(&row_key) {
-            release(group, upload.0, 0, Released::Upload(upload))?;
+            queue_release(group, upload.0, 0, ReleaseItem::Upload(upload))?;
         }
     }
     Ok(last_key.map(TrimProgress::Uploads))

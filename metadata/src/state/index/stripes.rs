@@ -16,13 +16,13 @@
 use super::{IndexTxn, malformed, reject, secondary_index, slots};
 use crate::state::keys;
 use crate::state::rows::{self, GroupHead, LeaseRow};
-use crate::table::{Scan, Space, Table, TableError, TableMut};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::IndexRejection;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
-    CommandId, Epoch, Extent, GroupId, Override, ShardIndex, StripeId, StripeRow, TargetId,
+    CommandId, DiskId, Epoch, Extent, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
 
 /// Validated stripe rows, to be written once the rest of the command has passed its checks.
@@ -52,24 +52,24 @@ pub(super) fn check(
     extents: &[Extent],
     stripes: &[StripeRow],
 ) -> Result<Result<ValidatedStripes, IndexRejection>, TableError> {
-    let mut referenced: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
+    let mut referenced_stripes: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
     for row in stripes {
-        let data_bytes = 1..=STRIPE_DATA_BYTES_MAX as u32;
+        let valid_data_bytes = 1..=STRIPE_DATA_BYTES_MAX as u32;
         if !slots::may_hold_stripes_of(group.table, group.head.group, row.id.meta_group)?
             || row.id.lease != id.lease
-            || !data_bytes.contains(&row.data_bytes)
+            || !valid_data_bytes.contains(&row.data_bytes)
         {
             return Ok(Err(malformed(
                 "a stripe belongs to another group or lease, or is empty",
             )));
         }
-        if referenced.insert(row.id, (row, 0)).is_some() {
+        if referenced_stripes.insert(row.id, (row, 0)).is_some() {
             return Ok(Err(malformed("duplicate stripe")));
         }
     }
-    let mut total = 0u64;
+    let mut extent_bytes = 0u64;
     for extent in extents {
-        let Some((row, live)) = referenced.get_mut(&extent.stripe) else {
+        let Some((row, referenced_bytes)) = referenced_stripes.get_mut(&extent.stripe) else {
             return Ok(Err(malformed(
                 "an extent refers to a stripe that is not in the command",
             )));
@@ -80,49 +80,54 @@ pub(super) fn check(
                 "an extent is empty or extends beyond its stripe",
             )));
         }
-        *live += u64::from(extent.bytes);
-        total = total.saturating_add(u64::from(extent.bytes));
+        *referenced_bytes += u64::from(extent.bytes);
+        extent_bytes = extent_bytes.saturating_add(u64::from(extent.bytes));
     }
-    if total != size {
+    if extent_bytes != size {
         return Ok(Err(malformed(
             "the extents do not add up to the object size",
         )));
     }
-    let mut admitted = Vec::with_capacity(referenced.len());
-    for (row, live) in referenced.into_values() {
-        admitted.push(reject!(admit(group, lease, row, live)?));
+    let mut validated_rows = Vec::with_capacity(referenced_stripes.len());
+    for (row, referenced_bytes) in referenced_stripes.into_values() {
+        validated_rows.push(reject!(validate_stripe(
+            group,
+            lease,
+            row,
+            referenced_bytes
+        )?));
     }
-    Ok(Ok(ValidatedStripes(admitted)))
+    Ok(Ok(ValidatedStripes(validated_rows)))
 }
 
 /// Validates one stripe, and returns the row to store.
-fn admit(
+fn validate_stripe(
     group: &IndexTxn<'_>,
     lease: &LeaseRow,
-    submitted: &StripeRow,
-    live: u64,
+    submitted_row: &StripeRow,
+    referenced_bytes: u64,
 ) -> Result<Result<ValidatedRow, IndexRejection>, TableError> {
-    let existing: Option<StripeRow> =
-        rows::get(group.table, Space::Stripes, &submitted.id.to_bytes())?;
-    let live = existing
+    let existing_row: Option<StripeRow> =
+        rows::get(group.table, Space::Stripes, &submitted_row.id.to_bytes())?;
+    let total_live_bytes = existing_row
         .as_ref()
         .map_or(0, |row| u64::from(row.live_bytes))
-        .saturating_add(live);
-    let Ok(live_bytes) = u32::try_from(live) else {
+        .saturating_add(referenced_bytes);
+    let Ok(live_bytes) = u32::try_from(total_live_bytes) else {
         return Ok(Err(malformed("a stripe's live byte count overflows")));
     };
     if live_bytes == 0 {
         return Ok(Err(malformed("a stripe is not referenced by any extent")));
     }
-    if let Some(existing) = existing {
-        let is_same = existing.digests == submitted.digests
-            && existing.data_bytes == submitted.data_bytes
-            && existing.group == submitted.group;
+    if let Some(existing_row) = existing_row {
+        let is_same = existing_row.digests == submitted_row.digests
+            && existing_row.data_bytes == submitted_row.data_bytes
+            && existing_row.group == submitted_row.group;
         return Ok(if is_same {
             Ok(ValidatedRow {
                 row: StripeRow {
                     live_bytes,
-                    ..existing
+                    ..existing_row
                 },
                 exists: true,
             })
@@ -130,32 +135,32 @@ fn admit(
             Err(malformed("a stripe differs from its existing row"))
         });
     }
-    if submitted.id.counter < lease.watermark.stripes_below {
+    if submitted_row.id.counter < lease.watermark.stripes_below {
         return Ok(Err(malformed("a stripe was already abandoned")));
     }
-    if submitted.epoch < group.head.moves_since {
+    if submitted_row.epoch < group.head.moves_kept_after {
         return Ok(Err(IndexRejection::StaleEpoch {
-            oldest: group.head.moves_since,
+            oldest: group.head.moves_kept_after,
         }));
     }
     let mut row = StripeRow {
         live_bytes,
-        ..submitted.clone()
+        ..submitted_row.clone()
     };
-    if row.epoch < group.head.moves_until && !is_planted(Bug::NoEpochCheck) {
-        let moved = moved_since(group.table, &group.head, row.group, row.epoch)?;
+    if row.epoch < group.head.last_move_epoch && !is_planted(Bug::NoEpochCheck) {
+        let moved_slots = slots_moved_since(group.table, &group.head, row.group, row.epoch)?;
         row.overrides.extend(
-            moved
+            moved_slots
                 .into_iter()
-                .filter(|(index, _)| submitted.override_for(*index).is_none())
-                .map(|(index, target)| Override { index, target }),
+                .filter(|(index, _)| submitted_row.override_for(*index).is_none())
+                .map(|(index, disk)| Override { index, disk }),
         );
         row.overrides.sort_by_key(|entry| entry.index);
     }
     for entry in &row.overrides {
         if group
             .table
-            .get(Space::State, &keys::closed_target(entry.target))?
+            .get(Space::State, &keys::closed_disk(entry.disk))?
             .is_some()
         {
             return Ok(Err(IndexRejection::StaleEpoch {
@@ -168,15 +173,15 @@ fn admit(
 
 /// Returns the placement group's slots whose disk has changed since `epoch`, each with its disk at
 /// `epoch`.
-pub(super) fn moved_since(
+pub(super) fn slots_moved_since(
     table: &dyn Table,
     head: &GroupHead,
-    group: GroupId,
+    group: PlacementGroupId,
     epoch: Epoch,
-) -> Result<BTreeMap<ShardIndex, TargetId>, TableError> {
-    let mut moved: BTreeMap<ShardIndex, (TargetId, TargetId)> = BTreeMap::new();
+) -> Result<BTreeMap<ShardIndex, DiskId>, TableError> {
+    let mut moved_slots: BTreeMap<ShardIndex, (DiskId, DiskId)> = BTreeMap::new();
     let mut scan_epoch = Epoch(epoch.0 + 1);
-    while scan_epoch <= head.moves_until {
+    while scan_epoch <= head.last_move_epoch {
         // One seek per epoch: it finds the group's moves in that epoch, or else the next epoch that
         // has moves.
         let mut next_epoch = None;
@@ -185,15 +190,15 @@ pub(super) fn moved_since(
             &keys::moves(scan_epoch, Some(group), None),
             &mut |key, value| {
                 let Some((epoch, move_group, index)) = keys::parse_move(key) else {
-                    return Ok(Scan::Stop);
+                    return Ok(ScanControl::Stop);
                 };
                 if epoch != scan_epoch || move_group != group {
                     next_epoch = Some(epoch);
-                    return Ok(Scan::Stop);
+                    return Ok(ScanControl::Stop);
                 }
-                let (from, to): (TargetId, TargetId) = rows::decode(value)?;
-                moved.entry(index).or_insert((from, to)).1 = to;
-                Ok(Scan::Continue)
+                let (from, to): (DiskId, DiskId) = rows::decode(value)?;
+                moved_slots.entry(index).or_insert((from, to)).1 = to;
+                Ok(ScanControl::Continue)
             },
         )?;
         scan_epoch = match next_epoch {
@@ -201,7 +206,7 @@ pub(super) fn moved_since(
             None => break,
         };
     }
-    Ok(moved
+    Ok(moved_slots
         .into_iter()
         .filter(|(_, (from, to))| from != to)
         .map(|(index, (from, _))| (index, from))
@@ -218,7 +223,7 @@ pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Resul
         return Ok(());
     };
     row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
-    if is_planted(Bug::CreditTwice) {
+    if is_planted(Bug::SubtractTwice) {
         row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
     }
     if row.live_bytes == 0 {

@@ -15,7 +15,7 @@ use super::IndexTxn;
 use super::slots;
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, PartHead, VersionRow};
-use crate::table::{Scan, Space, Table, TableError, TableMut};
+use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
@@ -54,10 +54,10 @@ impl CountProgress {
 }
 
 fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
-    progress_with_tag(table, tag::COUNT_PROGRESS)
+    load_progress(table, tag::COUNT_PROGRESS)
 }
 
-fn progress_with_tag(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>, TableError> {
+fn load_progress(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>, TableError> {
     rows::get(table, Space::State, &keys::state(tag))
 }
 
@@ -65,13 +65,13 @@ fn progress_with_tag(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>
 fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut usage_rows = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
-        let number = key
+        let bucket_id = key
             .get(1..)
             .and_then(|number| number.first_chunk())
             .copied()
             .map(u64::from_be_bytes);
-        usage_rows.push((BucketId(number.unwrap_or(0)), rows::decode(value)?));
-        Ok(Scan::Continue)
+        usage_rows.push((BucketId(bucket_id.unwrap_or(0)), rows::decode(value)?));
+        Ok(ScanControl::Continue)
     })?;
     Ok(usage_rows)
 }
@@ -113,13 +113,16 @@ fn adjust_usage(
     removed: Usage,
     added: Usage,
 ) -> Result<(), TableError> {
-    let stored = load(table, bucket)?;
+    let stored_usage = load(table, bucket)?;
     save(
         table,
         bucket,
         &BucketUsage {
-            used: stored.used.plus(added).minus(removed),
-            ..stored
+            used: stored_usage
+                .used
+                .saturating_add(added)
+                .saturating_sub(removed),
+            ..stored_usage
         },
     )
 }
@@ -130,17 +133,17 @@ pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
     row: UsageRow<'_>,
-    before: Usage,
-    after: Usage,
+    old_usage: Usage,
+    new_usage: Usage,
 ) -> Result<(), TableError> {
-    if before == after {
+    if old_usage == new_usage {
         return Ok(());
     }
-    leaving::record_change(table, bucket, row, before, after)?;
+    leaving::record_change(table, bucket, row, old_usage, new_usage)?;
     if !count_progress(table)?.is_some_and(|progress| progress.covers(row)) {
         return Ok(());
     }
-    adjust_usage(table, bucket, before, after)
+    adjust_usage(table, bucket, old_usage, new_usage)
 }
 
 /// Records that a version moved to another row key. Usage changes only if the backfill has covered
@@ -159,8 +162,8 @@ pub(super) fn record_move(
         progress.covers(UsageRow::Version(from)),
         progress.covers(UsageRow::Version(to)),
     );
-    let usage = |counts: bool| {
-        if counts {
+    let usage_if = |is_included: bool| {
+        if is_included {
             Usage::object(bytes)
         } else {
             Usage::default()
@@ -169,7 +172,7 @@ pub(super) fn record_move(
     if was_counted == is_counted {
         Ok(())
     } else {
-        adjust_usage(table, bucket, usage(was_counted), usage(is_counted))
+        adjust_usage(table, bucket, usage_if(was_counted), usage_if(is_counted))
     }
 }
 
@@ -178,15 +181,18 @@ pub(super) fn record_move(
 pub(super) fn check_quota(
     table: &dyn Table,
     bucket: BucketId,
-    before: Usage,
-    after: Usage,
+    old_usage: Usage,
+    new_usage: Usage,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let BucketUsage {
         used,
         share: QuotaShare { objects, bytes },
         ..
     } = load(table, bucket)?;
-    let (added, total) = (after.minus(before), used.plus(after).minus(before));
+    let (added, total) = (
+        new_usage.saturating_sub(old_usage),
+        used.saturating_add(new_usage).saturating_sub(old_usage),
+    );
     let exceeds = |added: u64, total: u64, limit: Option<u64>| {
         added > 0 && limit.is_some_and(|limit| total > limit)
     };
@@ -210,14 +216,14 @@ pub(super) fn set_share(
         .iter()
         .find(|(share_group, _)| *share_group == group.head.group)
         .map(|(_, share)| *share);
-    let stored = load(group.table, bucket)?;
+    let stored_usage = load(group.table, bucket)?;
     save(
         group.table,
         bucket,
         &BucketUsage {
             share: share.unwrap_or_default(),
             revision,
-            ..stored
+            ..stored_usage
         },
     )
 }
@@ -239,14 +245,17 @@ pub(super) fn bucket_usage(
 }
 
 /// Returns the total size and the number of an upload's parts.
-pub(super) fn parts_bytes(table: &dyn Table, upload: UploadId) -> Result<(u64, u64), TableError> {
-    let (prefix, mut bytes, mut rows) = (keys::command(upload.0), 0u64, 0);
+pub(super) fn parts_size_and_count(
+    table: &dyn Table,
+    upload: UploadId,
+) -> Result<(u64, u64), TableError> {
+    let (prefix, mut bytes, mut part_count) = (keys::command(upload.0), 0u64, 0);
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
         bytes = bytes.saturating_add(rows::decode_head::<PartHead>(value)?.size);
-        rows += 1;
-        Ok(Scan::Continue)
+        part_count += 1;
+        Ok(ScanControl::Continue)
     })?;
-    Ok((bytes, rows))
+    Ok((bytes, part_count))
 }
 
 /// Counts the next batch of rows.
@@ -254,13 +263,13 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let owned_slots = slots::ownership_filter(group.table)?;
     let is_owned_row = |row: UsageRow<'_>| is_owned(owned_slots.as_ref(), row);
-    let (batch_usage, up_to) = match count_progress(group.table)? {
+    let (batch_usage, new_progress) = match count_progress(group.table)? {
         None => count_versions(group.table, &[], limit, &is_owned_row)?,
         Some(CountProgress::Versions(up_to)) => {
-            count_versions(group.table, &successor(up_to), limit, &is_owned_row)?
+            count_versions(group.table, &successor_key(up_to), limit, &is_owned_row)?
         }
         Some(CountProgress::Uploads(up_to)) => {
-            count_uploads(group.table, &successor(up_to), limit, &is_owned_row)?
+            count_uploads(group.table, &successor_key(up_to), limit, &is_owned_row)?
         }
         Some(CountProgress::All) => return Ok(Ok(IndexDone::Done)),
     };
@@ -271,7 +280,7 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
         group.table,
         Space::State,
         keys::state(tag::COUNT_PROGRESS),
-        &up_to,
+        &new_progress,
     )?;
     Ok(Ok(IndexDone::Done))
 }
@@ -284,7 +293,7 @@ fn is_owned(owned_slots: Option<&slots::SlotMap>, row: UsageRow<'_>) -> bool {
     })
 }
 
-fn successor(mut key: Vec<u8>) -> Vec<u8> {
+fn successor_key(mut key: Vec<u8>) -> Vec<u8> {
     if !key.is_empty() {
         key.push(0);
     }
@@ -297,7 +306,7 @@ type RowFilter<'a> = dyn Fn(UsageRow<'_>) -> bool + 'a;
 
 fn add_usage(sums: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
     let sum = sums.entry(bucket).or_default();
-    *sum = sum.plus(usage);
+    *sum = sum.saturating_add(usage);
 }
 
 fn count_versions(
@@ -306,12 +315,12 @@ fn count_versions(
     limit: usize,
     filter: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, CountProgress), TableError> {
-    let (mut sums, mut last_key, mut rows, mut reached_end) =
+    let (mut sums, mut last_key, mut row_count, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), 0, true);
     table.scan(Space::Objects, start, &mut |key, value| {
-        if rows == limit {
+        if row_count == limit {
             reached_end = false;
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
         if let Some(bucket) =
             keys::bucket_of_version(key).filter(|_| filter(UsageRow::Version(key)))
@@ -322,8 +331,8 @@ fn count_versions(
                 Usage::object(VersionRow::decode_head(value)?.1.size),
             );
         }
-        (last_key, rows) = (key.to_vec(), rows + 1);
-        Ok(Scan::Continue)
+        (last_key, row_count) = (key.to_vec(), row_count + 1);
+        Ok(ScanControl::Continue)
     })?;
     Ok((
         sums,
@@ -347,24 +356,24 @@ fn count_uploads(
         (UsageByBucket::new(), Vec::new(), limit as u64, true);
     table.scan(Space::Uploads, start, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
         if budget == 0 {
             reached_end = false;
-            return Ok(Scan::Stop);
+            return Ok(ScanControl::Stop);
         }
-        let id = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
+        let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
         let ((_, upload), bucket) =
-            id.ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
-        let (bytes, rows) = if filter(UsageRow::Upload(key)) {
-            parts_bytes(table, upload)?
+            parsed_key.ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
+        let (bytes, part_count) = if filter(UsageRow::Upload(key)) {
+            parts_size_and_count(table, upload)?
         } else {
             (0, 0)
         };
         add_usage(&mut sums, bucket, Usage::parts(bytes));
-        budget = budget.saturating_sub(1 + rows);
+        budget = budget.saturating_sub(1 + part_count);
         last_key = key.to_vec();
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     Ok((
         sums,
@@ -396,7 +405,7 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
                 Usage::object(VersionRow::decode(value)?.manifest.size),
             );
         }
-        Ok(Scan::Continue)
+        Ok(ScanControl::Continue)
     })?;
     rows::scan_prefix(
         table,
@@ -411,10 +420,10 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
                 add_usage(
                     &mut expected,
                     bucket,
-                    Usage::parts(parts_bytes(table, upload)?.0),
+                    Usage::parts(parts_size_and_count(table, upload)?.0),
                 );
             }
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     rows::scan_prefix(
@@ -423,16 +432,16 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
         &[tag::USAGE],
         &[tag::USAGE],
         &mut |key, value| {
-            let number = key
+            let bucket_id = key
                 .get(1..)
                 .and_then(|number| number.first_chunk())
                 .copied()
                 .map(u64::from_be_bytes);
             actual.insert(
-                BucketId(number.unwrap_or(0)),
+                BucketId(bucket_id.unwrap_or(0)),
                 rows::decode::<BucketUsage>(value)?.used,
             );
-            Ok(Scan::Continue)
+            Ok(ScanControl::Continue)
         },
     )?;
     for sums in [&mut expected, &mut actual] {

@@ -10,14 +10,14 @@
 
 use super::conditions::check_precondition;
 use super::events;
-use super::release::release;
+use super::release::queue_release;
 use super::usage::{self, UsageRow};
 use super::{IndexTxn, check_bucket_and_key, reject};
 use crate::state::keys::{self, tag};
-use crate::state::rows::{self, ManifestHead, Released, ReplacedRow, VersionRow};
-use crate::table::{Scan, Space, Table, TableError};
+use crate::state::rows::{self, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
+use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection,
+    AttributeChange, DeleteConditions, EventKind, EventNotification, IndexDone, IndexRejection,
     IndexReply, NewVersion, Usage,
 };
 use tenfour_types::bugs::{Bug, is_planted};
@@ -34,7 +34,7 @@ impl VersionRow {
     }
 
     /// Returns the version's row key.
-    pub(super) fn key_at(&self, (bucket, key): ObjectPath<'_>, is_current: bool) -> Vec<u8> {
+    pub(super) fn row_key(&self, (bucket, key): ObjectPath<'_>, is_current: bool) -> Vec<u8> {
         if is_current {
             keys::object(bucket, key.as_str())
         } else {
@@ -60,7 +60,7 @@ pub(super) fn find(
     let is_requested = |id: VersionId| match version {
         None => true,
         Some(VersionRef::Null) => id.is_null(),
-        Some(VersionRef::Id(requested)) => id == requested,
+        Some(VersionRef::Id(requested_id)) => id == requested_id,
     };
     if let Some(row) = current.filter(|row| is_requested(row.attributes.id)) {
         return Ok(Some(FoundVersion {
@@ -90,7 +90,7 @@ fn newest_noncurrent(
     let (prefix, mut newest) = (keys::noncurrent_of_key(bucket, key.as_str()), None);
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, value| {
         newest = Some(VersionRow::decode_head(value)?.0.id);
-        Ok(Scan::Stop)
+        Ok(ScanControl::Stop)
     })?;
     Ok(newest)
 }
@@ -104,14 +104,14 @@ pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
 pub(super) struct PriorVersions {
     newest: Option<FoundVersion>,
     /// The null version, if it will be replaced and is not the newest.
-    null: Option<FoundVersion>,
-    displaced: Usage,
+    null_version: Option<FoundVersion>,
+    replaced_usage: Usage,
 }
 
 impl PriorVersions {
     /// Usage of the version that the new one replaces.
-    pub(super) fn displaced(&self) -> Usage {
-        self.displaced
+    pub(super) fn replaced_usage(&self) -> Usage {
+        self.replaced_usage
     }
 }
 
@@ -126,31 +126,32 @@ pub(super) fn prior_versions(
     if versioning == Versioning::Enabled {
         return Ok(Ok(PriorVersions {
             newest,
-            null: None,
-            displaced: Usage::default(),
+            null_version: None,
+            replaced_usage: Usage::default(),
         }));
     }
     let is_newest_null = newest
         .as_ref()
-        .is_none_or(|found| found.row.attributes.id.is_null());
-    let null = if is_newest_null {
+        .is_none_or(|found_version| found_version.row.attributes.id.is_null());
+    let null_version = if is_newest_null {
         None
     } else {
         find(group.table, object, Some(VersionRef::Null))?
     };
-    let displaced = if is_newest_null {
+    let replaced_version = if is_newest_null {
         newest.as_ref()
     } else {
-        null.as_ref()
+        null_version.as_ref()
     };
-    if let Some(found) = displaced {
-        reject!(check_lock(group, &found.row.attributes, false)?);
+    if let Some(found_version) = replaced_version {
+        reject!(check_lock(group, &found_version.row.attributes, false)?);
     }
-    let displaced = displaced.map_or(Usage::default(), |found| found.row.usage());
+    let replaced_usage =
+        replaced_version.map_or(Usage::default(), |found_version| found_version.row.usage());
     Ok(Ok(PriorVersions {
         newest,
-        null,
-        displaced,
+        null_version,
+        replaced_usage,
     }))
 }
 
@@ -159,16 +160,16 @@ pub(super) fn add_object(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     object: ObjectPath<'_>,
-    prior: PriorVersions,
-    new: &NewVersion,
+    prior_versions: PriorVersions,
+    new_version: &NewVersion,
     manifest: &Manifest,
 ) -> Result<VersionId, TableError> {
     let row = VersionRow {
-        attributes: new.attributes.clone(),
+        attributes: new_version.attributes.clone(),
         manifest: manifest.clone(),
     };
-    let version = add_version(group, id, object, prior, new, row, false)?;
-    if let Some(notification) = &new.notification {
+    let version = add_version(group, id, object, prior_versions, new_version, row, false)?;
+    if let Some(notification) = &new_version.notification {
         let attributes = Attributes {
             id: version,
             ..Attributes::default()
@@ -184,35 +185,39 @@ fn add_version(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     object: ObjectPath<'_>,
-    prior: PriorVersions,
-    new: &NewVersion,
+    prior_versions: PriorVersions,
+    new_version: &NewVersion,
     row: VersionRow,
     is_marker: bool,
 ) -> Result<VersionId, TableError> {
-    let is_versioned = new.versioning == Versioning::Enabled;
-    let order = prior
+    let is_versioned = new_version.versioning == Versioning::Enabled;
+    let order = prior_versions
         .newest
         .as_ref()
         .map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
-    let nonce = if is_versioned { new.nonce.max(1) } else { 0 };
+    let nonce = if is_versioned {
+        new_version.nonce.max(1)
+    } else {
+        0
+    };
     let version = VersionId {
-        order: order.max(group.at_index),
+        order: order.max(group.log_index),
         nonce,
     };
 
-    if let Some(null) = prior.null {
-        unlink(group, id, object, null)?;
+    if let Some(null_version) = prior_versions.null_version {
+        remove_version_row(group, id, object, null_version)?;
     }
-    match prior.newest {
+    match prior_versions.newest {
         Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
-            unlink(group, id, object, newest)?;
+            remove_version_row(group, id, object, newest)?;
         }
         Some(FoundVersion {
             row: newest,
             is_current,
         }) => {
             if is_current {
-                let [from, to] = [true, false].map(|is_current| newest.key_at(object, is_current));
+                let [from, to] = [true, false].map(|is_current| newest.row_key(object, is_current));
                 usage::record_move(group.table, object.0, [&from, &to], newest.manifest.size)?;
                 group.table.remove(Space::Objects, &from);
             }
@@ -238,7 +243,7 @@ fn add_version(
         ..row.attributes
     };
     let row = VersionRow { attributes, ..row };
-    let row_key = row.key_at(object, !is_marker);
+    let row_key = row.row_key(object, !is_marker);
     usage::record_change(
         group.table,
         object.0,
@@ -261,47 +266,56 @@ pub(super) fn delete(
     id: CommandId,
     object: ObjectPath<'_>,
     version: Option<VersionRef>,
-    conditions: &Conditions,
+    conditions: &DeleteConditions,
     marker: &NewVersion,
     deleted_ms: u64,
     bypass_governance: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
     // Without a version id, the request refers to the current object.
-    let found =
-        find(group.table, object, version)?.filter(|found| version.is_some() || found.is_current);
-    reject!(check_conditions(group, object, conditions, found.as_ref())?);
+    let found_version = find(group.table, object, version)?
+        .filter(|found_version| version.is_some() || found_version.is_current);
+    reject!(check_conditions(
+        group,
+        object,
+        conditions,
+        found_version.as_ref()
+    )?);
 
     let is_permanent = version.is_some() || marker.versioning == Versioning::Off;
     let removed = if is_permanent {
-        let Some(found) = found else {
+        let Some(found_version) = found_version else {
             return Ok(Ok(IndexDone::VersionDeleted {
                 id: None,
                 is_marker: false,
             }));
         };
-        reject!(check_lock(group, &found.row.attributes, bypass_governance)?);
-        let attributes = &found.row.attributes;
-        let deleted = (attributes.id, attributes.is_marker);
+        reject!(check_lock(
+            group,
+            &found_version.row.attributes,
+            bypass_governance
+        )?);
+        let attributes = &found_version.row.attributes;
+        let id_and_marker_flag = (attributes.id, attributes.is_marker);
         if let Some(notification) = &marker.notification {
             events::enqueue(
                 group,
                 notification.clone(),
                 object,
                 attributes,
-                &found.row.manifest,
+                &found_version.row.manifest,
             )?;
         }
-        remove(group, id, object, found)?;
-        deleted
+        remove(group, id, object, found_version)?;
+        id_and_marker_flag
     } else {
-        let prior = reject!(prior_versions(group, object, marker.versioning)?);
+        let existing_versions = reject!(prior_versions(group, object, marker.versioning)?);
         let manifest = marker_manifest(id, deleted_ms);
         let row = VersionRow {
             attributes: Attributes::default(),
             manifest: manifest.clone(),
         };
-        let version = add_version(group, id, object, prior, marker, row, true)?;
+        let version = add_version(group, id, object, existing_versions, marker, row, true)?;
         if let Some(notification) = &marker.notification {
             let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
@@ -332,7 +346,7 @@ pub(super) fn delete(
 }
 
 /// Changes a version's tags, grants, legal hold or retention.
-pub(super) fn change(
+pub(super) fn change_attributes(
     group: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
     version: Option<VersionRef>,
@@ -340,7 +354,7 @@ pub(super) fn change(
     notification: Option<&EventNotification>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    let not_found = if version.is_some() {
+    let not_found_error = if version.is_some() {
         IndexRejection::NoSuchVersion
     } else {
         IndexRejection::NoSuchKey
@@ -350,13 +364,13 @@ pub(super) fn change(
         is_current,
     }) = find(group.table, object, version)?
     else {
-        return Ok(Err(not_found));
+        return Ok(Err(not_found_error));
     };
     if row.attributes.is_marker {
         return Ok(Err(if version.is_some() {
-            IndexRejection::IsMarker
+            IndexRejection::IsDeleteMarker
         } else {
-            not_found
+            not_found_error
         }));
     }
     match change {
@@ -383,7 +397,7 @@ pub(super) fn change(
         }
     }
     let id = row.attributes.id;
-    row.put(group.table, row.key_at(object, is_current))?;
+    row.put(group.table, row.row_key(object, is_current))?;
     if let Some(notification) = notification {
         events::enqueue(
             group,
@@ -414,25 +428,29 @@ fn marker_manifest(id: CommandId, modified_ms: u64) -> Manifest {
 fn check_conditions(
     group: &IndexTxn<'_>,
     object: ObjectPath<'_>,
-    conditions: &Conditions,
-    found: Option<&FoundVersion>,
+    conditions: &DeleteConditions,
+    found_version: Option<&FoundVersion>,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let head = found.map(|found| ManifestHead::from_manifest(&found.row.manifest));
+    let head =
+        found_version.map(|found_version| ManifestHead::from_manifest(&found_version.row.manifest));
     reject!(check_precondition(head.as_ref(), &conditions.object));
-    let matches = |requested: Option<u64>, matches: fn(&Manifest) -> u64| {
+    let field_matches = |expected_value: Option<u64>, matches: fn(&Manifest) -> u64| {
         // As in S3, these conditions hold for a missing object.
-        requested.is_none_or(|requested| {
-            found.is_none_or(|found| matches(&found.row.manifest) == requested)
+        expected_value.is_none_or(|expected| {
+            found_version
+                .is_none_or(|found_version| matches(&found_version.row.manifest) == expected)
         })
     };
-    let has_tags = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
-    let conditions_hold = matches(conditions.size, |manifest| manifest.size)
+    let has_tags = |tags: &Vec<_>| {
+        found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
+    };
+    let conditions_hold = field_matches(conditions.size, |manifest| manifest.size)
         && conditions.tags.as_ref().is_none_or(has_tags)
-        && matches(conditions.modified_s, |manifest| {
+        && field_matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
         })
         && (!conditions.is_only_version || is_only_version(group.table, object)?)
-        && (!conditions.is_noncurrent || is_noncurrent(group.table, object, found)?);
+        && (!conditions.is_noncurrent || is_noncurrent(group.table, object, found_version)?);
     Ok(if conditions_hold {
         Ok(())
     } else {
@@ -450,9 +468,9 @@ fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<b
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, _| {
         count += 1;
         Ok(if count > 1 {
-            Scan::Stop
+            ScanControl::Stop
         } else {
-            Scan::Continue
+            ScanControl::Continue
         })
     })?;
     Ok(count <= 1)
@@ -461,11 +479,13 @@ fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<b
 fn is_noncurrent(
     table: &dyn Table,
     object: ObjectPath<'_>,
-    found: Option<&FoundVersion>,
+    found_version: Option<&FoundVersion>,
 ) -> Result<bool, TableError> {
-    let id = |found: &FoundVersion| found.row.attributes.id;
+    let version_id_of = |found_version: &FoundVersion| found_version.row.attributes.id;
     let newest = find(table, object, None)?;
-    Ok(found.is_some_and(|found| newest.is_some_and(|newest| id(&newest) != id(found))))
+    Ok(found_version.is_some_and(|found_version| {
+        newest.is_some_and(|newest| version_id_of(&newest) != version_id_of(found_version))
+    }))
 }
 
 /// Rejects the removal of a locked version.
@@ -491,11 +511,11 @@ fn remove(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     object: ObjectPath<'_>,
-    found: FoundVersion,
+    found_version: FoundVersion,
 ) -> Result<(), TableError> {
     let newest = find(group.table, object, None)?.map(|newest| newest.row.attributes.id);
-    let is_newest = newest == Some(found.row.attributes.id);
-    unlink(group, id, object, found)?;
+    let is_newest = newest == Some(found_version.row.attributes.id);
+    remove_version_row(group, id, object, found_version)?;
     let Some(FoundVersion { row, .. }) = find(group.table, object, None)?.filter(|_| is_newest)
     else {
         return Ok(());
@@ -510,20 +530,20 @@ fn remove(
     if row.attributes.is_marker {
         return put_noncurrent(group, object, &row);
     }
-    let [from, to] = [false, true].map(|is_current| row.key_at(object, is_current));
+    let [from, to] = [false, true].map(|is_current| row.row_key(object, is_current));
     usage::record_move(group.table, object.0, [&from, &to], row.manifest.size)?;
     remove_noncurrent(group, object, row.attributes.id);
     row.put(group.table, to)
 }
 
 /// Removes a version and queues its data for release, without making another version current.
-fn unlink(
+fn remove_version_row(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     object: ObjectPath<'_>,
     FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
-    let row_key = row.key_at(object, is_current);
+    let row_key = row.row_key(object, is_current);
     usage::record_change(
         group.table,
         object.0,
@@ -584,12 +604,17 @@ pub(super) fn queue_version_release(
         return Ok(());
     }
     let version = manifest.version;
-    let replaced = ReplacedRow {
-        replaced_at: group.at_index,
+    let replaced_row = ReplacedRow {
+        replaced_at_index: group.log_index,
         bucket,
         key: key.as_str().to_owned(),
         manifest,
     };
-    rows::put(group.table, Space::Past, keys::command(version), &replaced)?;
-    release(group, id, 0, Released::Version(version))
+    rows::put(
+        group.table,
+        Space::Past,
+        keys::command(version),
+        &replaced_row,
+    )?;
+    queue_release(group, id, 0, ReleaseItem::Version(version))
 }

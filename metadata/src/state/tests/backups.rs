@@ -4,8 +4,8 @@
 use super::cluster::GroupZero;
 use super::model::{ops, replay};
 use crate::state::{
-    backup_series, backups, cluster_config, cluster_map, init_index, last_backup_before_restore,
-    last_fence, pending_fences, prepare_restored_state, query_cluster, restore_series,
+    backup_series, backups, cluster_config, cluster_map, cluster_overview, init_index,
+    last_backup_before_restore, last_fence, pending_fences, prepare_restored_state, restore_series,
     resume_fences,
 };
 use crate::table::{
@@ -15,53 +15,53 @@ use crate::table::{
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::backup::{
-    BACKUPS_KEPT, BackupInfo, FULL_KEPT_MAX, FinishedBackup,
+    BACKUPS_RETAINED, BackupInfo, FULL_BACKUPS_RETAINED_MAX, FinishedBackup,
 };
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRejection};
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
 use tenfour_metadata_client::backup::UsedIds;
-use tenfour_types::{LeaseId, MetaGroupId, NodeId, TargetId};
+use tenfour_types::{DiskId, LeaseId, MetaGroupId, NodeId};
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_full_backup_and_increments_give_the_state_that_the_commands_have_left(
+    fn full_and_incremental_backups_reproduce_the_state(
         ops in ops(120),
-        cuts in prop::collection::vec(any::<prop::sample::Index>(), 1..6),
+        backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..6),
     ) {
-        let commands = replay(&ops).changes;
-        let mut cuts: BTreeSet<u64> = cuts.iter().map(|cut| cut.index(commands.len()) as u64 + 1).collect();
-        cuts.insert(commands.len() as u64);
-        let folder = tempfile::tempdir().unwrap();
-        let (store, restored) = (FjallStore::open(folder.path()).unwrap(), MemoryStore::new());
-        let begun = store.read(|table| {
+        let changes_per_command = replay(&ops).changes;
+        let mut backup_entries: BTreeSet<u64> = backup_points.iter().map(|point| point.index(changes_per_command.len()) as u64 + 1).collect();
+        backup_entries.insert(changes_per_command.len() as u64);
+        let directory = tempfile::tempdir().unwrap();
+        let (store, restored_store) = (FjallStore::open(directory.path()).unwrap(), MemoryStore::new());
+        let initial_changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
             init_index(&mut overlay, super::GROUP)?;
             Ok(overlay.into_changes())
         });
-        store.commit(begun.unwrap()).unwrap();
-        let mut since = None;
-        for (entry, changes) in (1..).zip(commands) {
-            store.commit_entries(&(entry..=entry), changes).unwrap();
-            if !cuts.contains(&entry) {
+        store.commit(initial_changes.unwrap()).unwrap();
+        let mut last_backup_index = None;
+        for (log_index, changes) in (1..).zip(changes_per_command) {
+            store.commit_entries(&(log_index..=log_index), changes).unwrap();
+            if !backup_entries.contains(&log_index) {
                 continue;
             }
-            let (table, mut stored) = (store.freeze().unwrap(), Vec::new());
-            if let Some(since) = since.replace(entry) {
-                let changed = store.changed(since, entry).unwrap().expect("the change log covers all entries");
-                write_increment(&*table, &changed, &mut stored).unwrap();
-                read_increment(&mut &*stored, &mut |changes| restored.commit(changes)).unwrap();
+            let (table, mut backup_bytes) = (store.freeze().unwrap(), Vec::new());
+            if let Some(previous_index) = last_backup_index.replace(log_index) {
+                let changed_keys = store.changed_keys(previous_index, log_index).unwrap().expect("the change log covers all entries");
+                write_increment(&*table, &changed_keys, &mut backup_bytes).unwrap();
+                read_increment(&mut &*backup_bytes, &mut |changes| restored_store.commit(changes)).unwrap();
             } else {
-                write_snapshot(&*table, &mut stored).unwrap();
-                restored.install(&mut &*stored).unwrap();
+                write_snapshot(&*table, &mut backup_bytes).unwrap();
+                restored_store.install(&mut &*backup_bytes).unwrap();
             }
-            let both = (restored.read(|table| digest(table)).unwrap(), digest(&*table).unwrap());
-            prop_assert!(both.0 == both.1, "at entry {entry}");
+            let digests = (restored_store.read(|table| digest(table)).unwrap(), digest(&*table).unwrap());
+            prop_assert!(digests.0 == digests.1, "at entry {log_index}");
         }
     }
 }
 
-fn info(number: u64) -> BackupInfo {
+fn backup_info(number: u64) -> BackupInfo {
     BackupInfo {
         number,
         taken_ms: 1,
@@ -71,42 +71,50 @@ fn info(number: u64) -> BackupInfo {
 }
 
 #[test]
-fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
+fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
     let mut group_zero = GroupZero::new();
     assert_eq!(
-        group_zero.run(ClusterCommand::BeginBackup { after: 0 }),
-        Ok(ClusterDone::Backup(1))
+        group_zero.run(ClusterCommand::StartBackup {
+            last_known_number: 0
+        }),
+        Ok(ClusterSuccess::Backup(1))
     );
     assert_eq!(
-        group_zero.run(ClusterCommand::BeginBackup { after: 0 }),
+        group_zero.run(ClusterCommand::StartBackup {
+            last_known_number: 0
+        }),
         Err(ClusterRejection::BackupAlreadyStarted)
     );
     for number in 2..=9 {
         group_zero
-            .run(ClusterCommand::BeginBackup { after: number - 1 })
+            .run(ClusterCommand::StartBackup {
+                last_known_number: number - 1,
+            })
             .unwrap();
         if number != 8 {
             group_zero
                 .run(ClusterCommand::FinishBackup {
-                    backup: info(number),
+                    backup: backup_info(number),
                 })
                 .unwrap();
         }
     }
-    let superseded = group_zero.run(ClusterCommand::FinishBackup { backup: info(8) });
-    assert_eq!(superseded, Err(ClusterRejection::BackupSuperseded));
+    let superseded_reply = group_zero.run(ClusterCommand::FinishBackup {
+        backup: backup_info(8),
+    });
+    assert_eq!(superseded_reply, Err(ClusterRejection::BackupSuperseded));
     let backup_list = backups(&group_zero.table).unwrap();
     assert_eq!(
         backup_list
-            .kept
+            .retained
             .iter()
             .map(|kept| kept.number)
             .collect::<Vec<_>>(),
         [6, 7, 9]
     );
     assert_eq!(
-        (backup_list.kept.len(), backup_list.last_started),
-        (BACKUPS_KEPT, 9)
+        (backup_list.retained.len(), backup_list.last_started),
+        (BACKUPS_RETAINED, 9)
     );
     let obsolete: Vec<u64> = (1..=12)
         .filter(|number| backup_list.is_obsolete(*number))
@@ -120,38 +128,45 @@ fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
 
 /// Returns the command that finishes a backup taken at log index `applied`.
 fn finish_command(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
-    let applied_at = vec![(MetaGroupId(1), applied)];
+    let applied_indexes = vec![(MetaGroupId(1), applied)];
     let backup = BackupInfo {
         number,
         taken_ms: applied,
         bytes: 1,
-        applied: applied_at,
+        applied: applied_indexes,
     };
     let lost = is_full.then(Vec::new);
     ClusterCommand::FinishSeriesBackup(FinishedBackup {
         backup,
         series: 7,
-        lost,
+        lost_disks: lost,
         keep_from_ms,
     })
 }
 
 impl GroupZero {
-    fn begin(&mut self, is_full: bool) -> u64 {
-        let after = backups(&self.table).unwrap().last_started;
-        let begin = match is_full {
-            true => ClusterCommand::BeginFullBackup { after },
-            false => ClusterCommand::BeginBackup { after },
+    fn start_backup(&mut self, is_full: bool) -> u64 {
+        let last_started = backups(&self.table).unwrap().last_started;
+        let command = match is_full {
+            true => ClusterCommand::StartFullBackup {
+                last_known_number: last_started,
+            },
+            false => ClusterCommand::StartBackup {
+                last_known_number: last_started,
+            },
         };
-        assert_eq!(self.run(begin), Ok(ClusterDone::Backup(after + 1)));
-        after + 1
+        assert_eq!(
+            self.run(command),
+            Ok(ClusterSuccess::Backup(last_started + 1))
+        );
+        last_started + 1
     }
-    fn kept(&self) -> Vec<u64> {
+    fn retained_backups(&self) -> Vec<u64> {
         backups(&self.table)
             .unwrap()
-            .kept
+            .retained
             .iter()
-            .map(|kept| kept.number)
+            .map(|backup| backup.number)
             .collect()
     }
 }
@@ -159,56 +174,65 @@ impl GroupZero {
 #[test]
 fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let mut group_zero = GroupZero::new();
-    let increment = group_zero.begin(false);
-    let rejected = group_zero.run(finish_command(increment, 1, false, 0));
+    let increment = group_zero.start_backup(false);
+    let reply = group_zero.run(finish_command(increment, 1, false, 0));
     assert_eq!(
-        rejected,
+        reply,
         Err(ClusterRejection::BackupSuperseded),
         "an incremental backup needs a full one"
     );
-    let first = group_zero.begin(true);
-    group_zero.run(finish_command(first, 10, true, 0)).unwrap();
+    let first_full = group_zero.start_backup(true);
+    group_zero
+        .run(finish_command(first_full, 10, true, 0))
+        .unwrap();
     for applied in [20, 30] {
-        let number = group_zero.begin(false);
+        let number = group_zero.start_backup(false);
         group_zero
             .run(finish_command(number, applied, false, 0))
             .unwrap();
     }
     // Taken at log index 35, but finished after the next incremental backup.
-    let second = group_zero.begin(true);
-    let next = group_zero.begin(false);
-    group_zero.run(finish_command(next, 40, false, 0)).unwrap();
+    let second_full = group_zero.start_backup(true);
+    let next_increment = group_zero.start_backup(false);
+    group_zero
+        .run(finish_command(next_increment, 40, false, 0))
+        .unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert!(
         series.is_full_in_progress()
-            && !series.is_obsolete(second)
+            && !series.is_obsolete(second_full)
             && series.is_obsolete(increment)
     );
-    group_zero.run(finish_command(second, 35, true, 0)).unwrap();
+    group_zero
+        .run(finish_command(second_full, 35, true, 0))
+        .unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest = series.backups.newest().unwrap();
     assert_eq!(
         (newest.number, newest.applied.len()),
-        (next, 1),
+        (next_increment, 1),
         "the incremental backup was taken later"
     );
-    assert_eq!(group_zero.kept(), [2, 3, 4, 5, 6]);
+    assert_eq!(group_zero.retained_backups(), [2, 3, 4, 5, 6]);
     // The first of these two full backups is presumed dead, so the second supersedes it.
-    let (dead, third) = (group_zero.begin(true), group_zero.begin(true));
+    let (abandoned_backup, third_full) =
+        (group_zero.start_backup(true), group_zero.start_backup(true));
     assert_eq!(
-        group_zero.run(finish_command(dead, 50, true, 0)),
+        group_zero.run(finish_command(abandoned_backup, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
-    group_zero.run(finish_command(third, 50, true, 45)).unwrap();
+    group_zero
+        .run(finish_command(third_full, 50, true, 45))
+        .unwrap();
     assert_eq!(
-        group_zero.kept(),
+        group_zero.retained_backups(),
         [5, 6, 8],
         "restoring to 45 needs the second full backup and its successors"
     );
-    // At least two full backups are kept whatever the retention, and at most `FULL_KEPT_MAX`.
+    // At least two full backups are kept whatever the retention, and at most `FULL_BACKUPS_RETAINED_MAX`.
     for iteration in 0..10 {
-        let number = group_zero.begin(true);
+        let number = group_zero.start_backup(true);
         group_zero
             .run(finish_command(
                 number,
@@ -217,21 +241,25 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
                 if iteration < 8 { 0 } else { u64::MAX },
             ))
             .unwrap();
-        let full = backup_series(&group_zero.table).unwrap().full.kept.len();
+        let full_backup_count = backup_series(&group_zero.table)
+            .unwrap()
+            .full
+            .retained
+            .len();
         assert_eq!(
-            full,
+            full_backup_count,
             if iteration < 8 {
-                (3 + iteration as usize).min(FULL_KEPT_MAX)
+                (3 + iteration as usize).min(FULL_BACKUPS_RETAINED_MAX)
             } else {
                 2
             }
         );
     }
-    let late = ClusterCommand::FinishBackup {
-        backup: info(group_zero.begin(false)),
+    let legacy_finish = ClusterCommand::FinishBackup {
+        backup: backup_info(group_zero.start_backup(false)),
     };
     assert_eq!(
-        group_zero.run(late),
+        group_zero.run(legacy_finish),
         Err(ClusterRejection::BackupSuperseded),
         "the backup was started below level 3"
     );
@@ -240,31 +268,42 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
 #[test]
 fn restore_keeps_needed_backups_and_starts_new_series() {
     let mut group_zero = GroupZero::new();
-    let full = group_zero.begin(true);
-    group_zero.run(finish_command(full, 10, true, 0)).unwrap();
+    let first_full = group_zero.start_backup(true);
+    group_zero
+        .run(finish_command(first_full, 10, true, 0))
+        .unwrap();
     let snapshot = group_zero.table.clone();
     // The restored state predates the second full backup, on which it depends.
-    let (second, increment) = (group_zero.begin(true), group_zero.begin(false));
+    let (second_full, increment) = (
+        group_zero.start_backup(true),
+        group_zero.start_backup(false),
+    );
     group_zero.table = snapshot;
-    let newest = BackupInfo {
+    let newest_backup = BackupInfo {
         applied: vec![(MetaGroupId(1), 30)],
-        ..info(increment)
+        ..backup_info(increment)
     };
-    prepare_restored_state(&mut group_zero.table, &UsedIds::default(), Some(newest), 0).unwrap();
-    restore_series(&mut group_zero.table, &[info(second)]).unwrap();
+    prepare_restored_state(
+        &mut group_zero.table,
+        &UsedIds::default(),
+        Some(newest_backup),
+        0,
+    )
+    .unwrap();
+    restore_series(&mut group_zero.table, &[backup_info(second_full)]).unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert_eq!(
         (series.backups.newest().unwrap().number, series.full.series),
         (increment, 0)
     );
     assert!(
-        [full, second, increment]
+        [first_full, second_full, increment]
             .iter()
-            .all(|needed| !series.is_obsolete(*needed))
+            .all(|number| !series.is_obsolete(*number))
     );
-    let next = group_zero.begin(false);
+    let next_increment = group_zero.start_backup(false);
     assert_eq!(
-        group_zero.run(finish_command(next, 40, false, 0)),
+        group_zero.run(finish_command(next_increment, 40, false, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
 }
@@ -274,97 +313,94 @@ fn restore_never_reissues_ids() {
     let mut group_zero = GroupZero::new();
     group_zero.register(1, &[11]).unwrap();
     group_zero.register(2, &[21]).unwrap();
-    let Ok(ClusterDone::Lease(old)) =
+    let Ok(ClusterSuccess::Lease(old_lease)) =
         group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("no lease")
     };
     let epoch = cluster_map(&group_zero.table).unwrap().epoch;
-    let targets = vec![(NodeId(1), TargetId(11)), (NodeId(2), TargetId(1_000_003))];
-    let in_use = UsedIds {
-        lease: LeaseId(old.0 + 50),
+    let disks = vec![(NodeId(1), DiskId(11)), (NodeId(2), DiskId(1_000_003))];
+    let used_ids = UsedIds {
+        lease: LeaseId(old_lease.0 + 50),
         backup: 30,
-        targets,
+        disks,
     };
     assert_eq!(last_backup_before_restore(&group_zero.table).unwrap(), None);
-    let backup = group_zero.table.clone();
-    prepare_restored_state(&mut group_zero.table, &in_use, Some(info(12)), 0).unwrap();
+    let backed_up_table = group_zero.table.clone();
+    prepare_restored_state(&mut group_zero.table, &used_ids, Some(backup_info(12)), 0).unwrap();
     assert_eq!(
         last_backup_before_restore(&group_zero.table).unwrap(),
         Some(30)
     );
 
-    let overview = query_cluster(&group_zero.table).unwrap();
-    assert!(overview.leases.is_empty() && !overview.fences_pending.is_empty());
+    let overview = cluster_overview(&group_zero.table).unwrap();
+    assert!(overview.leases.is_empty() && !overview.groups_with_pending_fences.is_empty());
     assert!(cluster_map(&group_zero.table).unwrap().epoch > epoch);
-    let Ok(ClusterDone::Lease(new)) =
+    let Ok(ClusterSuccess::Lease(new_lease)) =
         group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("no lease")
     };
-    assert!(new > in_use.lease);
+    assert!(new_lease > used_ids.lease);
     assert_eq!(
-        group_zero.run(ClusterCommand::BeginBackup { after: 30 }),
-        Ok(ClusterDone::Backup(31))
+        group_zero.run(ClusterCommand::StartBackup {
+            last_known_number: 30
+        }),
+        Ok(ClusterSuccess::Backup(31))
     );
     // A second restore of the same backup must appear newer to processes that saw the first
     // restore.
-    let numbers = |now_s| {
-        let mut table = backup.clone();
-        prepare_restored_state(&mut table, &in_use, Some(info(12)), now_s).unwrap();
+    let epoch_and_config_version = |now_s| {
+        let mut table = backed_up_table.clone();
+        prepare_restored_state(&mut table, &used_ids, Some(backup_info(12)), now_s).unwrap();
         (
             cluster_map(&table).unwrap().epoch.0,
             cluster_config(&table).unwrap().version.0,
         )
     };
-    let (first, second) = (numbers(1_800_000_000), numbers(1_800_000_001));
+    let (first_restore, second_restore) = (
+        epoch_and_config_version(1_800_000_000),
+        epoch_and_config_version(1_800_000_001),
+    );
     assert!(
-        first.0 + 60_000 < second.0 && first.1 + 60_000 < second.1,
-        "{first:?} {second:?}"
+        first_restore.0 + 60_000 < second_restore.0 && first_restore.1 + 60_000 < second_restore.1,
+        "{first_restore:?} {second_restore:?}"
     );
     // A disk that replaced a lost one after the backup is recognised when it registers.
     group_zero.register(2, &[1_000_003]).unwrap();
     let map = cluster_map(&group_zero.table).unwrap();
-    assert!(
-        map.is_lost(TargetId(21))
-            && !map.is_lost(TargetId(11))
-            && !map.is_lost(TargetId(1_000_003))
-    );
+    assert!(map.is_lost(DiskId(21)) && !map.is_lost(DiskId(11)) && !map.is_lost(DiskId(1_000_003)));
 }
 
 #[test]
 fn restore_detects_replaced_disk_after_earlier_replacements() {
     let mut group_zero = GroupZero::new();
     group_zero.register(1, &[11, 12]).unwrap();
-    let replace = ClusterCommand::ReplaceTarget {
+    let replace = ClusterCommand::ReplaceDisk {
         node: NodeId(1),
-        target: TargetId(11),
+        disk: DiskId(11),
     };
-    let Ok(ClusterDone::Target(second)) = group_zero.run(replace) else {
+    let Ok(ClusterSuccess::Disk(second_disk)) = group_zero.run(replace) else {
         panic!("no new id")
     };
-    group_zero.register(1, &[second.0, 12]).unwrap();
-    assert!(
-        cluster_map(&group_zero.table)
-            .unwrap()
-            .is_lost(TargetId(11))
-    );
+    group_zero.register(1, &[second_disk.0, 12]).unwrap();
+    assert!(cluster_map(&group_zero.table).unwrap().is_lost(DiskId(11)));
     // The replacement was also lost, after the backup.
-    let third = TargetId(second.0 + 1);
-    let targets = vec![(NodeId(1), TargetId(12)), (NodeId(1), third)];
+    let third_disk = DiskId(second_disk.0 + 1);
+    let disks = vec![(NodeId(1), DiskId(12)), (NodeId(1), third_disk)];
     prepare_restored_state(
         &mut group_zero.table,
         &UsedIds {
-            targets,
+            disks,
             ..UsedIds::default()
         },
-        Some(info(1)),
+        Some(backup_info(1)),
         0,
     )
     .unwrap();
-    group_zero.register(1, &[12, third.0]).unwrap();
+    group_zero.register(1, &[12, third_disk.0]).unwrap();
     let map = cluster_map(&group_zero.table).unwrap();
-    assert!(map.is_lost(second) && !map.is_lost(third) && !map.is_lost(TargetId(12)));
+    assert!(map.is_lost(second_disk) && !map.is_lost(third_disk) && !map.is_lost(DiskId(12)));
 }
 
 #[test]
@@ -377,32 +413,38 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
     // The second group receives no further fences.
     group_zero.register(1, &[11]).unwrap();
     group_zero.apply_fences(groups[0], &mut replicas[0]);
-    let number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
-    let (ahead, behind) = (number(&replicas[0]), number(&replicas[1]));
-    assert!(ahead > behind);
-    let mut restored = group_zero.table.clone();
-    let fenced = [(groups[0], ahead), (groups[1], behind)];
-    assert_eq!(resume_fences(&mut restored, &fenced).unwrap(), None);
-    prepare_restored_state(&mut restored, &UsedIds::default(), None, 0).unwrap();
+    let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
+    let (newer_fence, older_fence) = (
+        last_fence_number(&replicas[0]),
+        last_fence_number(&replicas[1]),
+    );
+    assert!(newer_fence > older_fence);
+    let mut restored_table = group_zero.table.clone();
+    let last_fences = [(groups[0], newer_fence), (groups[1], older_fence)];
     assert_eq!(
-        pending_fences(&restored, groups[1], 1).unwrap()[0].0,
-        behind + 1,
+        resume_fences(&mut restored_table, &last_fences).unwrap(),
+        None
+    );
+    prepare_restored_state(&mut restored_table, &UsedIds::default(), None, 0).unwrap();
+    assert_eq!(
+        pending_fences(&restored_table, groups[1], 1).unwrap()[0].0,
+        older_fence + 1,
         "the missing fences come first"
     );
     assert!(
-        backups(&restored).unwrap().last_started > 0,
+        backups(&restored_table).unwrap().last_started > 0,
         "backups unknown to this replica may have been started"
     );
 
     // A group is ahead of group 0; then a group needs fences that group 0 has already pruned.
-    let inconsistent = [(groups[0], ahead + 1), (groups[1], behind)];
+    let inconsistent_fences = [(groups[0], newer_fence + 1), (groups[1], older_fence)];
     assert_eq!(
-        resume_fences(&mut group_zero.table.clone(), &inconsistent).unwrap(),
+        resume_fences(&mut group_zero.table.clone(), &inconsistent_fences).unwrap(),
         Some(groups[0])
     );
     group_zero.apply_fences(groups[1], &mut replicas[1]);
     assert_eq!(
-        resume_fences(&mut group_zero.table, &fenced).unwrap(),
+        resume_fences(&mut group_zero.table, &last_fences).unwrap(),
         Some(groups[1])
     );
 }

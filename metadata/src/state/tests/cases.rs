@@ -2,20 +2,20 @@
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, SlotMove};
-use tenfour_types::{Override, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Override, ShardIndex};
 
 #[test]
 fn duplicate_commit_after_another_put_applies_once() {
     let mut replica = Replica::new();
-    let first = put_envelope(id(1, 1), "k", 100, etag(1));
-    assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
+    let first_put = put_envelope(id(1, 1), "k", 100, etag(1));
+    assert_eq!(replica.apply(&first_put), Ok(IndexDone::Done));
     assert_eq!(
         replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))),
         Ok(IndexDone::Done)
     );
     let before = replica.table.clone();
     assert_eq!(
-        replica.apply(&first),
+        replica.apply(&first_put),
         Ok(IndexDone::Done),
         "a duplicate should get the original reply"
     );
@@ -30,12 +30,15 @@ fn duplicate_commit_after_another_put_applies_once() {
 #[test]
 fn repeated_command_returns_original_reply() {
     let mut replica = Replica::new();
-    let absent = put_command(id(1, 1), "k", 5, etag(1), Precondition::Absent);
-    assert_eq!(replica.run(id(1, 1), absent.clone()), Ok(IndexDone::Done));
-    assert_eq!(replica.run(id(1, 1), absent), Ok(IndexDone::Done));
-    let rejected = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
+    let put_if_absent = put_command(id(1, 1), "k", 5, etag(1), Precondition::Absent);
     assert_eq!(
-        replica.run(id(1, 2), rejected.clone()),
+        replica.run(id(1, 1), put_if_absent.clone()),
+        Ok(IndexDone::Done)
+    );
+    assert_eq!(replica.run(id(1, 1), put_if_absent), Ok(IndexDone::Done));
+    let rejected_put = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
+    assert_eq!(
+        replica.run(id(1, 2), rejected_put.clone()),
         Err(IndexRejection::PreconditionFailed)
     );
     assert_eq!(
@@ -43,7 +46,7 @@ fn repeated_command_returns_original_reply() {
         Ok(IndexDone::Deleted { existed: true })
     );
     assert_eq!(
-        replica.run(id(1, 2), rejected),
+        replica.run(id(1, 2), rejected_put),
         Err(IndexRejection::PreconditionFailed),
         "the rejection should have been recorded"
     );
@@ -83,11 +86,11 @@ fn stale_config_is_rejected_without_recording_reply() {
     replica.fence(Fence::Config(ConfigVersion(3)));
     let mut put = put_envelope(id(1, 1), "k", 5, etag(1));
     put.config = ConfigVersion(2);
-    let stale = Err(IndexRejection::StaleConfig {
+    let stale_config_error = Err(IndexRejection::StaleConfig {
         current: ConfigVersion(3),
     });
     let before = replica.table.clone();
-    assert_eq!(replica.apply(&put), stale);
+    assert_eq!(replica.apply(&put), stale_config_error);
     assert_eq!(replica.table, before);
     put.config = ConfigVersion(3);
     assert_eq!(replica.apply(&put), Ok(IndexDone::Done));
@@ -104,7 +107,10 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
         replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
     );
-    assert_eq!(replica.watermark(1, 9, 9), Err(IndexRejection::LeaseEnded));
+    assert_eq!(
+        replica.publish_watermark(1, 9, 9),
+        Err(IndexRejection::LeaseEnded)
+    );
     assert_eq!(
         replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
@@ -130,9 +136,9 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
             .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
             .unwrap();
     }
-    assert_eq!(replica.rows(Space::Replies), 10);
-    replica.watermark(1, 8, 0).unwrap();
-    assert_eq!(replica.rows(Space::Replies), 3);
+    assert_eq!(replica.row_count(Space::Replies), 10);
+    replica.publish_watermark(1, 8, 0).unwrap();
+    assert_eq!(replica.row_count(Space::Replies), 3);
     assert_eq!(
         replica.apply(&put_envelope(id(1, 7), "k", 5, etag(1))),
         Err(IndexRejection::BelowWatermark)
@@ -142,21 +148,21 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
         Ok(IndexDone::Done),
         "the reply at the watermark should still be recorded"
     );
-    let mut late = put_envelope(id(1, 11), "k", 5, etag(1));
+    let mut late_put = put_envelope(id(1, 11), "k", 5, etag(1));
     if let IndexCommand::PutObject {
         manifest, stripes, ..
-    } = &mut late.command
+    } = &mut late_put.command
     {
         let (row, extent) = stripe(id(1, 7), 5, 5);
         (*stripes, manifest.body) = (vec![row], Body::Extents(vec![extent]));
     }
     assert!(
-        matches!(replica.apply(&late), Err(IndexRejection::Malformed(_))),
+        matches!(replica.apply(&late_put), Err(IndexRejection::Malformed(_))),
         "a stripe below the watermark should be rejected"
     );
     // A lower watermark changes nothing.
     let before = replica.table.clone();
-    replica.watermark(1, 3, 0).unwrap();
+    replica.publish_watermark(1, 3, 0).unwrap();
     assert_eq!(replica.table, before);
 }
 
@@ -183,7 +189,7 @@ fn put_preconditions_are_enforced() {
     );
     assert_eq!(put(&mut replica, Precondition::Absent), Ok(IndexDone::Done));
     let (version, _) = replica.object("k").unwrap();
-    for (precondition, holds) in [
+    for (precondition, is_satisfied) in [
         (Precondition::Absent, false),
         (Precondition::Match(vec![etag(2)]), false),
         (Precondition::Version(id(1, 1)), false),
@@ -192,7 +198,7 @@ fn put_preconditions_are_enforced() {
         (Precondition::Present, true),
         (Precondition::None, true),
     ] {
-        let expected = if holds {
+        let expected = if is_satisfied {
             Ok(IndexDone::Done)
         } else {
             Err(IndexRejection::PreconditionFailed)
@@ -206,7 +212,7 @@ fn put_preconditions_are_enforced() {
 }
 
 #[test]
-fn foreign_key_is_rejected_once_slots_are_known() {
+fn key_of_another_group_is_rejected_once_slots_are_known() {
     let mut replica = Replica::new();
     replica
         .apply(&put_envelope(id(1, 1), "a", 5, etag(1)))
@@ -271,7 +277,10 @@ fn inconsistent_commands_are_rejected() {
         );
     }
     assert_eq!(
-        (replica.rows(Space::Stripes), replica.rows(Space::Objects)),
+        (
+            replica.row_count(Space::Stripes),
+            replica.row_count(Space::Objects)
+        ),
         (0, 0)
     );
 }
@@ -316,14 +325,14 @@ fn objects_can_share_a_stripe() {
 }
 
 #[test]
-fn shard_written_by_old_map_gets_override_if_slot_moved() {
+fn shard_placed_by_old_map_gets_override_if_slot_moved() {
     let mut replica = Replica::new();
     let shard = |index| ShardIndex::new(index).unwrap();
-    let slot = |group, index, from, to| SlotMove {
-        group: GroupId(group),
+    let slot_move = |group, index, from, to| SlotMove {
+        group: PlacementGroupId(group),
         index: shard(index),
-        from: TargetId(from),
-        to: TargetId(to),
+        from: DiskId(from),
+        to: DiskId(to),
     };
     let apply_moves = |replica: &mut Replica, epoch, moves| {
         replica.fence(Fence::Moves {
@@ -332,65 +341,80 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
         });
         replica.fence(Fence::Epoch(Epoch(epoch)));
     };
-    apply_moves(&mut replica, 2, vec![slot(0, 3, 30, 31), slot(1, 3, 5, 6)]);
+    apply_moves(
+        &mut replica,
+        2,
+        vec![slot_move(0, 3, 30, 31), slot_move(1, 3, 5, 6)],
+    );
     apply_moves(
         &mut replica,
         5,
-        vec![slot(0, 3, 31, 32), slot(0, 4, 40, 41), slot(0, 9, 90, 91)],
+        vec![
+            slot_move(0, 3, 31, 32),
+            slot_move(0, 4, 40, 41),
+            slot_move(0, 9, 90, 91),
+        ],
     );
-    apply_moves(&mut replica, 6, vec![slot(0, 4, 41, 40), slot(2, 1, 1, 2)]);
-    let mut overrides = |sequence, epoch, command_overrides: Vec<Override>| {
+    apply_moves(
+        &mut replica,
+        6,
+        vec![slot_move(0, 4, 41, 40), slot_move(2, 1, 1, 2)],
+    );
+    let mut commit_and_get_overrides = |sequence, epoch, command_overrides: Vec<Override>| {
         let id = id(1, sequence);
         let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject { stripes, .. } = &mut command {
             (stripes[0].epoch, stripes[0].overrides) = (Epoch(epoch), command_overrides);
         }
         replica.run(id, command).unwrap();
-        let row = StripeId {
+        let stripe_id = StripeId {
             meta_group: GROUP,
             lease: LeaseId(1),
             counter: sequence * 1000,
         };
         let row: StripeRow =
-            crate::state::rows::get(&replica.table, Space::Stripes, &row.to_bytes())
+            crate::state::rows::get(&replica.table, Space::Stripes, &stripe_id.to_bytes())
                 .unwrap()
                 .unwrap();
         row.overrides
             .iter()
-            .map(|entry| (entry.index.get(), entry.target.0))
+            .map(|entry| (entry.index.get(), entry.disk.0))
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        overrides(1, 1, Vec::new()),
+        commit_and_get_overrides(1, 1, Vec::new()),
         [(3, 30), (9, 90)],
         "slot 4 moved back, so it needs no override"
     );
-    assert_eq!(overrides(2, 2, Vec::new()), [(3, 31), (9, 90)]);
-    assert_eq!(overrides(3, 5, Vec::new()), [(4, 41)]);
-    assert_eq!(overrides(4, 6, Vec::new()), []);
     assert_eq!(
-        overrides(5, 9, Vec::new()),
+        commit_and_get_overrides(2, 2, Vec::new()),
+        [(3, 31), (9, 90)]
+    );
+    assert_eq!(commit_and_get_overrides(3, 5, Vec::new()), [(4, 41)]);
+    assert_eq!(commit_and_get_overrides(4, 6, Vec::new()), []);
+    assert_eq!(
+        commit_and_get_overrides(5, 9, Vec::new()),
         [],
         "a newer epoch than the group's needs no overrides"
     );
     let command_overrides = vec![
         Override {
             index: shard(3),
-            target: TargetId(77),
+            disk: DiskId(77),
         },
         Override {
             index: shard(13),
-            target: TargetId(78),
+            disk: DiskId(78),
         },
     ];
     assert_eq!(
-        overrides(6, 1, command_overrides),
+        commit_and_get_overrides(6, 1, command_overrides),
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
     // An epoch that is far too old is rejected, and the reply is not recorded.
     for epoch in 10..10 + 256 {
-        apply_moves(&mut replica, epoch, vec![slot(7, 0, 1, 2)]);
+        apply_moves(&mut replica, epoch, vec![slot_move(7, 0, 1, 2)]);
     }
     let mut command = put_command(id(1, 7), "k", 5, etag(1), Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
@@ -423,13 +447,13 @@ fn fences_are_idempotent_and_gaps_are_rejected() {
 #[test]
 fn shared_stripe_lives_until_last_object_is_deleted() {
     let mut replica = Replica::new();
-    let (row, whole) = stripe(id(1, 9), 0, 39_040);
+    let (row, full_extent) = stripe(id(1, 9), 0, 39_040);
     let put = |sequence, name, offset, bytes, precondition| {
         let id = id(1, sequence);
         let body = Body::Extents(vec![Extent {
             offset,
             bytes,
-            ..whole
+            ..full_extent
         }]);
         let manifest = manifest(id, u64::from(bytes), etag(1), body);
         let stripes = vec![row.clone()];
@@ -444,16 +468,16 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
             },
         )
     };
-    let first = put(1, "a", 0, 10, Precondition::None);
-    assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
-    let rejected = put(2, "b", 3904, 20, Precondition::Present);
-    assert_eq!(replica.apply(&rejected), Err(IndexRejection::NoSuchKey));
+    let first_put = put(1, "a", 0, 10, Precondition::None);
+    assert_eq!(replica.apply(&first_put), Ok(IndexDone::Done));
+    let rejected_put = put(2, "b", 3904, 20, Precondition::Present);
+    assert_eq!(replica.apply(&rejected_put), Err(IndexRejection::NoSuchKey));
     assert_eq!(
         replica.apply(&put(3, "c", 7808, 30, Precondition::None)),
         Ok(IndexDone::Done)
     );
     assert_eq!(
-        replica.apply(&first),
+        replica.apply(&first_put),
         Ok(IndexDone::Done),
         "a duplicate should get the original reply"
     );
@@ -470,12 +494,15 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     );
     assert_eq!(replica.live_bytes(), [(row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));
-    let mut other = put(7, "e", 0, 1, Precondition::None);
-    if let IndexCommand::PutObject { stripes, .. } = &mut other.command {
+    let mut conflicting_put = put(7, "e", 0, 1, Precondition::None);
+    if let IndexCommand::PutObject { stripes, .. } = &mut conflicting_put.command {
         stripes[0].digests[3].0[0] ^= 1;
     }
     assert!(
-        matches!(replica.apply(&other), Err(IndexRejection::Malformed(_))),
+        matches!(
+            replica.apply(&conflicting_put),
+            Err(IndexRejection::Malformed(_))
+        ),
         "a stripe with different digests should be rejected"
     );
 }

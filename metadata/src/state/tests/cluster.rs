@@ -3,13 +3,13 @@
 
 use super::*;
 use crate::state::rows::GroupHead;
-use crate::state::{apply_cluster, cluster_config, cluster_map, pending_fences, query_cluster};
+use crate::state::{apply_cluster, cluster_config, cluster_map, cluster_overview, pending_fences};
 use tenfour_metadata_client::api::cluster::{
-    BucketState, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, User,
+    BucketState, ClusterCommand, ClusterRejection, ClusterReply, ClusterSuccess, User,
 };
-use tenfour_placement::{NodeState, TargetState};
+use tenfour_placement::{DiskState, NodeState};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
-use tenfour_types::{BucketName, ClusterId, Level, NodeId, TargetId};
+use tenfour_types::{BucketName, ClusterId, DiskId, Level, NodeId};
 
 fn user(name: &str) -> User {
     let [access_key, secret_key, display_name] = [name, "secret", name].map(str::to_owned);
@@ -49,9 +49,9 @@ impl GroupZero {
     }
     pub(super) fn run(&mut self, command: ClusterCommand) -> ClusterReply {
         self.sequence += 1;
-        self.send(self.sequence, &command)
+        self.run_with_sequence(self.sequence, &command)
     }
-    fn send(&mut self, sequence: u64, command: &ClusterCommand) -> ClusterReply {
+    fn run_with_sequence(&mut self, sequence: u64, command: &ClusterCommand) -> ClusterReply {
         apply_cluster(&mut self.table, Some(id(1 << 40, sequence)), command)
             .unwrap()
             .reply
@@ -64,24 +64,21 @@ impl GroupZero {
             created_ms: 1,
         })
     }
-    pub(super) fn register(&mut self, node: u32, targets: &[u32]) -> ClusterReply {
-        let targets = targets
-            .iter()
-            .map(|&target| (TargetId(target), 10))
-            .collect();
+    pub(super) fn register(&mut self, node: u32, disks: &[u32]) -> ClusterReply {
+        let disks = disks.iter().map(|&disk| (DiskId(disk), 10)).collect();
         let endpoints = vec![format!("tcp:127.0.0.1:{node}")];
         self.run(ClusterCommand::RegisterNode {
             node: NodeId(node),
             endpoints,
             rack: "r".into(),
-            targets,
+            disks,
         })
     }
     /// Applies a group's pending fences to its replica.
     pub(super) fn apply_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
             let pending = pending_fences(&self.table, group, 3).unwrap();
-            let Some(&(last, _)) = pending.last() else {
+            let Some(&(last_number, _)) = pending.last() else {
                 break;
             };
             for (number, fence) in pending {
@@ -91,7 +88,7 @@ impl GroupZero {
             }
             self.run(ClusterCommand::FenceDone {
                 group,
-                number: last,
+                number: last_number,
             })
             .unwrap();
         }
@@ -103,28 +100,31 @@ pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
     init_index(&mut table, group).unwrap();
     Replica {
         table,
-        index: 0,
+        applied_index: 0,
         changes: Vec::new(),
-        fences: 0,
+        last_fence_number: 0,
     }
 }
 
 #[test]
 fn cluster_is_bootstrapped_once() {
     let mut table = MemoryTable::default();
-    let lease = ClusterCommand::GrantLease { holder: "x".into() };
-    let before_bootstrap = apply_cluster(&mut table, None, &lease).unwrap();
-    assert_eq!(before_bootstrap.reply, Err(ClusterRejection::Bootstrapped));
+    let grant_lease = ClusterCommand::GrantLease { holder: "x".into() };
+    let before_bootstrap = apply_cluster(&mut table, None, &grant_lease).unwrap();
+    assert_eq!(
+        before_bootstrap.reply,
+        Err(ClusterRejection::WrongBootstrapState)
+    );
     let mut group_0 = GroupZero::new();
     let bootstrap = |cluster| ClusterCommand::Bootstrap {
         cluster: ClusterId([cluster; 16]),
         index_groups: 2,
         root: None,
     };
-    assert_eq!(group_0.run(bootstrap(1)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(bootstrap(1)), Ok(ClusterSuccess::Done));
     assert_eq!(
         group_0.run(bootstrap(2)),
-        Err(ClusterRejection::Bootstrapped)
+        Err(ClusterRejection::WrongBootstrapState)
     );
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!((config.slots.len(), config.users.len()), (1024, 1));
@@ -140,7 +140,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         group_0.create_bucket("photos", "nobody"),
         Err(ClusterRejection::NoSuchUser)
     );
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.create_bucket("photos", "root") else {
+    let Ok(ClusterSuccess::Bucket(bucket)) = group_0.create_bucket("photos", "root") else {
         panic!()
     };
     assert_eq!(
@@ -154,12 +154,12 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     let version = cluster_config(&group_0.table).unwrap().version;
 
     let close = ClusterCommand::CloseBucket { bucket: bucket.id };
-    let Ok(ClusterDone::Closing { round }) = group_0.run(close.clone()) else {
+    let Ok(ClusterSuccess::Closing { round }) = group_0.run(close.clone()) else {
         panic!()
     };
     assert_eq!(
         group_0.run(close.clone()),
-        Ok(ClusterDone::Closing { round }),
+        Ok(ClusterSuccess::Closing { round }),
         "a second close should join the same round"
     );
     let config = cluster_config(&group_0.table).unwrap();
@@ -168,15 +168,18 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     let finish = |round, empty| ClusterCommand::FinishCloseBucket {
         bucket: bucket.id,
         round,
-        empty,
+        is_empty: empty,
     };
-    assert_eq!(group_0.run(finish(round, false)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(finish(round, false)), Ok(ClusterSuccess::Done));
     assert_eq!(
         group_0.run(finish(round, true)),
         Err(ClusterRejection::NotClosing),
         "the bucket should have been reopened"
     );
-    let Ok(ClusterDone::Closing { round: second }) = group_0.run(close) else {
+    let Ok(ClusterSuccess::Closing {
+        round: second_round,
+    }) = group_0.run(close)
+    else {
         panic!()
     };
     assert_eq!(
@@ -184,15 +187,19 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         Err(ClusterRejection::NotClosing),
         "the result of an earlier round should be rejected"
     );
-    assert_eq!(group_0.run(finish(second, true)), Ok(ClusterDone::Done));
     assert_eq!(
-        group_0.run(finish(second, true)),
+        group_0.run(finish(second_round, true)),
+        Ok(ClusterSuccess::Done)
+    );
+    assert_eq!(
+        group_0.run(finish(second_round, true)),
         Err(ClusterRejection::NoSuchBucket)
     );
-    let Ok(ClusterDone::Bucket(next)) = group_0.create_bucket("photos", "eve") else {
+    let Ok(ClusterSuccess::Bucket(recreated_bucket)) = group_0.create_bucket("photos", "eve")
+    else {
         panic!()
     };
-    assert_ne!(next.id, bucket.id);
+    assert_ne!(recreated_bucket.id, bucket.id);
 }
 
 #[test]
@@ -205,13 +212,13 @@ fn access_key_length_is_limited() {
     };
     assert_eq!(
         put(&mut group_0, ACCESS_KEY_BYTES_MAX),
-        Ok(ClusterDone::Done)
+        Ok(ClusterSuccess::Done)
     );
     let version = cluster_config(&group_0.table).unwrap().version;
     for bytes in [0, ACCESS_KEY_BYTES_MAX + 1, 5000] {
         assert_eq!(
             put(&mut group_0, bytes),
-            Err(ClusterRejection::AccessKeyLength),
+            Err(ClusterRejection::InvalidAccessKeyLength),
             "{bytes}"
         );
     }
@@ -222,7 +229,7 @@ fn access_key_length_is_limited() {
         "rejected commands should change nothing"
     );
     assert!(
-        ClusterRejection::AccessKeyLength
+        ClusterRejection::InvalidAccessKeyLength
             .to_string()
             .contains("1 to 128 bytes")
     );
@@ -230,13 +237,15 @@ fn access_key_length_is_limited() {
     let overlong_key = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
     let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &overlong_key);
     crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&overlong_key)).unwrap();
-    let disabled = User {
+    let disabled_user = User {
         enabled: false,
         ..user(&overlong_key)
     };
     assert_eq!(
-        group_0.run(ClusterCommand::PutUser { user: disabled }),
-        Ok(ClusterDone::Done)
+        group_0.run(ClusterCommand::PutUser {
+            user: disabled_user
+        }),
+        Ok(ClusterSuccess::Done)
     );
     assert!(!cluster_config(&group_0.table).unwrap().users[&overlong_key].enabled);
 }
@@ -298,16 +307,16 @@ fn duplicate_command_applies_once() {
     let grant = ClusterCommand::GrantLease {
         holder: "gateway".into(),
     };
-    let first = group_0.send(1000, &grant);
-    assert_eq!(group_0.send(1000, &grant), first);
+    let first_reply = group_0.run_with_sequence(1000, &grant);
+    assert_eq!(group_0.run_with_sequence(1000, &grant), first_reply);
     assert_eq!(
-        query_cluster(&group_0.table).unwrap().leases,
+        cluster_overview(&group_0.table).unwrap().leases,
         [(LeaseId(1), "gateway".to_owned())]
     );
     // The reply is forgotten after 4,096 more commands.
     for sequence in 2000..2000 + 4096 {
         group_0
-            .send(
+            .run_with_sequence(
                 sequence,
                 &ClusterCommand::RemoveUser {
                     access_key: "none".into(),
@@ -315,29 +324,35 @@ fn duplicate_command_applies_once() {
             )
             .unwrap_err();
     }
-    assert_ne!(group_0.send(1000, &grant), first);
+    assert_ne!(group_0.run_with_sequence(1000, &grant), first_reply);
     assert_eq!(group_0.table.len(Space::Replies), 4096);
 }
 
 #[test]
 fn scrub_requests_are_numbered_and_deduplicated() {
     let mut group_0 = GroupZero::new();
-    assert_eq!(query_cluster(&group_0.table).unwrap().scrub, 0);
     assert_eq!(
-        group_0.run(ClusterCommand::Scrub),
-        Ok(ClusterDone::Scrub(1))
-    );
-    let last = group_0.sequence;
-    assert_eq!(
-        group_0.run(ClusterCommand::Scrub),
-        Ok(ClusterDone::Scrub(2))
+        cluster_overview(&group_0.table).unwrap().last_scrub_request,
+        0
     );
     assert_eq!(
-        group_0.send(last, &ClusterCommand::Scrub),
-        Ok(ClusterDone::Scrub(1)),
+        group_0.run(ClusterCommand::Scrub),
+        Ok(ClusterSuccess::Scrub(1))
+    );
+    let first_scrub_sequence = group_0.sequence;
+    assert_eq!(
+        group_0.run(ClusterCommand::Scrub),
+        Ok(ClusterSuccess::Scrub(2))
+    );
+    assert_eq!(
+        group_0.run_with_sequence(first_scrub_sequence, &ClusterCommand::Scrub),
+        Ok(ClusterSuccess::Scrub(1)),
         "a duplicate should get the original reply"
     );
-    assert_eq!(query_cluster(&group_0.table).unwrap().scrub, 2);
+    assert_eq!(
+        cluster_overview(&group_0.table).unwrap().last_scrub_request,
+        2
+    );
 }
 
 #[test]
@@ -347,18 +362,21 @@ fn new_lease_ends_only_same_holders_leases() {
     let mut grant = |holder: &str| match group_0.run(ClusterCommand::GrantLease {
         holder: holder.into(),
     }) {
-        Ok(ClusterDone::Lease(lease)) => lease,
+        Ok(ClusterSuccess::Lease(lease)) => lease,
         other => panic!("{other:?}"),
     };
     let leases = ["a", "b", "", "a", "", "a"].map(&mut grant);
-    let live = [
+    let live_leases = [
         (leases[1], "b"),
         (leases[2], ""),
         (leases[4], ""),
         (leases[5], "a"),
     ];
-    let live = live.map(|(lease, holder)| (lease, holder.to_owned()));
-    assert_eq!(query_cluster(&group_0.table).unwrap().leases, live);
+    let live_leases = live_leases.map(|(lease, holder)| (lease, holder.to_owned()));
+    assert_eq!(
+        cluster_overview(&group_0.table).unwrap().leases,
+        live_leases
+    );
     // The other metadata groups reject commands under the ended leases.
     group_0.apply_fences(GROUP, &mut replica);
     let version = cluster_config(&group_0.table).unwrap().version;
@@ -376,21 +394,25 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     let mut group_0 = GroupZero::new();
     let (mut replica_1, mut replica_2) =
         (empty_replica(MetaGroupId(1)), empty_replica(MetaGroupId(2)));
-    let Ok(ClusterDone::Lease(lease)) =
+    let Ok(ClusterSuccess::Lease(lease)) =
         group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
     else {
         panic!()
     };
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.create_bucket("photos", "root") else {
+    let Ok(ClusterSuccess::Bucket(bucket)) = group_0.create_bucket("photos", "root") else {
         panic!()
     };
     assert_eq!(
-        query_cluster(&group_0.table).unwrap().fences_pending,
+        cluster_overview(&group_0.table)
+            .unwrap()
+            .groups_with_pending_fences,
         [MetaGroupId(1), MetaGroupId(2)]
     );
     group_0.apply_fences(MetaGroupId(1), &mut replica_1);
     assert_eq!(
-        query_cluster(&group_0.table).unwrap().fences_pending,
+        cluster_overview(&group_0.table)
+            .unwrap()
+            .groups_with_pending_fences,
         [MetaGroupId(2)]
     );
     assert!(
@@ -399,10 +421,10 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             .is_empty()
     );
     group_0.apply_fences(MetaGroupId(2), &mut replica_2);
-    let overview = query_cluster(&group_0.table).unwrap();
+    let overview = cluster_overview(&group_0.table).unwrap();
     assert_eq!(
-        (overview.fences_pending, overview.last_fence),
-        (Vec::new(), overview.fences_done[0].1)
+        (overview.groups_with_pending_fences, overview.last_fence),
+        (Vec::new(), overview.committed_fences[0].1)
     );
     let config = cluster_config(&group_0.table).unwrap();
     for replica in [&mut replica_1, &mut replica_2] {
@@ -457,71 +479,77 @@ fn placement_group_count_is_limited_by_level() {
     let build = |count| ClusterCommand::BuildGroups { count: Some(count) };
     assert_eq!(
         group_0.run(build(16_385)),
-        Err(ClusterRejection::GroupCount)
+        Err(ClusterRejection::InvalidGroupCount)
     );
     group_0
         .run(ClusterCommand::RaiseLevel { level: Level(3) })
         .unwrap();
     assert_eq!(
         group_0.run(build(131_073)),
-        Err(ClusterRejection::GroupCount)
+        Err(ClusterRejection::InvalidGroupCount)
     );
-    assert_eq!(group_0.run(build(0)), Err(ClusterRejection::GroupCount));
+    assert_eq!(
+        group_0.run(build(0)),
+        Err(ClusterRejection::InvalidGroupCount)
+    );
     group_0.run(build(16_385)).unwrap();
     assert_eq!(cluster_map(&group_0.table).unwrap().groups.len(), 16_385);
 }
 
 #[test]
-fn each_node_change_creates_epoch_with_its_moves() {
+fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     let mut group_0 = GroupZero::new();
     assert_eq!(
         group_0.run(ClusterCommand::BuildGroups { count: None }),
-        Err(ClusterRejection::NoTargets)
+        Err(ClusterRejection::NoDisks)
     );
     for node in 1..=14 {
         assert_eq!(
             group_0.register(node, &[node]),
-            Ok(ClusterDone::Epoch(Epoch(u64::from(node))))
+            Ok(ClusterSuccess::Epoch(Epoch(u64::from(node))))
         );
     }
     assert_eq!(
         group_0.register(3, &[3]),
-        Ok(ClusterDone::Epoch(Epoch(14))),
+        Ok(ClusterSuccess::Epoch(Epoch(14))),
         "an unchanged registration should not create an epoch"
     );
     assert_eq!(
         group_0.register(3, &[4]),
-        Err(ClusterRejection::TargetRejected(TargetId(4)))
+        Err(ClusterRejection::DiskRejected(DiskId(4)))
     );
     assert_eq!(
         group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
-        Ok(ClusterDone::Epoch(Epoch(15)))
+        Ok(ClusterSuccess::Epoch(Epoch(15)))
     );
     assert_eq!(
         group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
-        Err(ClusterRejection::GroupsExist)
+        Err(ClusterRejection::PlacementGroupsExist)
     );
     let initial_map = cluster_map(&group_0.table).unwrap();
     assert_eq!(initial_map.groups_at_full_width(), 64);
 
     // Marking a node down and up again moves nothing.
-    let state = |node, state| ClusterCommand::SetNodeState {
+    let set_state = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
     };
     assert_eq!(
-        group_0.run(state(99, NodeState::Down)),
+        group_0.run(set_state(99, NodeState::Down)),
         Err(ClusterRejection::NoSuchNode)
     );
     assert_eq!(
-        group_0.run(state(5, NodeState::Down)),
-        Ok(ClusterDone::Epoch(Epoch(16)))
+        group_0.run(set_state(5, NodeState::Down)),
+        Ok(ClusterSuccess::Epoch(Epoch(16)))
     );
     assert_eq!(
-        group_0.run(state(5, NodeState::Down)),
-        Ok(ClusterDone::Epoch(Epoch(16)))
+        group_0.run(set_state(5, NodeState::Down)),
+        Ok(ClusterSuccess::Epoch(Epoch(16)))
     );
-    assert_eq!(group_0.register(5, &[5]), Ok(ClusterDone::Epoch(Epoch(17))));
+    assert_eq!(
+        group_0.register(5, &[5]),
+        Ok(ClusterSuccess::Epoch(Epoch(17)))
+    );
     assert_eq!(
         cluster_map(&group_0.table).unwrap().groups,
         initial_map.groups
@@ -533,18 +561,16 @@ fn each_node_change_creates_epoch_with_its_moves() {
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
     group_0
-        .run(ClusterCommand::PoisonTarget {
-            target: TargetId(2),
-        })
+        .run(ClusterCommand::PoisonDisk { disk: DiskId(2) })
         .unwrap();
     let map = cluster_map(&group_0.table).unwrap();
-    assert_eq!(map.targets[&TargetId(2)].state, TargetState::Poisoned);
+    assert_eq!(map.disks[&DiskId(2)].state, DiskState::Poisoned);
     assert!(
         map.groups
             .iter()
-            .all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2)))
+            .all(|row| row.slots.iter().all(|slot| slot.disk != DiskId(2)))
     );
-    let fenced_moves: usize = pending_fences(&group_0.table, GROUP, 99)
+    let moves_in_fences: usize = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .iter()
         .map(|(_, fence)| {
@@ -555,29 +581,29 @@ fn each_node_change_creates_epoch_with_its_moves() {
             }
         })
         .sum();
-    assert!(fenced_moves >= 64, "{fenced_moves}");
+    assert!(moves_in_fences >= 64, "{moves_in_fences}");
     // A poisoned disk is never used again. Its node may still list it, and rejoins with its other
     // disks.
-    group_0.run(state(2, NodeState::Down)).unwrap();
+    group_0.run(set_state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.nodes[&NodeId(2)].state, NodeState::Up);
-    let states = [2, 16].map(|target| map.targets[&TargetId(target)].state);
-    assert_eq!(states, [TargetState::Poisoned, TargetState::Held]);
+    let states = [2, 16].map(|disk| map.disks[&DiskId(disk)].state);
+    assert_eq!(states, [DiskState::Poisoned, DiskState::Held]);
     assert!(
         map.groups
             .iter()
-            .all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2)))
+            .all(|row| row.slots.iter().all(|slot| slot.disk != DiskId(2)))
     );
     assert_eq!(
         group_0.register(3, &[2]),
-        Err(ClusterRejection::TargetRejected(TargetId(2))),
+        Err(ClusterRejection::DiskRejected(DiskId(2))),
         "another node's"
     );
     group_0.apply_fences(GROUP, &mut replica);
 
     // A node that was marked out does not return by registering.
-    group_0.run(state(7, NodeState::Out)).unwrap();
+    group_0.run(set_state(7, NodeState::Out)).unwrap();
     group_0.register(7, &[7]).unwrap();
     assert_eq!(
         cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state,

@@ -5,7 +5,7 @@ use super::*;
 use crate::state::keys::{self, tag};
 use crate::state::{cluster_config, cluster_config_after, config_page, config_updates, rows};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, Config,
+    BucketChange, ClusterCommand, ClusterRejection, ClusterReply, ClusterSuccess, Config,
     IdentityChange, Quota, User,
 };
 use tenfour_types::limits::{
@@ -14,7 +14,7 @@ use tenfour_types::limits::{
 };
 use tenfour_types::{BucketName, ConfigVersion, Level};
 
-const DONE: ClusterReply = Ok(ClusterDone::Done);
+const DONE: ClusterReply = Ok(ClusterSuccess::Done);
 const OWNER_FULL: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
     limit_bytes: OWNER_SETTINGS_BYTES_MAX,
 });
@@ -42,7 +42,7 @@ fn try_create_bucket(
         owner: owner.into(),
         created_ms: 1,
     })? {
-        ClusterDone::Bucket(bucket) => Ok(bucket.id),
+        ClusterSuccess::Bucket(bucket) => Ok(bucket.id),
         other => panic!("{other:?}"),
     }
 }
@@ -54,7 +54,7 @@ fn create_buckets(group_0: &mut GroupZero, count: usize, owner: &str) -> Vec<Buc
 }
 
 fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
-    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
@@ -62,7 +62,7 @@ fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
             round,
-            empty: true,
+            is_empty: true,
         })
         .unwrap();
 }
@@ -96,12 +96,12 @@ fn set_identity(group_0: &mut GroupZero, name: &str, text: Option<&str>) -> Clus
 }
 
 #[test]
-fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
+fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_owners() {
     let mut group_0 = GroupZero::new();
     for name in ["team", "admin"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let (buckets, other) = (
+    let (buckets, other_bucket) = (
         create_buckets(&mut group_0, 66, "team"),
         create_buckets(&mut group_0, 1, "root")[0],
     );
@@ -140,14 +140,22 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
     );
     assert_eq!(put_user(&mut group_0, "new"), DONE);
     assert_eq!(
-        set_document(&mut group_0, other, "lifecycle", BUCKET_SETTINGS_BYTES_MAX),
+        set_document(
+            &mut group_0,
+            other_bucket,
+            "lifecycle",
+            BUCKET_SETTINGS_BYTES_MAX
+        ),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, other, "cors", 10),
+        set_document(&mut group_0, other_bucket, "cors", 10),
         Err(ClusterRejection::BucketSettingsTooLarge)
     );
-    assert_eq!(set_document(&mut group_0, other, "policy", 20 << 10), DONE);
+    assert_eq!(
+        set_document(&mut group_0, other_bucket, "policy", 20 << 10),
+        DONE
+    );
 
     // Removing a bucket or shrinking its rules frees exactly the bytes that they used.
     remove_bucket(&mut group_0, buckets[0]);
@@ -181,9 +189,9 @@ fn owner_at_limit_blocks_neither_access_control_nor_other_owners() {
         DONE
     );
     put_user(&mut group_0, "team").unwrap();
-    let fresh = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
+    let new_bucket = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
     assert_eq!(
-        set_document(&mut group_0, fresh, "lifecycle", large_bytes),
+        set_document(&mut group_0, new_bucket, "lifecycle", large_bytes),
         DONE
     );
 }
@@ -359,7 +367,7 @@ fn incremental_updates_reproduce_current_config() {
     ];
     let initial_config = cluster_config(&group_0.table).unwrap();
     let mut updated_config = initial_config.clone();
-    for (step, entries) in steps {
+    for (step, expected_entries) in steps {
         step(&mut group_0);
         assert_eq!(
             config_updates(&group_0.table, updated_config.version)
@@ -367,7 +375,7 @@ fn incremental_updates_reproduce_current_config() {
                 .unwrap()
                 .entries
                 .len(),
-            entries
+            expected_entries
         );
         updated_config = cluster_config_after(&group_0.table, &updated_config).unwrap();
         assert_eq!(updated_config, cluster_config(&group_0.table).unwrap());
@@ -406,34 +414,40 @@ fn incremental_updates_reproduce_current_config() {
 #[test]
 fn pages_and_updates_are_bounded() {
     let mut group_0 = GroupZero::new();
-    let before = cluster_config(&group_0.table).unwrap();
+    let initial_config = cluster_config(&group_0.table).unwrap();
     for bucket in create_buckets(&mut group_0, 6, "root") {
         set_document(&mut group_0, bucket, "lifecycle", 600 << 10).unwrap();
     }
     set_identity(&mut group_0, "user/a", Some("text")).unwrap();
-    let current = cluster_config(&group_0.table).unwrap();
+    let current_config = cluster_config(&group_0.table).unwrap();
 
-    let (mut config, mut after, mut pages) = (Config::default(), None, 0);
-    while pages == 0 || after.is_some() {
-        let page = config_page(&group_0.table, after.as_ref()).unwrap();
-        after = page
+    let (mut config, mut cursor, mut page_count) = (Config::default(), None, 0);
+    while page_count == 0 || cursor.is_some() {
+        let page = config_page(&group_0.table, cursor.as_ref()).unwrap();
+        cursor = page
             .entries
             .last()
             .filter(|_| !page.is_last)
             .map(tenfour_metadata_client::api::cluster::ConfigEntry::key);
-        (config, pages) = (config.apply_batch(page), pages + 1);
+        (config, page_count) = (config.apply_batch(page), page_count + 1);
     }
-    assert!(config == *current && pages == 4, "{pages} pages");
+    assert!(
+        config == *current_config && page_count == 4,
+        "{page_count} pages"
+    );
 
-    let (mut config, mut batches) = (Config::clone(&before), 0);
-    while config.version < current.version {
+    let (mut config, mut batch_count) = (Config::clone(&initial_config), 0);
+    while config.version < current_config.version {
         let batch = config_updates(&group_0.table, config.version)
             .unwrap()
             .unwrap();
-        assert_eq!(batch.is_last, batch.version == current.version);
-        (config, batches) = (config.apply_batch(batch), batches + 1);
+        assert_eq!(batch.is_last, batch.version == current_config.version);
+        (config, batch_count) = (config.apply_batch(batch), batch_count + 1);
     }
-    assert!(config == *current && batches >= 3, "{batches} batches");
+    assert!(
+        config == *current_config && batch_count >= 3,
+        "{batch_count} batches"
+    );
 }
 
 #[test]
@@ -443,8 +457,8 @@ fn the_change_log_is_trimmed_and_reports_gaps() {
         put_user(&mut group_0, "team").unwrap();
     }
     let version = cluster_config(&group_0.table).unwrap().version.0;
-    let has_updates_since = |group_0: &GroupZero, known| {
-        config_updates(&group_0.table, ConfigVersion(known))
+    let has_updates_since = |group_0: &GroupZero, known_version| {
+        config_updates(&group_0.table, ConfigVersion(known_version))
             .unwrap()
             .is_some()
     };

@@ -2,7 +2,7 @@
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{
-    Backlog, Conditions, EventKind, EventNotification, EventPage, IndexCommand, IndexQuery,
+    Backlog, DeleteConditions, EventKind, EventNotification, EventPage, IndexCommand, IndexQuery,
     IndexResponse, NewVersion, Precondition,
 };
 use tenfour_types::{Body, Versioning};
@@ -12,8 +12,8 @@ fn new_version(target: &str, kind: EventKind) -> NewVersion {
         kind,
         user: "alice".into(),
         address: "127.0.0.1".into(),
-        request: "7".into(),
-        at_ms: 5,
+        request_id: "7".into(),
+        timestamp_ms: 5,
         bucket: "photos".into(),
         owner: "alice".into(),
         rule: "all".into(),
@@ -31,19 +31,19 @@ fn put(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
     let id = id(1, sequence);
     let (stripes, extents) = stripes(id, 10);
     let manifest = manifest(id, 10, super::etag(1), Body::Extents(extents));
-    let (precondition, new) = (Precondition::None, new_version(target, EventKind::Put));
+    let (precondition, version_options) = (Precondition::None, new_version(target, EventKind::Put));
     let command = IndexCommand::PutVersion {
         bucket: BUCKET,
         key: key(name),
         precondition,
         manifest,
         stripes,
-        new,
+        new_version: version_options,
     };
     replica.run(id, command).unwrap();
 }
 
-fn page(replica: &Replica, target: &str, limit: u32) -> EventPage {
+fn query_events(replica: &Replica, target: &str, limit: u32) -> EventPage {
     match replica.query(&IndexQuery::Events {
         target: target.into(),
         limit,
@@ -53,11 +53,17 @@ fn page(replica: &Replica, target: &str, limit: u32) -> EventPage {
     }
 }
 
-fn acknowledge(replica: &mut Replica, target: &str, below: u64, error: &str, dropped: &[u64]) {
+fn acknowledge(
+    replica: &mut Replica,
+    target: &str,
+    delivered_below: u64,
+    error: &str,
+    dropped: &[u64],
+) {
     let (target, error, dropped) = (target.into(), error.into(), dropped.to_vec());
     let command = IndexCommand::RemoveEvents {
         target,
-        below,
+        below: delivered_below,
         error,
         dropped,
     };
@@ -76,25 +82,25 @@ fn events_queue_per_target_in_commit_order() {
     ]) {
         put(&mut replica, sequence, name, target);
     }
-    let numbers = |page: EventPage| {
+    let event_numbers = |page: EventPage| {
         page.events
             .iter()
             .map(|event| event.number)
             .collect::<Vec<_>>()
     };
-    assert_eq!(numbers(page(&replica, "one", 9)), [0, 2, 4]);
-    assert_eq!(numbers(page(&replica, "one", 2)), [0, 2]);
-    assert_eq!(numbers(page(&replica, "on", 9)), [3]);
+    assert_eq!(event_numbers(query_events(&replica, "one", 9)), [0, 2, 4]);
+    assert_eq!(event_numbers(query_events(&replica, "one", 2)), [0, 2]);
+    assert_eq!(event_numbers(query_events(&replica, "on", 9)), [3]);
 
     // A dropped event is counted once, when it is removed from the backlog.
     acknowledge(&mut replica, "one", 3, "", &[2, 4]);
     acknowledge(&mut replica, "one", 3, "", &[2, 4]);
     acknowledge(&mut replica, "two", 0, "away", &[1]);
     acknowledge(&mut replica, "nobody", 9, "away", &[]);
-    assert_eq!(numbers(page(&replica, "one", 9)), [4]);
-    let backlogs = page(&replica, "", 0).backlogs;
+    assert_eq!(event_numbers(query_events(&replica, "one", 9)), [4]);
+    let backlogs = query_events(&replica, "", 0).backlogs;
     let backlog = |dropped, delivered_below, error: &str| Backlog {
-        waiting: 1,
+        pending: 1,
         dropped,
         delivered_below,
         error: error.into(),
@@ -120,7 +126,7 @@ fn delete_emits_event_unless_object_is_missing() {
         bucket: BUCKET,
         key: key("a"),
         version,
-        conditions: Conditions::default(),
+        conditions: DeleteConditions::default(),
         marker: new_version("one", EventKind::Deleted),
         deleted_ms: 6,
         bypass_governance: false,
@@ -131,7 +137,7 @@ fn delete_emits_event_unless_object_is_missing() {
         .unwrap();
     // A duplicate command emits no second event.
     replica.run(id(1, 2), delete(None)).unwrap();
-    let events = page(&replica, "one", 9).events;
+    let events = query_events(&replica, "one", 9).events;
     let summary: Vec<_> = events
         .iter()
         .map(|event| (event.notification.kind, event.etag.is_some()))

@@ -3,10 +3,10 @@
 
 use super::cluster::GroupZero;
 use super::*;
-use crate::state::query_cluster;
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, StateMark};
+use crate::state::cluster_overview;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterSuccess, StateMark};
 use tenfour_metadata_client::api::index::{PendingRelease, StripeState};
-use tenfour_types::{Override, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Override, ShardIndex};
 
 fn stripe_id(lease: u64, counter: u64) -> StripeId {
     StripeId {
@@ -31,13 +31,13 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     let mut put = put_command(id(1, 3), "k", 5, etag(1), Precondition::None);
     let shard_override = Override {
         index: ShardIndex::new(4).unwrap(),
-        target: TargetId(77),
+        disk: DiskId(77),
     };
     if let IndexCommand::PutObject { stripes, .. } = &mut put {
         stripes[0].overrides = vec![shard_override];
     }
     let referenced = StripeState::Referenced {
-        group: GroupId(0),
+        group: PlacementGroupId(0),
         overrides: vec![shard_override],
     };
     assert_eq!(
@@ -51,8 +51,8 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     );
 
     // All stripe ids below 4000 are now decided: those without a row can never be committed.
-    replica.watermark(1, 4, 0).unwrap();
-    let queried = [
+    replica.publish_watermark(1, 4, 0).unwrap();
+    let stripe_ids = [
         stripe_id(1, 3000),
         stripe_id(1, 2999),
         stripe_id(1, 3999),
@@ -61,7 +61,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     ];
     let (undecided, garbage) = (StripeState::Undecided, StripeState::Garbage);
     assert_eq!(
-        stripe_states(&replica, &queried),
+        stripe_states(&replica, &stripe_ids),
         [
             referenced.clone(),
             garbage.clone(),
@@ -107,7 +107,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
 }
 
 #[test]
-fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_garbage() {
+fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() {
     let mut replica = Replica::new();
     replica
         .run(
@@ -117,17 +117,17 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_garbage() {
         .unwrap();
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
     let referenced = StripeState::Referenced {
-        group: GroupId(0),
+        group: PlacementGroupId(0),
         overrides: Vec::new(),
     };
-    let queried = [
+    let stripe_ids = [
         stripe_id(1, 3000),
         stripe_id(1, u64::MAX),
         stripe_id(2, 1),
         stripe_id(3, 1),
     ];
     assert_eq!(
-        stripe_states(&replica, &queried),
+        stripe_states(&replica, &stripe_ids),
         [
             referenced,
             StripeState::Garbage,
@@ -170,32 +170,38 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_garbage() {
 #[test]
 fn state_mark_is_replaced_only_by_compare_and_swap() {
     let mut group_0 = GroupZero::new();
-    let state_mark = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().state_mark;
+    let state_mark = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
     assert_eq!(state_mark(&group_0), None);
-    let [first, second, adopting_mark] = [(1, false), (2, false), (1, true)]
+    let [first_mark, second_mark, adopting_mark] = [(1, false), (2, false), (1, true)]
         .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
     let mut set_mark = |replaces, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
-            replaces,
+            expected_mark: replaces,
             state_mark,
         })
     };
-    assert_eq!(set_mark(None, first), Ok(ClusterDone::StateMark(first)));
     assert_eq!(
-        set_mark(None, second),
-        Ok(ClusterDone::StateMark(first)),
+        set_mark(None, first_mark),
+        Ok(ClusterSuccess::StateMark(first_mark))
+    );
+    assert_eq!(
+        set_mark(None, second_mark),
+        Ok(ClusterSuccess::StateMark(first_mark)),
         "the first of several concurrent marks should win"
     );
-    assert_eq!(set_mark(Some(9), second), Ok(ClusterDone::StateMark(first)));
+    assert_eq!(
+        set_mark(Some(9), second_mark),
+        Ok(ClusterSuccess::StateMark(first_mark))
+    );
     assert_eq!(
         set_mark(Some(1), adopting_mark),
-        Ok(ClusterDone::StateMark(adopting_mark))
+        Ok(ClusterSuccess::StateMark(adopting_mark))
     );
     assert_eq!(
-        set_mark(Some(1), second),
-        Ok(ClusterDone::StateMark(second))
+        set_mark(Some(1), second_mark),
+        Ok(ClusterSuccess::StateMark(second_mark))
     );
-    assert_eq!(state_mark(&group_0), Some(second));
+    assert_eq!(state_mark(&group_0), Some(second_mark));
 }
 
 #[test]
@@ -213,29 +219,29 @@ fn lease_holder_sees_pending_and_releasable_rows() {
         .unwrap();
     assert_eq!(pending_release(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
-    let deleted_at = replica.index;
-    let pinned = Some(PendingRelease {
-        replaced_at_index: deleted_at,
+    let delete_index = replica.applied_index;
+    let pinned_release = Some(PendingRelease {
+        replaced_at_index: delete_index,
         is_releasable: false,
     });
-    assert_eq!(pending_release(&replica), pinned);
-    replica.watermark(1, 0, deleted_at).unwrap();
+    assert_eq!(pending_release(&replica), pinned_release);
+    replica.publish_watermark(1, 0, delete_index).unwrap();
     assert_eq!(
         pending_release(&replica),
-        pinned,
+        pinned_release,
         "the other lease may still be reading"
     );
-    replica.watermark(2, 0, deleted_at).unwrap();
+    replica.publish_watermark(2, 0, delete_index).unwrap();
     let mut rounds = 0;
     while let Some(pending) = pending_release(&replica) {
         assert_eq!(
             pending,
             PendingRelease {
-                replaced_at_index: deleted_at,
+                replaced_at_index: delete_index,
                 is_releasable: true
             }
         );
-        replica.watermark(2, 0, deleted_at).unwrap();
+        replica.publish_watermark(2, 0, delete_index).unwrap();
         rounds += 1;
     }
     assert!(

@@ -6,12 +6,12 @@ use super::*;
 use crate::state::rows::GroupHead;
 use crate::state::{cluster_map, removed_ids};
 use std::sync::Arc;
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRejection};
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
 use tenfour_metadata_client::api::index::{IndexRejection, SlotMove};
-use tenfour_placement::{ClusterMap, NodeState, TargetState, diff, next_moves};
-use tenfour_types::{NodeId, ShardIndex, TargetId};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, diff, next_moves};
+use tenfour_types::{DiskId, NodeId, ShardIndex};
 
-fn fourteen_nodes() -> GroupZero {
+fn cluster_with_fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
     for node in 1..=14 {
         group_0.register(node, &[node]).unwrap();
@@ -22,7 +22,7 @@ fn fourteen_nodes() -> GroupZero {
     group_0
 }
 
-fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
+fn load_map(group_0: &GroupZero) -> Arc<ClusterMap> {
     cluster_map(&group_0.table).unwrap()
 }
 
@@ -30,55 +30,58 @@ fn count_slots(map: &ClusterMap, node: u32) -> usize {
     map.groups
         .iter()
         .flat_map(|row| &row.slots)
-        .filter(|slot| slot.target == TargetId(node))
+        .filter(|slot| slot.disk == DiskId(node))
         .count()
 }
 
 /// Reports all moving slots as repaired.
 fn repair_all(group_0: &mut GroupZero) {
-    let current_map = map(group_0);
-    for &target in current_map.targets.keys() {
+    let current_map = load_map(group_0);
+    for &disk in current_map.disks.keys() {
         let slots = (0..)
-            .map(GroupId)
+            .map(PlacementGroupId)
             .zip(&current_map.groups)
             .flat_map(|(group, row)| {
                 ShardIndex::all()
                     .zip(&row.slots)
                     .map(move |(index, slot)| (group, index, slot))
             });
-        let moving = slots.filter(|(_, _, slot)| slot.target == target && !slot.sources.is_empty());
-        let slots = moving.map(|(group, index, _)| (group, index)).collect();
+        let moving_slots =
+            slots.filter(|(_, _, slot)| slot.disk == disk && !slot.sources.is_empty());
+        let slots = moving_slots
+            .map(|(group, index, _)| (group, index))
+            .collect();
         group_0
             .run(ClusterCommand::SlotsRepaired {
-                target,
+                disk,
                 epoch: current_map.epoch,
                 slots,
             })
             .unwrap();
     }
-    assert_eq!(map(group_0).slots_moving(), 0);
+    assert_eq!(load_map(group_0).slots_moving(), 0);
 }
 
 /// Runs balancer steps, repairing after each, until no moves remain. Returns the number of slots
 /// moved.
 fn rebalance(group_0: &mut GroupZero) -> usize {
-    let mut moved = 0;
+    let mut moved_slots = 0;
     loop {
-        let current_map = map(group_0);
+        let current_map = load_map(group_0);
         let moves: Vec<SlotMove> = next_moves(&current_map, 40)
             .next
             .iter()
-            .map(|step| SlotMove {
-                group: step.group,
-                index: step.index,
-                from: step.from,
-                to: step.to,
+            .map(|slot_move| SlotMove {
+                group: slot_move.group,
+                index: slot_move.index,
+                from: slot_move.from,
+                to: slot_move.to,
             })
             .collect();
         if moves.is_empty() {
-            return moved;
+            return moved_slots;
         }
-        moved += moves.len();
+        moved_slots += moves.len();
         group_0
             .run(ClusterCommand::MoveSlots {
                 epoch: current_map.epoch,
@@ -91,11 +94,11 @@ fn rebalance(group_0: &mut GroupZero) -> usize {
 
 #[test]
 fn new_nodes_get_slots_only_after_admission() {
-    let mut group_0 = fourteen_nodes();
-    let before = map(&group_0);
+    let mut group_0 = cluster_with_fourteen_nodes();
+    let before = load_map(&group_0);
     group_0.register(15, &[15]).unwrap();
     group_0.register(16, &[16]).unwrap();
-    assert_eq!(map(&group_0).groups, before.groups);
+    assert_eq!(load_map(&group_0).groups, before.groups);
     assert_eq!(rebalance(&mut group_0), 0, "no node has been admitted yet");
     let admit = |nodes: &[u32]| ClusterCommand::AdmitNodes {
         nodes: nodes.iter().copied().map(NodeId).collect(),
@@ -105,24 +108,24 @@ fn new_nodes_get_slots_only_after_admission() {
         Err(ClusterRejection::NoSuchNode)
     );
     assert_eq!(
-        map(&group_0).targets[&TargetId(15)].state,
-        TargetState::Held,
+        load_map(&group_0).disks[&DiskId(15)].state,
+        DiskState::Held,
         "the command should be rejected as a whole"
     );
     group_0.run(admit(&[15, 16])).unwrap();
-    let moved = rebalance(&mut group_0);
-    let after = map(&group_0);
-    let share = count_slots(&after, 15) + count_slots(&after, 16);
+    let moved_slots = rebalance(&mut group_0);
+    let after = load_map(&group_0);
+    let new_node_slots = count_slots(&after, 15) + count_slots(&after, 16);
     assert!(
-        (90..=130).contains(&share) && moved * 10 <= share * 13,
-        "{moved} slots moved for a share of {share}"
+        (90..=130).contains(&new_node_slots) && moved_slots * 10 <= new_node_slots * 13,
+        "{moved_slots} slots moved for a share of {new_node_slots}"
     );
     assert_eq!(after.groups_at_full_width(), 64);
 }
 
 #[test]
-fn stale_or_invalid_step_moves_nothing() {
-    let mut group_0 = fourteen_nodes();
+fn stale_or_invalid_slot_move_has_no_effect() {
+    let mut group_0 = cluster_with_fourteen_nodes();
     group_0.register(15, &[15]).unwrap();
     group_0.register(16, &[16]).unwrap();
     group_0
@@ -130,43 +133,43 @@ fn stale_or_invalid_step_moves_nothing() {
             nodes: vec![NodeId(15)],
         })
         .unwrap();
-    let before = map(&group_0);
-    let (group, index) = (GroupId(0), ShardIndex::new(0).unwrap());
-    let from = before.groups[0].slots[0].target;
-    let step = |epoch, from, to| ClusterCommand::MoveSlots {
+    let before = load_map(&group_0);
+    let (group, index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
+    let from = before.groups[0].slots[0].disk;
+    let move_command = |epoch, from, to| ClusterCommand::MoveSlots {
         epoch,
         moves: vec![SlotMove {
             group,
             index,
             from,
-            to: TargetId(to),
+            to: DiskId(to),
         }],
     };
     assert_eq!(
-        group_0.run(step(Epoch(before.epoch.0 - 1), from, 15)),
+        group_0.run(move_command(Epoch(before.epoch.0 - 1), from, 15)),
         Err(ClusterRejection::StaleMap)
     );
     for no_op in [
-        step(before.epoch, TargetId(99), 15),
-        step(before.epoch, from, 99),
-        step(before.epoch, from, 16),
+        move_command(before.epoch, DiskId(99), 15),
+        move_command(before.epoch, from, 99),
+        move_command(before.epoch, from, 16),
     ] {
-        assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(before.epoch)));
+        assert_eq!(group_0.run(no_op), Ok(ClusterSuccess::Epoch(before.epoch)));
     }
-    group_0.run(step(before.epoch, from, 15)).unwrap();
-    let after = map(&group_0);
+    group_0.run(move_command(before.epoch, from, 15)).unwrap();
+    let after = load_map(&group_0);
     assert_eq!(
         (
-            after.groups[0].slots[0].target,
+            after.groups[0].slots[0].disk,
             &after.groups[0].slots[0].sources[..]
         ),
-        (TargetId(15), &[from][..])
+        (DiskId(15), &[from][..])
     );
     group_0
-        .run(step(after.epoch, TargetId(15), from.0))
+        .run(move_command(after.epoch, DiskId(15), from.0))
         .unwrap();
     assert_eq!(
-        map(&group_0).groups,
+        load_map(&group_0).groups,
         after.groups,
         "an unrepaired slot should not move again"
     );
@@ -174,7 +177,7 @@ fn stale_or_invalid_step_moves_nothing() {
 
 #[test]
 fn draining_node_serves_and_is_removable_only_when_empty() {
-    let mut group_0 = fourteen_nodes();
+    let mut group_0 = cluster_with_fourteen_nodes();
     group_0.register(15, &[15]).unwrap();
     group_0
         .run(ClusterCommand::AdmitNodes {
@@ -187,13 +190,15 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
         group_0.run(remove.clone()),
         Err(ClusterRejection::NotDrained(NodeId(5)))
     );
-    let slot_count = count_slots(&map(&group_0), 5);
+    let slot_count = count_slots(&load_map(&group_0), 5);
     group_0
         .run(ClusterCommand::DrainNode { node: NodeId(5) })
         .unwrap();
-    assert!(map(&group_0).is_usable(TargetId(5)) && !map(&group_0).accepts_shards(TargetId(5)));
+    assert!(
+        load_map(&group_0).is_usable(DiskId(5)) && !load_map(&group_0).accepts_shards(DiskId(5))
+    );
     assert_eq!(
-        map(&group_0).groups_at_full_width(),
+        load_map(&group_0).groups_at_full_width(),
         64,
         "draining should not degrade any group"
     );
@@ -204,15 +209,15 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
             slots: slot_count as u32
         })
     );
-    let moved = rebalance(&mut group_0);
+    let moved_slots = rebalance(&mut group_0);
     assert!(
-        moved >= slot_count && moved * 10 <= slot_count * 13,
-        "{moved} slots moved to drain {slot_count}"
+        moved_slots >= slot_count && moved_slots * 10 <= slot_count * 13,
+        "{moved_slots} slots moved to drain {slot_count}"
     );
     group_0.run(remove.clone()).unwrap();
     assert!(
-        !map(&group_0).nodes.contains_key(&NodeId(5))
-            && !map(&group_0).targets.contains_key(&TargetId(5))
+        !load_map(&group_0).nodes.contains_key(&NodeId(5))
+            && !load_map(&group_0).disks.contains_key(&DiskId(5))
     );
     assert_eq!(group_0.run(remove), Err(ClusterRejection::NoSuchNode));
     assert_eq!(
@@ -226,7 +231,7 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
     assert!(group_0.register(77, &[77]).is_ok());
     assert_eq!(
         removed_ids(&group_0.table).unwrap(),
-        (vec![NodeId(5)], vec![TargetId(5)])
+        (vec![NodeId(5)], vec![DiskId(5)])
     );
 }
 
@@ -238,7 +243,7 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
     group_0
         .run(ClusterCommand::BuildGroups { count: Some(8) })
         .unwrap();
-    let before = map(&group_0);
+    let before = load_map(&group_0);
     group_0
         .run(ClusterCommand::DrainNode { node: NodeId(1) })
         .unwrap();
@@ -252,12 +257,12 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
         })
         .unwrap();
     assert_eq!(rebalance(&mut group_0), 0);
-    assert_eq!(map(&group_0).groups, before.groups);
+    assert_eq!(load_map(&group_0).groups, before.groups);
 }
 
 #[test]
 fn replacement_takes_only_the_replaced_nodes_slots() {
-    let mut group_0 = fourteen_nodes();
+    let mut group_0 = cluster_with_fourteen_nodes();
     group_0.register(15, &[15, 16]).unwrap();
     let replace = |from, to| ClusterCommand::ReplaceNode {
         from: NodeId(from),
@@ -265,17 +270,16 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
     };
     assert_eq!(
         group_0.run(replace(5, 6)),
-        Err(ClusterRejection::NotWaiting(NodeId(6)))
+        Err(ClusterRejection::NotAwaitingAdmission(NodeId(6)))
     );
-    let before = map(&group_0);
+    let before = load_map(&group_0);
     group_0.run(replace(5, 15)).unwrap();
-    let after = map(&group_0);
+    let after = load_map(&group_0);
     let moves = diff(&before.groups, &after.groups);
     assert_eq!((moves.len(), count_slots(&after, 5)), (64, 0));
     assert!(
-        moves
-            .iter()
-            .all(|step| step.from == TargetId(5) && after.node_of(step.to) == Some(NodeId(15)))
+        moves.iter().all(|slot_move| slot_move.from == DiskId(5)
+            && after.node_of(slot_move.to) == Some(NodeId(15)))
     );
     assert_eq!((count_slots(&after, 15), count_slots(&after, 16)), (32, 32));
     let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
@@ -292,16 +296,16 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
 
 #[test]
 fn unrepaired_slots_return_to_readmitted_node() {
-    let mut group_0 = fourteen_nodes();
-    let before = map(&group_0);
-    let state = |state| ClusterCommand::SetNodeState {
+    let mut group_0 = cluster_with_fourteen_nodes();
+    let before = load_map(&group_0);
+    let set_state = |state| ClusterCommand::SetNodeState {
         node: NodeId(5),
         state,
     };
-    group_0.run(state(NodeState::Out)).unwrap();
-    assert_eq!(count_slots(&map(&group_0), 5), 0);
-    group_0.run(state(NodeState::Up)).unwrap();
-    assert_eq!(diff(&before.groups, &map(&group_0).groups), []);
+    group_0.run(set_state(NodeState::Out)).unwrap();
+    assert_eq!(count_slots(&load_map(&group_0), 5), 0);
+    group_0.run(set_state(NodeState::Up)).unwrap();
+    assert_eq!(diff(&before.groups, &load_map(&group_0).groups), []);
     repair_all(&mut group_0);
     assert_eq!(rebalance(&mut group_0), 0);
 }
@@ -310,15 +314,15 @@ fn unrepaired_slots_return_to_readmitted_node() {
 /// may have been removed by then.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
-    let mut group_0 = fourteen_nodes();
+    let mut group_0 = cluster_with_fourteen_nodes();
     let mut replica = empty_replica(GROUP);
-    let Ok(ClusterDone::Lease(lease)) =
+    let Ok(ClusterSuccess::Lease(lease)) =
         group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
     else {
         panic!()
     };
     group_0.register(15, &[15]).unwrap();
-    let old_epoch = map(&group_0).epoch;
+    let old_epoch = load_map(&group_0).epoch;
     group_0
         .run(ClusterCommand::ReplaceNode {
             from: NodeId(5),
@@ -331,7 +335,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         Err(ClusterRejection::NodeStillNeeded { .. })
     ));
     repair_all(&mut group_0);
-    let current_epoch = map(&group_0).epoch;
+    let current_epoch = load_map(&group_0).epoch;
     group_0.apply_fences(GROUP, &mut replica);
     let config = GroupHead::load(&replica.table).unwrap().config;
     let put = |replica: &mut Replica, sequence, epoch| {
@@ -366,11 +370,11 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         put(&mut replica, 4, old_epoch).is_ok(),
         "readmitting the node should reopen it"
     );
-    let state = |state| ClusterCommand::SetNodeState {
+    let set_state = |state| ClusterCommand::SetNodeState {
         node: NodeId(5),
         state,
     };
-    group_0.run(state(NodeState::Out)).unwrap();
+    group_0.run(set_state(NodeState::Out)).unwrap();
     repair_all(&mut group_0);
     group_0
         .run(ClusterCommand::CloseNode { node: NodeId(5) })
@@ -380,7 +384,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         put(&mut replica, 5, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
     ));
-    group_0.run(state(NodeState::Up)).unwrap();
+    group_0.run(set_state(NodeState::Up)).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(
         put(&mut replica, 6, old_epoch).is_ok(),

@@ -2,15 +2,15 @@
 
 use super::{BUCKET, Replica, etag, id, key, put_command};
 use tenfour_metadata_client::api::index::{
-    Conditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexResponse, LifecycleRound,
-    NewVersion, Precondition,
+    DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexResponse,
+    LifecycleRound, NewVersion, Precondition,
 };
 use tenfour_types::{ObjectKey, VersionId, VersionRef, Versioning};
 
 #[test]
 fn lifecycle_progress_is_monotonic() {
     let mut replica = Replica::new();
-    let mut record = |round: &LifecycleRound| {
+    let mut record_progress = |round: &LifecycleRound| {
         let reply = replica.run(id(0, 0), IndexCommand::RecordLifecycle(round.clone()));
         assert_eq!(reply, Ok(IndexDone::Done));
         match replica.query(&IndexQuery::Lifecycle) {
@@ -18,17 +18,17 @@ fn lifecycle_progress_is_monotonic() {
             other => panic!("{other:?}"),
         }
     };
-    let after = |name: &str| Some(ObjectKey::new(name).expect("a key"));
+    let cursor = |name: &str| Some(ObjectKey::new(name).expect("a key"));
     let started_round = LifecycleRound {
         midnight_ms: 5,
         bucket: BUCKET,
-        after: after("b"),
+        after: cursor("b"),
         ..Default::default()
     };
-    assert_eq!(record(&started_round), started_round);
+    assert_eq!(record_progress(&started_round), started_round);
     assert_eq!(
-        record(&LifecycleRound {
-            after: after("a"),
+        record_progress(&LifecycleRound {
+            after: cursor("a"),
             rows: 9,
             ..started_round.clone()
         }),
@@ -40,20 +40,23 @@ fn lifecycle_progress_is_monotonic() {
         ..started_round.clone()
     };
     assert_eq!(
-        (record(&finished_round), record(&started_round)),
+        (
+            record_progress(&finished_round),
+            record_progress(&started_round)
+        ),
         (finished_round.clone(), finished_round)
     );
     let next_round = LifecycleRound {
         midnight_ms: 6,
         ..Default::default()
     };
-    assert_eq!(record(&next_round), next_round);
+    assert_eq!(record_progress(&next_round), next_round);
 }
 
 #[test]
 fn promoted_version_is_not_expired_as_noncurrent() {
     let mut replica = Replica::new();
-    let new = |nonce| NewVersion {
+    let new_version = |nonce| NewVersion {
         versioning: Versioning::Enabled,
         nonce,
         ..Default::default()
@@ -71,24 +74,24 @@ fn promoted_version_is_not_expired_as_noncurrent() {
             precondition,
             manifest,
             stripes,
-            new: new(sequence),
+            new_version: new_version(sequence),
         },
         other => panic!("{other:?}"),
     };
-    let mut version = |sequence, command| match replica.run(id(1, sequence), command) {
+    let mut commit_version = |sequence, command| match replica.run(id(1, sequence), command) {
         Ok(IndexDone::Version(version)) => version,
         other => panic!("{other:?}"),
     };
-    let [first, second] = [1, 2].map(|sequence| version(sequence, put(sequence)));
+    let [first, second] = [1, 2].map(|sequence| commit_version(sequence, put(sequence)));
     let delete = |version: VersionId, is_noncurrent| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("k"),
         version: Some(VersionRef::Id(version)),
-        conditions: Conditions {
+        conditions: DeleteConditions {
             is_noncurrent,
-            ..Conditions::default()
+            ..DeleteConditions::default()
         },
-        marker: new(9),
+        marker: new_version(9),
         deleted_ms: 1,
         bypass_governance: false,
     };

@@ -1,19 +1,19 @@
 //! Tests listings against a naive model, and checks their cost.
 
 use super::*;
-use crate::table::{TableError, Visit};
+use crate::table::{RowVisitor, TableError};
 use proptest::prelude::*;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::index::{ListEntry, ListPage, ListRequest};
 use tenfour_types::Attributes;
 
-fn table_of<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
+fn table_with_keys<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
     let mut table = MemoryTable::default();
     for (index, name) in keys.into_iter().enumerate() {
         let manifest = manifest(id(1, index as u64), 3, etag(1), Body::Extents(Vec::new()));
-        let row = crate::state::keys::object(BUCKET, name);
-        crate::state::rows::put(&mut table, Space::Objects, row, &manifest).unwrap();
+        let row_key = crate::state::keys::object(BUCKET, name);
+        crate::state::rows::put(&mut table, Space::Objects, row_key, &manifest).unwrap();
     }
     table
 }
@@ -30,21 +30,22 @@ fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
 
 /// Computes a listing page from all keys, as S3 defines it.
 fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
-    let roll_up = |key: &String| {
+    let key_or_common_prefix = |key: &String| {
         let rest = key.strip_prefix(&request.prefix)?;
         let delimiter = request.delimiter.as_deref().unwrap_or_default();
-        let common = if delimiter.is_empty() {
+        let delimiter_position = if delimiter.is_empty() {
             None
         } else {
             rest.find(delimiter)
         };
-        Some(common.map_or(key.clone(), |index| {
+        Some(delimiter_position.map_or(key.clone(), |index| {
             key[..request.prefix.len() + index + delimiter.len()].to_owned()
         }))
     };
-    let entries: BTreeSet<String> = keys.iter().filter_map(roll_up).collect();
-    let after = |entry: &&String| request.after.as_ref().is_none_or(|after| *entry > after);
-    let entries: Vec<String> = entries.iter().filter(after).cloned().collect();
+    let entries: BTreeSet<String> = keys.iter().filter_map(key_or_common_prefix).collect();
+    let is_after_cursor =
+        |entry: &&String| request.after.as_ref().is_none_or(|after| *entry > after);
+    let entries: Vec<String> = entries.iter().filter(is_after_cursor).cloned().collect();
     let limit = request.limit as usize;
     (
         entries.iter().take(limit).cloned().collect(),
@@ -56,46 +57,46 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_page_is_what_the_model_says(
+    fn listing_page_matches_model(
         keys in prop::collection::btree_set("[ab/\\x00é]{1,6}", 0..40),
         prefix in "[ab/é]{0,3}",
         delimiter in prop::option::of("/|//|é|b|"),
         after in prop::option::of("[ab/\\x00é]{0,6}"),
-        most in 0..9u32,
+        limit in 0..9u32,
     ) {
-        let mut table = table_of(keys.iter().map(String::as_str));
+        let mut table = table_with_keys(keys.iter().map(String::as_str));
         // Keys in adjacent buckets must not be listed.
         for bucket in [BucketId(0), BucketId(2)] {
             let manifest = manifest(id(1, 1), 3, etag(1), Body::Extents(Vec::new()));
             crate::state::rows::put(&mut table, Space::Objects, crate::state::keys::object(bucket, "a/b"), &manifest).unwrap();
         }
-        let request = ListRequest { bucket: BUCKET, prefix, delimiter, after, limit: most };
+        let request = ListRequest { bucket: BUCKET, prefix, delimiter, after, limit };
         let page = list(&table, &request);
-        let found: Vec<String> = page.entries.iter().map(|entry| entry.sort_key().to_owned()).collect();
-        prop_assert_eq!((found, page.has_more), naive_listing(&keys, &request));
+        let listed_keys: Vec<String> = page.entries.iter().map(|entry| entry.sort_key().to_owned()).collect();
+        prop_assert_eq!((listed_keys, page.has_more), naive_listing(&keys, &request));
         for entry in &page.entries {
-            let rolled = matches!(entry, ListEntry::CommonPrefix(_));
-            let whole = keys.contains(entry.sort_key());
-            prop_assert!(rolled || whole);
+            let is_common_prefix = matches!(entry, ListEntry::CommonPrefix(_));
+            let is_stored_key = keys.contains(entry.sort_key());
+            prop_assert!(is_common_prefix || is_stored_key);
         }
     }
 
     #[test]
-    fn pages_put_together_are_the_whole(keys in prop::collection::btree_set("[ab/]{1,5}", 0..40), most in 1..5u32) {
-        let table = table_of(keys.iter().map(String::as_str));
+    fn concatenated_pages_equal_full_listing(keys in prop::collection::btree_set("[ab/]{1,5}", 0..40), page_size in 1..5u32) {
+        let table = table_with_keys(keys.iter().map(String::as_str));
         let mut request = ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: Some("/".into()), after: None, limit: 1000 };
-        let whole = list(&table, &request).entries;
-        request.limit = most;
-        let mut pages = Vec::new();
+        let full_listing = list(&table, &request).entries;
+        request.limit = page_size;
+        let mut paged_entries = Vec::new();
         loop {
             let page = list(&table, &request);
             request.after = page.entries.last().map(|entry| entry.sort_key().to_owned());
-            pages.extend(page.entries);
+            paged_entries.extend(page.entries);
             if !page.has_more {
                 break;
             }
         }
-        prop_assert_eq!(pages, whole);
+        prop_assert_eq!(paged_entries, full_listing);
     }
 }
 
@@ -111,7 +112,12 @@ impl Table for CountingTable<'_> {
         self.seeks.set(self.seeks.get() + 1);
         self.table.get(space, key)
     }
-    fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
+    fn scan(
+        &self,
+        space: Space,
+        start: &[u8],
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), TableError> {
         self.seeks.set(self.seeks.get() + 1);
         self.table.scan(space, start, &mut |key, value| {
             self.rows.set(self.rows.get() + 1);
@@ -125,8 +131,8 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     let keys: Vec<String> = (0..100_000)
         .map(|index| format!("p{}/{index:06}", index % 10))
         .collect();
-    let table = table_of(keys.iter().map(String::as_str));
-    let counting = CountingTable {
+    let table = table_with_keys(keys.iter().map(String::as_str));
+    let counting_table = CountingTable {
         table: &table,
         seeks: Cell::new(0),
         rows: Cell::new(0),
@@ -138,22 +144,30 @@ fn delimited_listing_costs_one_seek_per_prefix() {
         after: None,
         limit: 1000,
     };
-    let page = list(&counting, &request);
+    let page = list(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (10, false));
-    assert!(counting.seeks.get() <= 14, "{} seeks", counting.seeks.get());
-    assert!(counting.rows.get() <= 12, "{} rows", counting.rows.get());
+    assert!(
+        counting_table.seeks.get() <= 14,
+        "{} seeks",
+        counting_table.seeks.get()
+    );
+    assert!(
+        counting_table.rows.get() <= 12,
+        "{} rows",
+        counting_table.rows.get()
+    );
 
     // A page of keys reads as many rows as it returns, plus one.
-    let (seeks, rows) = (counting.seeks.take(), counting.rows.take());
+    let (seeks, rows) = (counting_table.seeks.take(), counting_table.rows.take());
     assert!(seeks > 0 && rows > 0);
     let request = ListRequest {
         prefix: "p3/".into(),
         after: Some("p3/050003".into()),
         ..request
     };
-    let page = list(&counting, &request);
+    let page = list(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (1000, true));
-    assert!(counting.seeks.get() <= 4 && counting.rows.get() <= 1001);
+    assert!(counting_table.seeks.get() <= 4 && counting_table.rows.get() <= 1001);
 }
 
 #[test]
@@ -181,7 +195,7 @@ fn listing_matches_manifest() {
 
 #[test]
 fn listing_shows_requested_storage_class() {
-    let mut table = table_of(["a"]);
+    let mut table = table_with_keys(["a"]);
     let attributes = Attributes {
         storage_class: Some("STANDARD_IA".into()),
         ..Attributes::default()

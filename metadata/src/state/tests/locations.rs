@@ -26,7 +26,7 @@ fn location_command(group: u16, replicas: &[u64], since: u64) -> ClusterCommand 
     ClusterCommand::GroupLocated {
         group: MetaGroupId(group),
         replicas: replicas.iter().copied().collect(),
-        since,
+        membership_index: since,
     }
 }
 
@@ -47,7 +47,7 @@ fn locations_are_unset_until_first_move() {
 }
 
 #[test]
-fn moves_are_serial_and_end_on_reported_location() {
+fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
     let mut group_0 = GroupZero::new();
     group_0.run(move_command(1, 1, 4)).unwrap();
     assert_eq!(
@@ -56,15 +56,15 @@ fn moves_are_serial_and_end_on_reported_location() {
     );
     // A report from before the move took effect.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
-    let current = GroupMove {
+    let current_move = GroupMove {
         group: GROUP,
         from: 1,
         to: 4,
         is_cancelled: false,
     };
-    assert_eq!(current_locations(&group_0).current, Some(current));
+    assert_eq!(current_locations(&group_0).current_move, Some(current_move));
     group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
-    assert_eq!(current_locations(&group_0).current, None);
+    assert_eq!(current_locations(&group_0).current_move, None);
     // A late report from an earlier leader.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     assert_eq!(
@@ -81,13 +81,18 @@ fn moves_are_serial_and_end_on_reported_location() {
     }
     group_0.run(move_command(1, 4, 1)).unwrap();
     group_0.run(ClusterCommand::CancelMove).unwrap();
-    assert!(current_locations(&group_0).current.unwrap().is_cancelled);
+    assert!(
+        current_locations(&group_0)
+            .current_move
+            .unwrap()
+            .is_cancelled
+    );
     group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
-    assert_eq!(current_locations(&group_0).current, None);
+    assert_eq!(current_locations(&group_0).current_move, None);
 }
 
 #[test]
-fn split_excludes_move_and_child_inherits_location() {
+fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     let mut group_0 = GroupZero::new();
     let split = |group| ClusterCommand::SplitGroup {
         group: MetaGroupId(group),

@@ -31,8 +31,9 @@ use tenfour_metadata_client::api::index::{
     Watermark,
 };
 use tenfour_types::{
-    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers,
-    LeaseId, Manifest, MetaGroupId, ObjectKey, PartRef, StripeId, StripeRow, UploadId, VersionRef,
+    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, Headers, LeaseId,
+    Manifest, MetaGroupId, ObjectKey, PartRef, PlacementGroupId, StripeId, StripeRow, UploadId,
+    VersionRef,
 };
 
 pub(super) const GROUP: MetaGroupId = MetaGroupId(1);
@@ -67,7 +68,7 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
     };
     let row = StripeRow {
         id: stripe,
-        group: GroupId(0),
+        group: PlacementGroupId(0),
         epoch: Epoch(1),
         data_bytes: bytes,
         live_bytes: 0,
@@ -95,12 +96,12 @@ pub(super) fn stripes(id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>
         .unzip()
 }
 
-pub(super) fn manifest(id: CommandId, size: u64, tag: ETag, body: Body) -> Manifest {
+pub(super) fn manifest(id: CommandId, size: u64, object_etag: ETag, body: Body) -> Manifest {
     let headers = Headers(vec![("content-type".into(), "text/plain".into())]);
     Manifest {
         version: id,
         size,
-        etag: tag,
+        etag: object_etag,
         modified_ms: id.sequence,
         checksums: Vec::new(),
         headers,
@@ -112,11 +113,11 @@ pub(super) fn put_command(
     id: CommandId,
     name: &str,
     size: u64,
-    tag: ETag,
+    object_etag: ETag,
     precondition: Precondition,
 ) -> IndexCommand {
     let (stripes, extents) = stripes(id, size);
-    let manifest = manifest(id, size, tag, Body::Extents(extents));
+    let manifest = manifest(id, size, object_etag, Body::Extents(extents));
     IndexCommand::PutObject {
         bucket: BUCKET,
         key: key(name),
@@ -130,9 +131,12 @@ pub(super) fn put_envelope(
     id: CommandId,
     name: &str,
     size: u64,
-    tag: ETag,
+    object_etag: ETag,
 ) -> Envelope<IndexCommand> {
-    envelope(id, put_command(id, name, size, tag, Precondition::None))
+    envelope(
+        id,
+        put_command(id, name, size, object_etag, Precondition::None),
+    )
 }
 
 pub(super) fn part_command(
@@ -167,7 +171,7 @@ pub(super) fn complete_command(
     upload: UploadId,
     parts: &[(u32, CommandId, u64)],
 ) -> IndexCommand {
-    let refs = parts
+    let part_refs = parts
         .iter()
         .map(|&(number, version, bytes)| PartRef {
             number,
@@ -176,17 +180,17 @@ pub(super) fn complete_command(
         })
         .collect();
     let size = parts.iter().map(|(_, _, bytes)| bytes).sum();
-    let tag = ETag {
+    let object_etag = ETag {
         parts: Some(parts.len() as u32),
         ..etag(id.sequence)
     };
     let manifest = manifest(
         id,
         size,
-        tag,
+        object_etag,
         Body::Parts {
             upload,
-            parts: refs,
+            parts: part_refs,
         },
     );
     IndexCommand::CompleteUpload {
@@ -206,7 +210,7 @@ pub(super) fn delete_command(name: &str) -> IndexCommand {
     }
 }
 
-pub(super) fn create_command(name: &str) -> IndexCommand {
+pub(super) fn create_upload_command(name: &str) -> IndexCommand {
     let (headers, checksum) = (Headers::default(), None);
     IndexCommand::CreateUpload {
         bucket: BUCKET,
@@ -228,14 +232,20 @@ pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> In
         panic!("unexpected response type")
     };
     let segments = view.map(|view| view.segments).unwrap_or_default();
-    let from: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
-    let (stripes, to) = stripes(id, from.iter().map(|extent| u64::from(extent.bytes)).sum());
+    let old_extents: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
+    let (stripes, new_extents) = stripes(
+        id,
+        old_extents
+            .iter()
+            .map(|extent| u64::from(extent.bytes))
+            .sum(),
+    );
     IndexCommand::Repack {
         bucket: BUCKET,
         key: key(name),
         version: VersionRef::Null,
-        from,
-        to,
+        from: old_extents,
+        to: new_extents,
         stripes,
     }
 }
@@ -251,10 +261,10 @@ pub(super) fn envelope(id: CommandId, command: IndexCommand) -> Envelope<IndexCo
 /// An in-memory replica of a metadata group.
 pub(super) struct Replica {
     pub(super) table: MemoryTable,
-    pub(super) index: u64,
+    pub(super) applied_index: u64,
     /// The row changes made by each command.
     pub(super) changes: Vec<Changes>,
-    fences: u64,
+    last_fence_number: u64,
 }
 
 impl Replica {
@@ -264,9 +274,9 @@ impl Replica {
         init_index(&mut table, GROUP).unwrap();
         let mut replica = Self {
             table,
-            index: 0,
+            applied_index: 0,
             changes: Vec::new(),
-            fences: 0,
+            last_fence_number: 0,
         };
         replica.fence(Fence::LeaseGranted(LeaseId(1)));
         replica.fence(Fence::LeaseGranted(LeaseId(2)));
@@ -274,9 +284,9 @@ impl Replica {
     }
 
     pub(super) fn apply(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
-        self.index += 1;
+        self.applied_index += 1;
         let mut overlay = Overlay::new(&self.table);
-        let reply = apply_index(&mut overlay, self.index, envelope).unwrap();
+        let reply = apply_index(&mut overlay, self.applied_index, envelope).unwrap();
         let changes = overlay.into_changes();
         self.changes.push(changes.clone());
         self.table.apply(changes);
@@ -288,13 +298,13 @@ impl Replica {
     }
 
     pub(super) fn fence(&mut self, fence: Fence) {
-        self.fences += 1;
-        let number = self.fences;
+        self.last_fence_number += 1;
+        let number = self.last_fence_number;
         self.run(id(0, 0), IndexCommand::Fence { number, fence })
             .unwrap();
     }
 
-    pub(super) fn watermark(
+    pub(super) fn publish_watermark(
         &mut self,
         lease: u64,
         commands_below: u64,
@@ -315,7 +325,7 @@ impl Replica {
     }
 
     pub(super) fn query(&self, query: &IndexQuery) -> IndexResponse {
-        query_index(&self.table, self.index, query)
+        query_index(&self.table, self.applied_index, query)
             .unwrap()
             .response
     }
@@ -367,8 +377,8 @@ impl Replica {
 
     /// Counts the usage of up to `limit` more rows, or of all rows if `limit` is `u32::MAX`.
     pub(super) fn count_usage(&mut self, limit: u32) {
-        let commands = if limit == u32::MAX { 9 } else { 1 };
-        for _ in 0..commands {
+        let command_count = if limit == u32::MAX { 9 } else { 1 };
+        for _ in 0..command_count {
             self.run(id(0, 0), IndexCommand::CountUsage { limit })
                 .unwrap();
         }
@@ -384,21 +394,21 @@ impl Replica {
         usage.map(|usage| usage[0].used)
     }
 
-    pub(super) fn rows(&self, space: Space) -> usize {
+    pub(super) fn row_count(&self, space: Space) -> usize {
         self.table.len(space)
     }
 
     /// Releases all replaced data.
     pub(super) fn release_all(&mut self) {
         for _ in 0..10_000 {
-            if self.rows(Space::Released) == 0 {
+            if self.row_count(Space::Released) == 0 {
                 return;
             }
-            let index = self.index;
-            let accepted: Vec<bool> = [1, 2]
-                .map(|lease| self.watermark(lease, 0, index).is_ok())
+            let index = self.applied_index;
+            let accepted_per_lease: Vec<bool> = [1, 2]
+                .map(|lease| self.publish_watermark(lease, 0, index).is_ok())
                 .to_vec();
-            if !accepted.contains(&true) {
+            if !accepted_per_lease.contains(&true) {
                 // With no live lease, any fence triggers the release.
                 self.fence(Fence::Epoch(Epoch(1)));
             }

@@ -14,20 +14,20 @@ pub(super) enum Op {
     Put {
         lease: u64,
         name: usize,
-        tag: u64,
+        etag_seed: u64,
         precondition: usize,
     },
     Delete {
         lease: u64,
         name: usize,
-        tag: u64,
+        etag_seed: u64,
         precondition: usize,
     },
-    Create {
+    CreateUpload {
         lease: u64,
         name: usize,
     },
-    Part {
+    PutPart {
         lease: u64,
         upload: usize,
         number: u32,
@@ -36,7 +36,7 @@ pub(super) enum Op {
     Complete {
         lease: u64,
         upload: usize,
-        skip: usize,
+        skipped_parts: usize,
     },
     Abort {
         lease: u64,
@@ -47,48 +47,48 @@ pub(super) enum Op {
         name: usize,
     },
     Repeat {
-        index: usize,
+        age: usize,
     },
     Watermark {
         lease: u64,
-        commands: bool,
-        reads: bool,
+        advances_commands: bool,
+        advances_reads: bool,
     },
     EndLease,
-    Close,
-    Reopen,
-    Config,
-    List {
+    CloseBucket,
+    ReopenBucket,
+    AdvanceConfig,
+    IndexStripes {
         limit: u32,
     },
-    Count {
+    CountUsage {
         limit: u32,
     },
 }
 
-pub(super) fn ops(limit: usize) -> impl Strategy<Value = Vec<Op>> {
-    let (lease, name, tag, precondition) = (1..3u64, 0..NAMES.len(), 0..3u64, 0..5usize);
+pub(super) fn ops(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
+    let (lease, name, etag_seed, precondition) = (1..3u64, 0..NAMES.len(), 0..3u64, 0..5usize);
     let upload = 0..4usize;
     let op = prop_oneof![
-        8 => (lease.clone(), name.clone(), tag.clone(), precondition.clone())
-            .prop_map(|(lease, name, tag, precondition)| Op::Put { lease, name, tag, precondition }),
-        4 => (lease.clone(), name.clone(), tag, precondition)
-            .prop_map(|(lease, name, tag, precondition)| Op::Delete { lease, name, tag, precondition }),
-        2 => (lease.clone(), name.clone()).prop_map(|(lease, name)| Op::Create { lease, name }),
+        8 => (lease.clone(), name.clone(), etag_seed.clone(), precondition.clone())
+            .prop_map(|(lease, name, etag_seed, precondition)| Op::Put { lease, name, etag_seed, precondition }),
+        4 => (lease.clone(), name.clone(), etag_seed, precondition)
+            .prop_map(|(lease, name, etag_seed, precondition)| Op::Delete { lease, name, etag_seed, precondition }),
+        2 => (lease.clone(), name.clone()).prop_map(|(lease, name)| Op::CreateUpload { lease, name }),
         2 => (lease.clone(), name).prop_map(|(lease, name)| Op::Repack { lease, name }),
         6 => (lease.clone(), upload.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
-            .prop_map(|(lease, upload, number, bytes)| Op::Part { lease, upload, number, bytes }),
+            .prop_map(|(lease, upload, number, bytes)| Op::PutPart { lease, upload, number, bytes }),
         3 => (lease.clone(), upload.clone(), 0..3usize)
-            .prop_map(|(lease, upload, skip)| Op::Complete { lease, upload, skip }),
+            .prop_map(|(lease, upload, skipped_parts)| Op::Complete { lease, upload, skipped_parts }),
         1 => (lease.clone(), upload).prop_map(|(lease, upload)| Op::Abort { lease, upload }),
-        8 => (0..64usize).prop_map(|index| Op::Repeat { index }),
+        8 => (0..64usize).prop_map(|age| Op::Repeat { age }),
         4 => (lease, any::<bool>(), any::<bool>())
-            .prop_map(|(lease, commands, reads)| Op::Watermark { lease, commands, reads }),
-        2 => (1..4u32).prop_map(|limit| Op::List { limit }),
-        2 => (1..4u32).prop_map(|limit| Op::Count { limit }),
-        1 => prop_oneof![4 => Just(Op::Close), 8 => Just(Op::Reopen), 4 => Just(Op::Config), 1 => Just(Op::EndLease)],
+            .prop_map(|(lease, advances_commands, advances_reads)| Op::Watermark { lease, advances_commands, advances_reads }),
+        2 => (1..4u32).prop_map(|limit| Op::IndexStripes { limit }),
+        2 => (1..4u32).prop_map(|limit| Op::CountUsage { limit }),
+        1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfig), 1 => Just(Op::EndLease)],
     ];
-    prop::collection::vec(op, 1..limit)
+    prop::collection::vec(op, 1..max_ops)
 }
 
 type Parts = BTreeMap<u32, (CommandId, u64)>;
@@ -98,12 +98,12 @@ type Parts = BTreeMap<u32, (CommandId, u64)>;
 struct Model {
     objects: BTreeMap<String, (CommandId, u64, ETag)>,
     uploads: BTreeMap<UploadId, (String, Parts)>,
-    completed: BTreeMap<UploadId, (CommandId, ETag)>,
+    completed_uploads: BTreeMap<UploadId, (CommandId, ETag)>,
     replies: BTreeMap<CommandId, IndexReply>,
     commands_below: BTreeMap<u64, u64>,
     is_lease_2_ended: bool,
-    closed: bool,
-    config: u64,
+    is_bucket_closed: bool,
+    config_version: u64,
 }
 
 impl Model {
@@ -118,12 +118,12 @@ impl Model {
         if envelope.id.sequence < self.commands_below.get(&lease).copied().unwrap_or(0) {
             return Err(IndexRejection::BelowWatermark);
         }
-        if envelope.config.0 < self.config {
+        if envelope.config.0 < self.config_version {
             return Err(IndexRejection::StaleConfig {
-                current: ConfigVersion(self.config),
+                current: ConfigVersion(self.config_version),
             });
         }
-        let reply = if self.closed {
+        let reply = if self.is_bucket_closed {
             Err(IndexRejection::BucketClosed)
         } else {
             self.run(envelope)
@@ -140,14 +140,14 @@ impl Model {
                 manifest,
                 ..
             } => {
-                self.check(key, precondition)?;
+                self.check_precondition(key, precondition)?;
                 self.put(key, manifest);
                 Ok(IndexDone::Done)
             }
             IndexCommand::DeleteObject {
                 key, precondition, ..
             } => {
-                self.check(key, precondition)?;
+                self.check_precondition(key, precondition)?;
                 Ok(IndexDone::Deleted {
                     existed: self.objects.remove(key.as_str()).is_some(),
                 })
@@ -180,10 +180,10 @@ impl Model {
                 manifest,
                 ..
             } => {
-                if let Some(&(version, etag)) = self.completed.get(upload) {
+                if let Some(&(version, etag)) = self.completed_uploads.get(upload) {
                     return Ok(IndexDone::Completed { version, etag });
                 }
-                let (_, stored) = self
+                let (_, stored_parts) = self
                     .uploads
                     .get(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
@@ -198,16 +198,16 @@ impl Model {
                     ));
                 }
                 for (position, part) in parts.iter().enumerate() {
-                    if stored.get(&part.number) != Some(&(part.version, part.bytes)) {
+                    if stored_parts.get(&part.number) != Some(&(part.version, part.bytes)) {
                         return Err(IndexRejection::InvalidPart(part.number));
                     }
                     if position + 1 < parts.len() && part.bytes < 5 * MIB {
                         return Err(IndexRejection::PartTooSmall(part.number));
                     }
                 }
-                self.check(key, precondition)?;
+                self.check_precondition(key, precondition)?;
                 self.uploads.remove(upload);
-                self.completed
+                self.completed_uploads
                     .insert(*upload, (manifest.version, manifest.etag));
                 self.put(key, manifest);
                 Ok(IndexDone::Completed {
@@ -217,11 +217,11 @@ impl Model {
             }
             IndexCommand::Repack { key, .. } => {
                 // Multipart objects are not repacked.
-                let stored = self
+                let stored_object = self
                     .objects
                     .get(key.as_str())
                     .filter(|(_, _, etag)| etag.parts.is_none());
-                stored
+                stored_object
                     .map(|_| IndexDone::Done)
                     .ok_or(IndexRejection::PreconditionFailed)
             }
@@ -242,20 +242,26 @@ impl Model {
         );
     }
 
-    fn check(&self, key: &ObjectKey, precondition: &Precondition) -> Result<(), IndexRejection> {
-        let stored = self.objects.get(key.as_str());
+    fn check_precondition(
+        &self,
+        key: &ObjectKey,
+        precondition: &Precondition,
+    ) -> Result<(), IndexRejection> {
+        let stored_object = self.objects.get(key.as_str());
         let (is_satisfied, requires_object) = match precondition {
             Precondition::None => (true, false),
-            Precondition::Absent => (stored.is_none(), false),
-            Precondition::Present => (stored.is_some(), true),
-            Precondition::Match(tags) => {
-                (stored.is_some_and(|(_, _, tag)| tags.contains(tag)), true)
-            }
-            Precondition::Version(version) => {
-                (stored.is_some_and(|(known, _, _)| known == version), false)
-            }
+            Precondition::Absent => (stored_object.is_none(), false),
+            Precondition::Present => (stored_object.is_some(), true),
+            Precondition::Match(etags) => (
+                stored_object.is_some_and(|(_, _, stored_etag)| etags.contains(stored_etag)),
+                true,
+            ),
+            Precondition::Version(version) => (
+                stored_object.is_some_and(|(stored_version, _, _)| stored_version == version),
+                false,
+            ),
         };
-        match (is_satisfied, stored) {
+        match (is_satisfied, stored_object) {
             (true, _) => Ok(()),
             (false, None) if requires_object => Err(IndexRejection::NoSuchKey),
             (false, _) => Err(IndexRejection::PreconditionFailed),
@@ -265,7 +271,7 @@ impl Model {
 
 /// Rewrites a PUT of a one-byte object to use a stripe that neighbouring commands share.
 pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> IndexCommand {
-    const OBJECTS: u64 = 16;
+    const OBJECTS_PER_STRIPE: u64 = 16;
     if let IndexCommand::PutObject {
         manifest, stripes, ..
     }
@@ -276,13 +282,14 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     {
         // Derive the stripe id from the last of those commands, so that the watermark has not
         // passed it.
-        let last = CommandId {
-            sequence: id.sequence / OBJECTS * OBJECTS + OBJECTS - 1,
+        let last_command_id = CommandId {
+            sequence: id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE + OBJECTS_PER_STRIPE
+                - 1,
             ..id
         };
-        let (row, extent) = stripe(last, 999, OBJECTS as u32);
+        let (row, extent) = stripe(last_command_id, 999, OBJECTS_PER_STRIPE as u32);
         let extent = Extent {
-            offset: (id.sequence % OBJECTS) as u32,
+            offset: (id.sequence % OBJECTS_PER_STRIPE) as u32,
             bytes: 1,
             ..extent
         };
@@ -295,7 +302,7 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
 struct Harness {
     replica: Replica,
     model: Model,
-    sent: Vec<Envelope<IndexCommand>>,
+    sent_commands: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
     next_sequence: u64,
 }
@@ -303,69 +310,70 @@ struct Harness {
 impl Harness {
     fn step(&mut self, op: &Op) {
         match *op {
-            Op::Repeat { index } => {
+            Op::Repeat { age } => {
                 if let Some(envelope) = self
-                    .sent
+                    .sent_commands
                     .len()
-                    .checked_sub(1 + index)
-                    .and_then(|position| self.sent.get(position))
+                    .checked_sub(1 + age)
+                    .and_then(|position| self.sent_commands.get(position))
                     .cloned()
                 {
-                    self.compare(&envelope);
+                    self.apply_and_compare(&envelope);
                 }
             }
             Op::Watermark {
                 lease,
-                commands,
-                reads,
-            } => self.watermark(lease, commands, reads),
+                advances_commands,
+                advances_reads,
+            } => self.publish_watermark(lease, advances_commands, advances_reads),
             Op::EndLease => {
                 self.replica.fence(Fence::LeaseEnded(LeaseId(2)));
                 self.model.is_lease_2_ended = true;
             }
-            Op::Close => {
+            Op::CloseBucket => {
                 self.replica.fence(Fence::BucketClosed(BUCKET));
-                self.model.closed = true;
+                self.model.is_bucket_closed = true;
             }
-            Op::Reopen => {
+            Op::ReopenBucket => {
                 self.replica.fence(Fence::BucketReopened(BUCKET));
-                self.model.closed = false;
+                self.model.is_bucket_closed = false;
             }
-            Op::Config => {
-                self.model.config += 1;
+            Op::AdvanceConfig => {
+                self.model.config_version += 1;
                 self.replica
-                    .fence(Fence::Config(ConfigVersion(self.model.config)));
+                    .fence(Fence::Config(ConfigVersion(self.model.config_version)));
             }
-            Op::List { limit } => {
+            Op::IndexStripes { limit } => {
                 self.replica
                     .run(id(0, 0), IndexCommand::IndexStripes { limit })
                     .unwrap();
             }
-            Op::Count { limit } => self.replica.count_usage(limit),
+            Op::CountUsage { limit } => self.replica.count_usage(limit),
             ref client_op => {
-                if let Some((id, command)) = self.command(client_op) {
+                if let Some((id, command)) = self.build_command(client_op) {
                     // Every seventh command uses the previous configuration version.
                     let version_lag = u64::from(id.sequence.is_multiple_of(7));
-                    let config = ConfigVersion(self.model.config.saturating_sub(version_lag));
+                    let config =
+                        ConfigVersion(self.model.config_version.saturating_sub(version_lag));
                     let envelope = Envelope {
                         id,
                         config,
                         command,
                     };
-                    self.sent.push(envelope.clone());
-                    self.compare(&envelope);
+                    self.sent_commands.push(envelope.clone());
+                    self.apply_and_compare(&envelope);
                 }
             }
         }
     }
 
-    fn compare(&mut self, envelope: &Envelope<IndexCommand>) {
+    fn apply_and_compare(&mut self, envelope: &Envelope<IndexCommand>) {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
             // A completed upload is forgotten once its object has been replaced and released.
             let is_forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
-                if self.model.objects.values().all(|(known, _, _)| *known != version));
+                if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
                 is_forgotten && reply == Err(IndexRejection::NoSuchUpload),
                 "{envelope:?}: got {reply:?}, expected {expected:?}"
@@ -374,32 +382,38 @@ impl Harness {
         }
     }
 
-    fn watermark(&mut self, lease: u64, commands: bool, reads: bool) {
-        let below = if commands {
+    fn publish_watermark(&mut self, lease: u64, advances_commands: bool, advances_reads: bool) {
+        let commands_below = if advances_commands {
             self.next_sequence.saturating_sub(5)
         } else {
             0
         };
-        let reads_below = if reads { self.replica.index } else { 0 };
-        let reply = self.replica.watermark(lease, below, reads_below);
+        let reads_below = if advances_reads {
+            self.replica.applied_index
+        } else {
+            0
+        };
+        let reply = self
+            .replica
+            .publish_watermark(lease, commands_below, reads_below);
         assert_eq!(reply.is_err(), self.model.is_lease_2_ended && lease == 2);
         if reply.is_ok() {
-            let known = self.model.commands_below.entry(lease).or_default();
-            *known = (*known).max(below);
-            let known = *known;
+            let model_watermark = self.model.commands_below.entry(lease).or_default();
+            *model_watermark = (*model_watermark).max(commands_below);
+            let model_watermark = *model_watermark;
             self.model
                 .replies
-                .retain(|id, _| id.lease.0 != lease || id.sequence >= known);
+                .retain(|id, _| id.lease.0 != lease || id.sequence >= model_watermark);
         }
     }
 
-    fn command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
+    fn build_command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
         self.next_sequence += 1;
         let sequence = self.next_sequence;
-        let precondition = |name: usize, tag, index| match index {
+        let precondition = |name: usize, etag_seed, precondition_kind| match precondition_kind {
             1 => Precondition::Absent,
             2 => Precondition::Present,
-            3 => Precondition::Match(vec![etag(tag)]),
+            3 => Precondition::Match(vec![etag(etag_seed)]),
             4 => Precondition::Version(
                 self.model
                     .objects
@@ -412,8 +426,8 @@ impl Harness {
             Op::Put {
                 lease,
                 name,
-                tag,
-                precondition: index,
+                etag_seed,
+                precondition: precondition_kind,
             } => {
                 let size = [0, 1, 13 * MIB][sequence as usize % 3];
                 let id = id(lease, sequence);
@@ -421,18 +435,18 @@ impl Harness {
                     id,
                     NAMES[name],
                     size,
-                    etag(tag),
-                    precondition(name, tag, index),
+                    etag(etag_seed),
+                    precondition(name, etag_seed, precondition_kind),
                 );
                 (id, into_shared_stripe(id, command))
             }
             Op::Delete {
                 lease,
                 name,
-                tag,
-                precondition: index,
+                etag_seed,
+                precondition: precondition_kind,
             } => {
-                let precondition = precondition(name, tag, index);
+                let precondition = precondition(name, etag_seed, precondition_kind);
                 (
                     id(lease, sequence),
                     IndexCommand::DeleteObject {
@@ -442,43 +456,43 @@ impl Harness {
                     },
                 )
             }
-            Op::Create { lease, name } => {
+            Op::CreateUpload { lease, name } => {
                 let id = id(lease, sequence);
                 self.uploads.push((UploadId(id), NAMES[name]));
-                (id, create_command(NAMES[name]))
+                (id, create_upload_command(NAMES[name]))
             }
-            Op::Part {
+            Op::PutPart {
                 lease,
                 upload,
                 number,
                 bytes,
             } => {
-                let (upload, name) = self.upload(upload)?;
+                let (upload, name) = self.recent_upload(upload)?;
                 let id = id(lease, sequence);
                 (id, part_command(id, name, upload, number, bytes))
             }
             Op::Complete {
                 lease,
                 upload,
-                skip,
+                skipped_parts,
             } => {
-                let (upload, name) = self.upload(upload)?;
-                let stored = self
+                let (upload, name) = self.recent_upload(upload)?;
+                let stored_parts = self
                     .model
                     .uploads
                     .get(&upload)
                     .map(|(_, parts)| parts.clone())
                     .unwrap_or_default();
-                let parts: Vec<_> = stored
+                let parts: Vec<_> = stored_parts
                     .into_iter()
-                    .skip(skip)
+                    .skip(skipped_parts)
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
                 let id = id(lease, sequence);
                 (id, complete_command(id, name, upload, &parts))
             }
             Op::Abort { lease, upload } => {
-                let (upload, name) = self.upload(upload)?;
+                let (upload, name) = self.recent_upload(upload)?;
                 (
                     id(lease, sequence),
                     IndexCommand::AbortUpload {
@@ -497,7 +511,7 @@ impl Harness {
     }
 
     /// Returns the `age`-th most recent upload.
-    fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
+    fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()
             .checked_sub(1 + age)
@@ -521,8 +535,8 @@ impl Harness {
     fn release_and_check(&mut self) {
         self.replica.release_all();
         self.assert_same_objects();
-        let objects: u64 = self.model.objects.values().map(|(_, size, _)| size).sum();
-        let parts: u64 = self
+        let object_bytes: u64 = self.model.objects.values().map(|(_, size, _)| size).sum();
+        let part_bytes: u64 = self
             .model
             .uploads
             .values()
@@ -533,18 +547,21 @@ impl Harness {
         self.replica.count_usage(u32::MAX);
         let expected = Usage {
             objects: self.model.objects.len() as u64,
-            bytes: objects + parts,
+            bytes: object_bytes + part_bytes,
         };
         assert_eq!(self.replica.usage(), Some(expected));
-        let live: u64 = self
+        let live_bytes: u64 = self
             .replica
             .live_bytes()
             .iter()
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
-        assert_eq!(live, objects + parts);
-        assert_eq!(self.replica.rows(Space::Past), 0);
-        assert_eq!(self.replica.rows(Space::Objects), self.model.objects.len());
+        assert_eq!(live_bytes, object_bytes + part_bytes);
+        assert_eq!(self.replica.row_count(Space::Past), 0);
+        assert_eq!(
+            self.replica.row_count(Space::Objects),
+            self.model.objects.len()
+        );
     }
 }
 
@@ -554,7 +571,7 @@ pub(super) fn replay(ops: &[Op]) -> Replica {
     let mut harness = Harness {
         replica,
         model,
-        sent: Vec::new(),
+        sent_commands: Vec::new(),
         uploads: Vec::new(),
         next_sequence: 0,
     };
@@ -574,9 +591,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_state_machine_does_what_the_model_does(ops in ops(120)) {
-        let once = replay(&ops);
-        let again = replay(&ops);
-        prop_assert!(once.table == again.table, "the same commands should produce the same rows");
+    fn state_machine_matches_model_and_is_deterministic(ops in ops(120)) {
+        let first_replica = replay(&ops);
+        let second_replica = replay(&ops);
+        prop_assert!(first_replica.table == second_replica.table, "the same commands should produce the same rows");
     }
 }

@@ -5,7 +5,9 @@ use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
 use tenfour_types::limits::PART_BYTES_MIN;
 
 fn create_upload(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
-    replica.run(id(1, sequence), create_command(name)).unwrap();
+    replica
+        .run(id(1, sequence), create_upload_command(name))
+        .unwrap();
     UploadId(id(1, sequence))
 }
 
@@ -18,27 +20,34 @@ fn replaced_version_is_readable_until_all_leases_advance() {
     replica
         .apply(&put_envelope(id(1, 2), "k", 7, etag(2)))
         .unwrap();
-    let replaced_at = replica.index;
+    let replacement_index = replica.applied_index;
     assert_eq!(replica.readable_bytes("k", id(1, 1)), Some(25 * MIB));
     assert_eq!(replica.readable_bytes("other", id(1, 1)), None);
-    replica.watermark(1, 0, replaced_at).unwrap();
-    replica.watermark(2, 0, replaced_at - 1).unwrap();
+    replica.publish_watermark(1, 0, replacement_index).unwrap();
+    replica
+        .publish_watermark(2, 0, replacement_index - 1)
+        .unwrap();
     assert_eq!(
         replica.readable_bytes("k", id(1, 1)),
         Some(25 * MIB),
         "a read of lease 2 may still be running"
     );
-    replica.watermark(2, 0, replaced_at).unwrap();
+    replica.publish_watermark(2, 0, replacement_index).unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 1)), None);
     assert_eq!(replica.live_bytes().len(), 1);
     assert_eq!(
-        (replica.rows(Space::Past), replica.rows(Space::Released)),
+        (
+            replica.row_count(Space::Past),
+            replica.row_count(Space::Released)
+        ),
         (0, 0)
     );
 
     // Neither an ended lease nor a lease granted after the replacement delays the release.
     replica.run(id(1, 3), delete_command("k")).unwrap();
-    replica.watermark(1, 0, replica.index).unwrap();
+    replica
+        .publish_watermark(1, 0, replica.applied_index)
+        .unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 2)), Some(7));
     replica.fence(Fence::LeaseGranted(LeaseId(3)));
     replica.fence(Fence::LeaseEnded(LeaseId(2)));
@@ -49,8 +58,8 @@ fn replaced_version_is_readable_until_all_leases_advance() {
 #[test]
 fn watermark_cannot_run_ahead_of_log() {
     let mut replica = Replica::new();
-    replica.watermark(1, 0, u64::MAX).unwrap();
-    replica.watermark(2, 0, u64::MAX).unwrap();
+    replica.publish_watermark(1, 0, u64::MAX).unwrap();
+    replica.publish_watermark(2, 0, u64::MAX).unwrap();
     replica
         .apply(&put_envelope(id(1, 1), "k", 7, etag(1)))
         .unwrap();
@@ -61,28 +70,32 @@ fn watermark_cannot_run_ahead_of_log() {
 }
 
 #[test]
-fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
+fn release_work_is_bounded_per_command_and_keeps_up_without_watermarks() {
     let mut replica = Replica::new();
     let huge_size = 4000 * 10 * MIB;
     replica
         .apply(&put_envelope(id(1, 1), "huge", huge_size, etag(1)))
         .unwrap();
     replica.run(id(1, 2), delete_command("huge")).unwrap();
-    let index = replica.index;
-    replica.watermark(1, 0, index).unwrap();
-    replica.watermark(2, 0, index).unwrap();
+    let index = replica.applied_index;
+    replica.publish_watermark(1, 0, index).unwrap();
+    replica.publish_watermark(2, 0, index).unwrap();
     assert_eq!(
         replica.readable_bytes("huge", id(1, 1)),
         None,
         "a partly released version should be unreadable"
     );
-    let stripes_left = replica.rows(Space::Stripes);
-    assert_eq!(stripes_left, 4000 - 256, "one command should release 256 stripes");
-    replica.watermark(1, 0, index).unwrap();
-    assert_eq!(replica.rows(Space::Stripes), stripes_left - 256);
+    let stripes_left = replica.row_count(Space::Stripes);
+    assert_eq!(
+        stripes_left,
+        4000 - 256,
+        "one command should release 256 stripes"
+    );
+    replica.publish_watermark(1, 0, index).unwrap();
+    assert_eq!(replica.row_count(Space::Stripes), stripes_left - 256);
     replica.release_all();
     assert_eq!(
-        (replica.live_bytes().len(), replica.rows(Space::Past)),
+        (replica.live_bytes().len(), replica.row_count(Space::Past)),
         (0, 0)
     );
 
@@ -93,15 +106,15 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
             .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
             .unwrap();
         if sequence == 1000 {
-            let index = replica.index;
-            replica.watermark(1, 0, index).unwrap();
-            replica.watermark(2, 0, index).unwrap();
+            let index = replica.applied_index;
+            replica.publish_watermark(1, 0, index).unwrap();
+            replica.publish_watermark(2, 0, index).unwrap();
         }
     }
     assert!(
-        replica.rows(Space::Released) <= 1003,
+        replica.row_count(Space::Released) <= 1003,
         "{}",
-        replica.rows(Space::Released)
+        replica.row_count(Space::Released)
     );
 }
 
@@ -150,24 +163,24 @@ fn complete_upload_is_atomic() {
         part(2, 3, PART_BYTES_MIN),
         part(7, 4, 3),
     ];
-    let tag = ETag {
+    let multipart_etag = ETag {
         parts: Some(3),
         ..etag(20)
     };
-    let completed = Ok(IndexDone::Completed {
+    let completion_reply = Ok(IndexDone::Completed {
         version: id(1, 20),
-        etag: tag,
+        etag: multipart_etag,
     });
     assert_eq!(
         replica.run(id(1, 20), complete_command(id(1, 20), "k", upload, &parts)),
-        completed
+        completion_reply
     );
     assert_eq!(replica.object("k"), Some((id(1, 20), 20 * MIB + 3)));
     // A repeated completion, with another id and from another gateway, gets the original reply and
     // changes nothing.
     assert_eq!(
         replica.run(id(2, 1), complete_command(id(2, 1), "k", upload, &parts)),
-        completed
+        completion_reply
     );
     assert_eq!(
         replica.run(id(1, 21), part_command(id(1, 21), "k", upload, 1, 5)),
@@ -184,12 +197,15 @@ fn complete_upload_is_atomic() {
     );
     // The replaced part and the unlisted part are released; the others stay live.
     replica.release_all();
-    let live: u64 = replica
+    let live_bytes: u64 = replica
         .live_bytes()
         .iter()
         .map(|(_, bytes)| u64::from(*bytes))
         .sum();
-    assert_eq!((live, replica.rows(Space::Parts)), (20 * MIB + 3, 3));
+    assert_eq!(
+        (live_bytes, replica.row_count(Space::Parts)),
+        (20 * MIB + 3, 3)
+    );
     let view = replica.query(&IndexQuery::Object {
         bucket: BUCKET,
         key: key("k"),
@@ -203,21 +219,27 @@ fn complete_upload_is_atomic() {
         .iter()
         .map(|segment| segment.object_offset)
         .collect();
-    assert_eq!((view.parts, offsets), (Some(3), vec![10 * MIB, 15 * MIB]));
+    assert_eq!(
+        (view.part_count, offsets),
+        (Some(3), vec![10 * MIB, 15 * MIB])
+    );
     // Once the object is deleted and released, no rows remain, and the upload is forgotten.
     replica.run(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(
         replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)),
-        completed
+        completion_reply
     );
     replica.release_all();
     assert_eq!(replica.live_bytes(), []);
     assert_eq!(
-        (replica.rows(Space::Parts), replica.rows(Space::Uploads)),
+        (
+            replica.row_count(Space::Parts),
+            replica.row_count(Space::Uploads)
+        ),
         (0, 0)
     );
-    let late = replica.run(id(2, 3), complete_command(id(2, 3), "k", upload, &parts));
-    assert_eq!(late, Err(IndexRejection::NoSuchUpload));
+    let late_reply = replica.run(id(2, 3), complete_command(id(2, 3), "k", upload, &parts));
+    assert_eq!(late_reply, Err(IndexRejection::NoSuchUpload));
 }
 
 #[test]
@@ -248,14 +270,14 @@ fn aborted_upload_leaves_no_rows() {
     else {
         panic!()
     };
-    let late = part_command(id(1, 701), "k", upload, 1, 5);
+    let late_part = part_command(id(1, 701), "k", upload, 1, 5);
     assert_eq!(
-        replica.run(id(1, 701), late),
+        replica.run(id(1, 701), late_part),
         Err(IndexRejection::NoSuchUpload)
     );
     replica.release_all();
     assert_eq!(
-        (replica.live_bytes().len(), replica.rows(Space::Parts)),
+        (replica.live_bytes().len(), replica.row_count(Space::Parts)),
         (0, 0)
     );
 }
@@ -284,21 +306,21 @@ fn partly_released_multipart_object_is_unreadable() {
         replica.readable_bytes("k", id(1, 500)),
         Some(256 * PART_BYTES_MIN)
     );
-    let index = replica.index;
-    replica.watermark(1, 0, index).unwrap();
-    replica.watermark(2, 0, index).unwrap();
+    let index = replica.applied_index;
+    replica.publish_watermark(1, 0, index).unwrap();
+    replica.publish_watermark(2, 0, index).unwrap();
     assert!(
-        (1..400).contains(&replica.rows(Space::Parts)),
+        (1..400).contains(&replica.row_count(Space::Parts)),
         "{}",
-        replica.rows(Space::Parts)
+        replica.row_count(Space::Parts)
     );
     assert_eq!(replica.readable_bytes("k", id(1, 500)), None);
     replica.release_all();
     assert_eq!(
         (
             replica.live_bytes().len(),
-            replica.rows(Space::Parts),
-            replica.rows(Space::Uploads)
+            replica.row_count(Space::Parts),
+            replica.row_count(Space::Uploads)
         ),
         (0, 0, 0)
     );
@@ -312,7 +334,7 @@ fn uploads_and_parts_are_listed_in_pages() {
         .zip(names)
         .map(|(sequence, name)| create_upload(&mut replica, sequence, name))
         .collect();
-    let page = |prefix: &str, after: Option<(&str, Option<UploadId>)>, limit| {
+    let list_uploads = |prefix: &str, after: Option<(&str, Option<UploadId>)>, limit| {
         let after = after.map(|(key, upload)| (key.to_owned(), upload));
         let query = IndexQuery::Uploads {
             bucket: BUCKET,
@@ -330,17 +352,20 @@ fn uploads_and_parts_are_listed_in_pages() {
     };
     let entry = |index: usize| (names[index].to_owned(), uploads[index]);
     assert_eq!(
-        page("", None, 100),
+        list_uploads("", None, 100),
         [entry(0), entry(1), entry(4), entry(2), entry(3)]
     );
-    assert_eq!(page("", None, 2), [entry(0), entry(1)]);
+    assert_eq!(list_uploads("", None, 2), [entry(0), entry(1)]);
     assert_eq!(
-        page("a", Some(("a", Some(uploads[0]))), 2),
+        list_uploads("a", Some(("a", Some(uploads[0]))), 2),
         [entry(1), entry(4)]
     );
-    assert_eq!(page("a", Some(("a", None)), 9), [entry(4), entry(2)]);
-    assert_eq!(page("b", Some(("a", None)), 9), [entry(3)]);
-    assert_eq!(page("", Some(("b", None)), 9), []);
+    assert_eq!(
+        list_uploads("a", Some(("a", None)), 9),
+        [entry(4), entry(2)]
+    );
+    assert_eq!(list_uploads("b", Some(("a", None)), 9), [entry(3)]);
+    assert_eq!(list_uploads("", Some(("b", None)), 9), []);
 
     for number in 1..=5 {
         let id = id(1, 10 + u64::from(number));
@@ -348,7 +373,7 @@ fn uploads_and_parts_are_listed_in_pages() {
             .run(id, part_command(id, "b", uploads[3], number, 5))
             .unwrap();
     }
-    let parts = |after, limit| {
+    let list_parts = |after, limit| {
         let query = IndexQuery::Parts {
             bucket: BUCKET,
             key: key("b"),
@@ -367,17 +392,17 @@ fn uploads_and_parts_are_listed_in_pages() {
             view.has_more,
         )
     };
-    assert_eq!(parts(0, 2), (vec![1, 2], true));
-    assert_eq!(parts(2, 3), (vec![3, 4, 5], false));
-    assert_eq!(parts(9, 3), (vec![], false));
-    let other = IndexQuery::Parts {
+    assert_eq!(list_parts(0, 2), (vec![1, 2], true));
+    assert_eq!(list_parts(2, 3), (vec![3, 4, 5], false));
+    assert_eq!(list_parts(9, 3), (vec![], false));
+    let wrong_key_query = IndexQuery::Parts {
         bucket: BUCKET,
         key: key("a"),
         upload: uploads[3],
         after: 0,
         limit: 1,
     };
-    assert_eq!(replica.query(&other), IndexResponse::Parts(None));
+    assert_eq!(replica.query(&wrong_key_query), IndexResponse::Parts(None));
 }
 
 #[test]
@@ -438,8 +463,8 @@ fn large_object_segments_are_paginated() {
             panic!()
         };
         assert_eq!(segments[0].object_offset, offset);
-        let last = segments.last().unwrap();
-        offset = last.object_offset + u64::from(last.extent.bytes);
+        let last_segment = segments.last().unwrap();
+        offset = last_segment.object_offset + u64::from(last_segment.extent.bytes);
         pages += 1;
     }
     assert_eq!((offset, pages), (size, 3));

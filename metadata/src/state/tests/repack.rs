@@ -7,12 +7,12 @@ use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 const IMAGE_BYTES: u32 = 100 << 10;
 
 /// Returns the keys of all repack candidates, scanning `rows_per_query` rows at a time.
-fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
-    let (mut keys, mut after) = (Vec::new(), None);
+fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
+    let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
         let query = IndexQuery::Repackable {
-            after,
-            limit: rows,
+            after: cursor,
+            limit: rows_per_query,
             bytes_max: 256 << 10,
         };
         let IndexResponse::Repackable(page) = replica.query(&query) else {
@@ -20,17 +20,17 @@ fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
         };
         let RepackPage {
             candidates,
-            after: next,
+            after: next_cursor,
         } = page;
         keys.extend(
             candidates
                 .into_iter()
                 .map(|object| object.key.as_str().to_owned()),
         );
-        if next.is_none() {
+        if next_cursor.is_none() {
             return keys;
         }
-        after = next;
+        cursor = next_cursor;
     }
 }
 
@@ -63,7 +63,7 @@ fn put_ten_images(replica: &mut Replica) {
 }
 
 #[test]
-fn scattered_and_space_pinning_objects_are_found() {
+fn small_objects_spread_over_shards_or_in_mostly_dead_stripes_are_candidates() {
     let mut replica = Replica::new();
     put_ten_images(&mut replica);
     for (sequence, (name, bytes)) in (1..).zip([
@@ -83,7 +83,7 @@ fn scattered_and_space_pinning_objects_are_found() {
     }
     for rows in [1, 3, 1000] {
         assert_eq!(
-            repackable(&replica, rows),
+            repack_candidates(&replica, rows),
             ["alone", "tiny"],
             "{rows} rows at a time"
         );
@@ -98,13 +98,13 @@ fn scattered_and_space_pinning_objects_are_found() {
     }
     replica.release_all();
     assert_eq!(
-        repackable(&replica, 1000),
+        repack_candidates(&replica, 1000),
         ["alone", "ten/6", "ten/7", "ten/8", "ten/9", "tiny"]
     );
 }
 
 #[test]
-fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
+fn noncurrent_versions_are_candidates_unless_customer_encrypted() {
     let mut replica = Replica::new();
     for (sequence, kind) in (1..).zip([
         None,
@@ -143,7 +143,7 @@ fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
             encryption,
             ..Attributes::default()
         };
-        let new = NewVersion {
+        let new_version = NewVersion {
             versioning: Versioning::Enabled,
             nonce: sequence,
             attributes,
@@ -155,19 +155,19 @@ fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
             precondition,
             manifest,
             stripes,
-            new,
+            new_version,
         };
         replica.run(id, put).unwrap();
     }
-    assert_eq!(repackable(&replica, 2), ["versions"; 3]);
+    assert_eq!(repack_candidates(&replica, 2), ["versions"; 3]);
 }
 
 #[test]
 fn repack_preserves_object_and_releases_old_extents() {
     let mut replica = Replica::new();
-    let image = u64::from(IMAGE_BYTES);
+    let image_bytes = u64::from(IMAGE_BYTES);
     replica
-        .apply(&put_envelope(id(1, 1), "k", image, etag(1)))
+        .apply(&put_envelope(id(1, 1), "k", image_bytes, etag(1)))
         .unwrap();
     let (repack, stale_repack) = (
         repack_command(&replica, id(1, 2), "k"),
@@ -176,7 +176,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(replica.run(id(1, 2), repack), Ok(IndexDone::Done));
     assert_eq!(
         replica.object("k"),
-        Some((id(1, 1), image)),
+        Some((id(1, 1), image_bytes)),
         "the version should be unchanged"
     );
     assert_eq!(

@@ -5,13 +5,13 @@ use super::cluster::{GroupZero, empty_replica};
 use super::*;
 use crate::state::{cluster_map, pending_fences};
 use std::sync::Arc;
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRejection};
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
 use tenfour_metadata_client::api::index::{DisplacedShard, IndexDone, IndexRejection, SlotMove};
-use tenfour_placement::{ClusterMap, NodeState, TargetState};
-use tenfour_types::{NodeId, Override, ShardIndex, TargetId};
+use tenfour_placement::{ClusterMap, DiskState, NodeState};
+use tenfour_types::{DiskId, NodeId, Override, ShardIndex};
 
 /// Creates a cluster of fourteen nodes with one disk each, and its placement groups.
-fn fourteen_nodes() -> GroupZero {
+fn cluster_with_fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
     for node in 1..=14 {
         group_0.register(node, &[node]).unwrap();
@@ -22,33 +22,32 @@ fn fourteen_nodes() -> GroupZero {
     group_0
 }
 
-fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
+fn load_map(group_0: &GroupZero) -> Arc<ClusterMap> {
     cluster_map(&group_0.table).unwrap()
 }
 
-fn replace_target(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
-    let command = ClusterCommand::ReplaceTarget {
+fn replace_disk(group_0: &mut GroupZero, node: u32, disk: u32) -> DiskId {
+    let command = ClusterCommand::ReplaceDisk {
         node: NodeId(node),
-        target: TargetId(target),
+        disk: DiskId(disk),
     };
     match group_0.run(command) {
-        Ok(ClusterDone::Target(id)) => id,
+        Ok(ClusterSuccess::Disk(id)) => id,
         other => panic!("{other:?}"),
     }
 }
 
 /// Returns the disk's slots that still await repair.
-fn moving_slots(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
+fn moving_slots(map: &ClusterMap, disk: DiskId) -> Vec<(PlacementGroupId, ShardIndex)> {
     let slots = (0..)
-        .map(GroupId)
+        .map(PlacementGroupId)
         .zip(&map.groups)
         .flat_map(|(group, row)| {
             ShardIndex::all()
                 .zip(&row.slots)
                 .map(move |(index, slot)| ((group, index), slot))
         });
-    let is_moving =
-        |slot: &tenfour_placement::Slot| slot.target == target && !slot.sources.is_empty();
+    let is_moving = |slot: &tenfour_placement::Slot| slot.disk == disk && !slot.sources.is_empty();
     slots
         .filter(|(_, slot)| is_moving(slot))
         .map(|(position, _)| position)
@@ -56,149 +55,161 @@ fn moving_slots(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)
 }
 
 #[test]
-fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
-    let mut group_0 = fourteen_nodes();
-    let before = map(&group_0);
-    let rejected = ClusterCommand::ReplaceTarget {
+fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
+    let mut group_0 = cluster_with_fourteen_nodes();
+    let map_before = load_map(&group_0);
+    let invalid_command = ClusterCommand::ReplaceDisk {
         node: NodeId(4),
-        target: TargetId(5),
+        disk: DiskId(5),
     };
     assert_eq!(
-        group_0.run(rejected),
-        Err(ClusterRejection::TargetRejected(TargetId(5))),
+        group_0.run(invalid_command),
+        Err(ClusterRejection::DiskRejected(DiskId(5))),
         "another node's"
     );
-    let first = replace_target(&mut group_0, 5, 5);
-    assert!(!before.targets.contains_key(&first));
+    let first_replacement = replace_disk(&mut group_0, 5, 5);
+    assert!(!map_before.disks.contains_key(&first_replacement));
     assert_eq!(
-        replace_target(&mut group_0, 5, 5),
-        first,
+        replace_disk(&mut group_0, 5, 5),
+        first_replacement,
         "an unregistered replacement id should be reused"
     );
-    let other = replace_target(&mut group_0, 6, 6);
-    assert_ne!(other, first);
+    let other_replacement = replace_disk(&mut group_0, 6, 6);
+    assert_ne!(other_replacement, first_replacement);
     assert_eq!(
-        map(&group_0),
-        before,
+        load_map(&group_0),
+        map_before,
         "the map should not change before registration"
     );
 
-    group_0.register(5, &[first.0]).unwrap();
-    let after = map(&group_0);
-    assert_eq!(after.epoch, Epoch(before.epoch.0 + 1));
-    assert_eq!(after.targets[&TargetId(5)].state, TargetState::Poisoned);
-    let slots = moving_slots(&after, first);
+    group_0.register(5, &[first_replacement.0]).unwrap();
+    let map_after = load_map(&group_0);
+    assert_eq!(map_after.epoch, Epoch(map_before.epoch.0 + 1));
+    assert_eq!(map_after.disks[&DiskId(5)].state, DiskState::Poisoned);
+    let slots = moving_slots(&map_after, first_replacement);
     assert_eq!(slots.len(), 16, "one slot per placement group should move");
     assert_eq!(
-        tenfour_placement::diff(&before.groups, &after.groups).len(),
+        tenfour_placement::diff(&map_before.groups, &map_after.groups).len(),
         16,
         "no other slot should move"
     );
-    assert_eq!(after.groups_at_full_width(), 0);
+    assert_eq!(map_after.groups_at_full_width(), 0);
     for (group, index) in slots {
         assert_eq!(
-            after.groups[group.0 as usize].slot(index).sources,
-            [TargetId(5)]
+            map_after.groups[group.0 as usize].slot(index).sources,
+            [DiskId(5)]
         );
     }
 
     // The replacement is lost too, and is replaced under the originally configured id.
-    let second = replace_target(&mut group_0, 5, 5);
-    assert!(second != first && second != other);
-    assert_eq!(replace_target(&mut group_0, 5, first.0), second);
-    group_0.register(5, &[second.0]).unwrap();
-    let map = map(&group_0);
-    assert_eq!(map.targets[&first].state, TargetState::Poisoned);
+    let second_replacement = replace_disk(&mut group_0, 5, 5);
+    assert!(second_replacement != first_replacement && second_replacement != other_replacement);
+    assert_eq!(
+        replace_disk(&mut group_0, 5, first_replacement.0),
+        second_replacement
+    );
+    group_0.register(5, &[second_replacement.0]).unwrap();
+    let map = load_map(&group_0);
+    assert_eq!(map.disks[&first_replacement].state, DiskState::Poisoned);
     assert_eq!(
         map.groups[0]
             .slots
             .iter()
-            .filter(|slot| slot.target == second)
+            .filter(|slot| slot.disk == second_replacement)
             .count(),
         1
     );
     let slot = map.groups[0]
         .slots
         .iter()
-        .find(|slot| slot.target == second)
+        .find(|slot| slot.disk == second_replacement)
         .unwrap();
-    assert_eq!(slot.sources, [first, TargetId(5)]);
+    assert_eq!(slot.sources, [first_replacement, DiskId(5)]);
 }
 
 #[test]
 fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
-    let mut group_0 = fourteen_nodes();
-    let replacement = replace_target(&mut group_0, 5, 5);
+    let mut group_0 = cluster_with_fourteen_nodes();
+    let replacement = replace_disk(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
-    let map_after_move = map(&group_0);
+    let map_after_move = load_map(&group_0);
     let slots = moving_slots(&map_after_move, replacement);
-    let repaired = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
-        target,
-        epoch,
-        slots: slots.to_vec(),
-    };
+    let repair_report =
+        |epoch, disk, slots: &[(PlacementGroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
+            disk,
+            epoch,
+            slots: slots.to_vec(),
+        };
     let earlier_epoch = Epoch(map_after_move.epoch.0 - 1);
     for no_op in [
-        repaired(earlier_epoch, replacement, &slots),
-        repaired(map_after_move.epoch, TargetId(6), &slots),
-        repaired(
+        repair_report(earlier_epoch, replacement, &slots),
+        repair_report(map_after_move.epoch, DiskId(6), &slots),
+        repair_report(
             map_after_move.epoch,
             replacement,
-            &[(GroupId(99), ShardIndex::new(0).unwrap())],
+            &[(PlacementGroupId(99), ShardIndex::new(0).unwrap())],
         ),
     ] {
         assert_eq!(
             group_0.run(no_op),
-            Ok(ClusterDone::Epoch(map_after_move.epoch))
+            Ok(ClusterSuccess::Epoch(map_after_move.epoch))
         );
     }
-    let state = |node, state| ClusterCommand::SetNodeState {
+    let set_state = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
     };
-    group_0.run(state(9, NodeState::Down)).unwrap();
+    group_0.run(set_state(9, NodeState::Down)).unwrap();
     group_0
-        .run(repaired(map_after_move.epoch, replacement, &slots[..10]))
+        .run(repair_report(
+            map_after_move.epoch,
+            replacement,
+            &slots[..10],
+        ))
         .unwrap();
-    assert_eq!(moving_slots(&map(&group_0), replacement), slots[10..]);
+    assert_eq!(moving_slots(&load_map(&group_0), replacement), slots[10..]);
 
     // The remaining slots move away and back, so the earlier repair report no longer applies.
-    group_0.run(state(5, NodeState::Out)).unwrap();
-    group_0.run(state(5, NodeState::Up)).unwrap();
-    let map_after_return = map(&group_0);
+    group_0.run(set_state(5, NodeState::Out)).unwrap();
+    group_0.run(set_state(5, NodeState::Up)).unwrap();
+    let map_after_return = load_map(&group_0);
     let still_moving = moving_slots(&map_after_return, replacement);
     assert!(!still_moving.is_empty());
     group_0
-        .run(repaired(map_after_move.epoch, replacement, &slots))
+        .run(repair_report(map_after_move.epoch, replacement, &slots))
         .unwrap();
-    assert_eq!(moving_slots(&map(&group_0), replacement), still_moving);
+    assert_eq!(moving_slots(&load_map(&group_0), replacement), still_moving);
     group_0
-        .run(repaired(map_after_return.epoch, replacement, &still_moving))
+        .run(repair_report(
+            map_after_return.epoch,
+            replacement,
+            &still_moving,
+        ))
         .unwrap();
-    assert_eq!(moving_slots(&map(&group_0), replacement), []);
+    assert_eq!(moving_slots(&load_map(&group_0), replacement), []);
 }
 
 #[test]
 fn repaired_slots_create_epoch_without_moves() {
-    let mut group_0 = fourteen_nodes();
+    let mut group_0 = cluster_with_fourteen_nodes();
     let mut replica = empty_replica(GROUP);
-    let replacement = replace_target(&mut group_0, 5, 5);
+    let replacement = replace_disk(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
-    let map_after_move = map(&group_0);
+    let map_after_move = load_map(&group_0);
     group_0.apply_fences(GROUP, &mut replica);
     let slots = moving_slots(&map_after_move, replacement);
     group_0
         .run(ClusterCommand::SlotsRepaired {
-            target: replacement,
+            disk: replacement,
             epoch: map_after_move.epoch,
             slots,
         })
         .unwrap();
-    assert_eq!(map(&group_0).groups_at_full_width(), 16);
+    assert_eq!(load_map(&group_0).groups_at_full_width(), 16);
     let fences: Vec<Fence> = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .into_iter()
-        .map(|(_, fences)| fences)
+        .map(|(_, fence)| fence)
         .collect();
     assert_eq!(fences, [Fence::Epoch(Epoch(map_after_move.epoch.0 + 1))]);
 }
@@ -209,10 +220,10 @@ fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();
     let moves = vec![SlotMove {
-        group: GroupId(0),
+        group: PlacementGroupId(0),
         index: shard_index(4),
-        from: TargetId(40),
-        to: TargetId(41),
+        from: DiskId(40),
+        to: DiskId(41),
     }];
     replica.fence(Fence::Moves {
         epoch: Epoch(5),
@@ -231,9 +242,9 @@ fn replica_with_overrides() -> Replica {
             stripes[0].epoch = Epoch(5);
             if sequence < 3 {
                 stripes[0].overrides = [(3, 77), (4, 78)]
-                    .map(|(index, target)| Override {
+                    .map(|(index, disk)| Override {
                         index: shard_index(index),
-                        target: TargetId(target),
+                        disk: DiskId(disk),
                     })
                     .to_vec();
             }
@@ -243,7 +254,7 @@ fn replica_with_overrides() -> Replica {
     replica
 }
 
-fn stripe_of(sequence: u64) -> StripeId {
+fn stripe_id(sequence: u64) -> StripeId {
     StripeId {
         meta_group: GROUP,
         lease: LeaseId(1),
@@ -276,10 +287,10 @@ fn stripes_with_overrides(
 }
 
 fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
-    let shard = |&(sequence, index, target): &(u64, usize, u32)| DisplacedShard {
-        stripe: stripe_of(sequence),
+    let shard = |&(sequence, index, disk): &(u64, usize, u32)| DisplacedShard {
+        stripe: stripe_id(sequence),
         index: ShardIndex::new(index).unwrap(),
-        target: TargetId(target),
+        disk: DiskId(disk),
     };
     IndexCommand::ClearOverrides {
         epoch: Epoch(epoch),
@@ -290,14 +301,14 @@ fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCom
 #[test]
 fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     let mut replica = replica_with_overrides();
-    let initial_overrides = [(stripe_of(1), vec![3, 4]), (stripe_of(2), vec![3, 4])];
+    let initial_overrides = [(stripe_id(1), vec![3, 4]), (stripe_id(2), vec![3, 4])];
     assert_eq!(stripes_with_overrides(&replica, None, 9), initial_overrides);
     assert_eq!(
         stripes_with_overrides(&replica, None, 1),
         initial_overrides[..1]
     );
     assert_eq!(
-        stripes_with_overrides(&replica, Some(stripe_of(1)), 9),
+        stripes_with_overrides(&replica, Some(stripe_id(1)), 9),
         initial_overrides[1..]
     );
     let mut send = |command| replica.run(id(0, 0), command);
@@ -335,14 +346,14 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     );
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
-        [(stripe_of(1), vec![4]), (stripe_of(2), vec![3])]
+        [(stripe_id(1), vec![4]), (stripe_id(2), vec![3])]
     );
     replica
         .run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)]))
         .unwrap();
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
-        [(stripe_of(1), vec![4])],
+        [(stripe_id(1), vec![4])],
         "this slot has not moved since that epoch"
     );
 }
@@ -350,17 +361,17 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
 #[test]
 fn override_is_relocated_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
-    replica.fence(Fence::TargetsClosed(vec![TargetId(60)]));
-    let spread = |shards: &[(u64, usize, u32, u32)]| {
-        let shard = |&(sequence, index, target, to): &(u64, usize, u32, u32)| {
+    replica.fence(Fence::DisksClosed(vec![DiskId(60)]));
+    let spread_command = |shards: &[(u64, usize, u32, u32)]| {
+        let shard = |&(sequence, index, disk, to): &(u64, usize, u32, u32)| {
             let index = ShardIndex::new(index).unwrap();
             (
                 DisplacedShard {
-                    stripe: stripe_of(sequence),
+                    stripe: stripe_id(sequence),
                     index,
-                    target: TargetId(target),
+                    disk: DiskId(disk),
                 },
-                TargetId(to),
+                DiskId(to),
             )
         };
         IndexCommand::SpreadShards {
@@ -369,7 +380,7 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     };
     // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
     // closed disk.
-    let no_op = spread(&[
+    let no_op = spread_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),
         (3, 3, 77, 50),
@@ -378,7 +389,7 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     assert_eq!(replica.run(id(0, 0), no_op), Ok(IndexDone::Done));
     for _ in 0..2 {
         assert_eq!(
-            replica.run(id(0, 0), spread(&[(1, 3, 77, 50)])),
+            replica.run(id(0, 0), spread_command(&[(1, 3, 77, 50)])),
             Ok(IndexDone::Done),
             "the command should be idempotent"
         );
@@ -391,20 +402,20 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     else {
         panic!()
     };
-    let targets: Vec<Vec<u32>> = rows
+    let disks: Vec<Vec<u32>> = rows
         .iter()
-        .map(|row| row.overrides.iter().map(|entry| entry.target.0).collect())
+        .map(|row| row.overrides.iter().map(|entry| entry.disk.0).collect())
         .collect();
-    assert_eq!(targets, [[50, 78], [77, 78]]);
+    assert_eq!(disks, [[50, 78], [77, 78]]);
 }
 
 #[test]
-fn released_stripe_leaves_no_override_mark() {
+fn released_stripe_is_no_longer_listed_as_having_overrides() {
     let mut replica = replica_with_overrides();
     replica.run(id(1, 10), delete_command("k1")).unwrap();
     replica.release_all();
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
-        [(stripe_of(2), vec![3, 4])]
+        [(stripe_id(2), vec![3, 4])]
     );
 }

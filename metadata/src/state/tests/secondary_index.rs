@@ -5,9 +5,9 @@ use crate::state::is_stripe_index_consistent;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::index::{DisplacedShard, StripePage, StripeSelector};
-use tenfour_types::{Override, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Override, ShardIndex};
 
-const GROUPS: u64 = 16;
+const PLACEMENT_GROUP_COUNT: u64 = 16;
 
 fn shard(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
@@ -18,12 +18,12 @@ fn put(replica: &mut Replica, sequence: u64) {
     let name = format!("k{sequence}");
     let mut command = put_command(id(1, sequence), &name, 5, etag(1), Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
-        stripes[0].group = GroupId((sequence % GROUPS) as u32);
+        stripes[0].group = PlacementGroupId((sequence % PLACEMENT_GROUP_COUNT) as u32);
         if sequence.is_multiple_of(5) {
             let index = sequence as usize % 14;
             stripes[0].overrides = vec![Override {
                 index: shard(index),
-                target: TargetId(index as u32 % 3),
+                disk: DiskId(index as u32 % 3),
             }];
         }
     }
@@ -37,7 +37,7 @@ fn backfill(replica: &mut Replica, limit: u32) {
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
-fn rows(replica: &Replica) -> Vec<StripeRow> {
+fn stripe_rows(replica: &Replica) -> Vec<StripeRow> {
     match replica.query(&IndexQuery::Stripes {
         after: None,
         limit: u32::MAX,
@@ -48,26 +48,26 @@ fn rows(replica: &Replica) -> Vec<StripeRow> {
 }
 
 /// Collects all pages of a `StripesAt` query. Returns `None` until the index has been backfilled.
-fn stripes_at(
+fn matching_stripes(
     table: &dyn Table,
     selectors: &[StripeSelector],
     limit: u32,
 ) -> Option<Vec<StripeId>> {
-    let (mut matched, mut after) = (Vec::new(), None);
+    let (mut stripe_ids, mut cursor) = (Vec::new(), None);
     loop {
         let query = IndexQuery::StripesAt {
             selectors: selectors.to_vec(),
-            after,
+            after: cursor,
             limit,
         };
         let IndexResponse::StripesAt(page) = query_index(table, 1, &query).unwrap().response else {
             panic!()
         };
         let page: StripePage<StripeRow> = page?;
-        matched.extend(page.items.iter().map(|row| row.id));
-        after = page.up_to;
-        if after.is_none() {
-            return Some(matched);
+        stripe_ids.extend(page.items.iter().map(|row| row.id));
+        cursor = page.up_to;
+        if cursor.is_none() {
+            return Some(stripe_ids);
         }
     }
 }
@@ -77,63 +77,68 @@ fn index_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
     (1..=40).for_each(|sequence| put(&mut replica, sequence));
     let selectors = [
-        StripeSelector::Group(GroupId(3)),
-        StripeSelector::OverrideOn(TargetId(1)),
-        StripeSelector::OverrideFrom(GroupId(10), shard(10)),
+        StripeSelector::Group(PlacementGroupId(3)),
+        StripeSelector::OverrideOn(DiskId(1)),
+        StripeSelector::OverrideFrom(PlacementGroupId(10), shard(10)),
     ];
-    assert_eq!(stripes_at(&replica.table, &selectors, 9), None);
+    assert_eq!(matching_stripes(&replica.table, &selectors, 9), None);
     for sequence in 41..=80 {
         backfill(&mut replica, 2);
         put(&mut replica, sequence);
         // Delete rows on both sides of the backfill position.
-        for deleted in [sequence - 40, 100 - sequence] {
+        for key_number in [sequence - 40, 100 - sequence] {
             replica
                 .run(
-                    id(2, 2 * sequence + u64::from(deleted > 40)),
-                    delete_command(&format!("k{deleted}")),
+                    id(2, 2 * sequence + u64::from(key_number > 40)),
+                    delete_command(&format!("k{key_number}")),
                 )
                 .unwrap();
         }
-        let overridden = rows(&replica)
+        let row_with_override = stripe_rows(&replica)
             .into_iter()
             .find(|row| !row.overrides.is_empty());
-        let overridden = overridden
-            .filter(|_| sequence % 4 == 0)
-            .map(|row| DisplacedShard {
-                stripe: row.id,
-                index: row.overrides[0].index,
-                target: row.overrides[0].target,
-            });
+        let displaced_shard =
+            row_with_override
+                .filter(|_| sequence % 4 == 0)
+                .map(|row| DisplacedShard {
+                    stripe: row.id,
+                    index: row.overrides[0].index,
+                    disk: row.overrides[0].disk,
+                });
         let clear_overrides = IndexCommand::ClearOverrides {
             epoch: Epoch(0),
-            shards: overridden.into_iter().collect(),
+            shards: displaced_shard.into_iter().collect(),
         };
         replica.run(id(0, 0), clear_overrides).unwrap();
-        replica.watermark(2, 0, replica.index).unwrap();
-        replica.watermark(1, 0, replica.index).unwrap();
+        replica
+            .publish_watermark(2, 0, replica.applied_index)
+            .unwrap();
+        replica
+            .publish_watermark(1, 0, replica.applied_index)
+            .unwrap();
     }
     backfill(&mut replica, 99);
     replica.release_all();
-    let rows = rows(&replica);
+    let rows = stripe_rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let matches_selector = |row: &StripeRow, selector: &StripeSelector| match *selector {
         StripeSelector::Group(group) => row.group == group,
         StripeSelector::OverrideFrom(group, index) => {
             row.group == group && row.override_for(index).is_some()
         }
-        StripeSelector::OverrideOn(target) => row
+        StripeSelector::OverrideOn(disk) => row
             .overrides
             .iter()
-            .any(|overridden| overridden.target == target),
+            .any(|shard_override| shard_override.disk == disk),
     };
-    let groups = (0..GROUPS as u32).map(GroupId);
-    let slots = groups.clone().flat_map(|group| {
+    let groups = (0..PLACEMENT_GROUP_COUNT as u32).map(PlacementGroupId);
+    let slot_selectors = groups.clone().flat_map(|group| {
         (0..14).map(move |index| StripeSelector::OverrideFrom(group, shard(index)))
     });
     let all_selectors: Vec<StripeSelector> = groups
         .map(StripeSelector::Group)
-        .chain(slots)
-        .chain((0..3).map(TargetId).map(StripeSelector::OverrideOn))
+        .chain(slot_selectors)
+        .chain((0..3).map(DiskId).map(StripeSelector::OverrideOn))
         .collect();
     for selectors in all_selectors
         .chunks(7)
@@ -151,7 +156,7 @@ fn index_is_backfilled_during_concurrent_changes() {
             .collect();
         for limit in [1, 3, 1000] {
             assert_eq!(
-                stripes_at(&replica.table, selectors, limit).as_ref(),
+                matching_stripes(&replica.table, selectors, limit).as_ref(),
                 Some(&expected),
                 "{selectors:?}"
             );
@@ -164,28 +169,32 @@ fn id_range_query_does_not_read_rows() {
     let mut replica = Replica::new();
     backfill(&mut replica, 9);
     (1..=200).for_each(|sequence| put(&mut replica, sequence));
-    let rows = rows(&replica);
-    let groups = vec![GroupId(1), GroupId(4), GroupId(99)];
-    let (from, to) = (rows[20].id, rows[170].id);
-    let (mut matched, mut after) = (Vec::new(), Some(from));
-    while after.is_some() {
+    let rows = stripe_rows(&replica);
+    let groups = vec![
+        PlacementGroupId(1),
+        PlacementGroupId(4),
+        PlacementGroupId(99),
+    ];
+    let (after_id, last_id) = (rows[20].id, rows[170].id);
+    let (mut stripe_ids, mut cursor) = (Vec::new(), Some(after_id));
+    while cursor.is_some() {
         let query = IndexQuery::StripeIds {
             groups: groups.clone(),
-            after,
-            up_to: Some(to),
+            after: cursor,
+            up_to: Some(last_id),
             limit: 4,
         };
         let IndexResponse::StripeIds(Some(page)) = replica.query(&query) else {
             panic!()
         };
-        matched.extend(page.items);
-        after = page.up_to;
+        stripe_ids.extend(page.items);
+        cursor = page.up_to;
     }
     let expected = rows[21..=170]
         .iter()
         .filter(|row| groups.contains(&row.group));
     assert_eq!(
-        matched,
+        stripe_ids,
         expected.map(|row| (row.id, row.group)).collect::<Vec<_>>()
     );
 }
@@ -206,7 +215,7 @@ impl Table for CountingTable<'_> {
         &self,
         space: Space,
         start: &[u8],
-        visit: &mut crate::table::Visit<'_>,
+        visit: &mut crate::table::RowVisitor<'_>,
     ) -> Result<(), crate::table::TableError> {
         self.seeks.update(|seeks| seeks + 1);
         self.table.scan(space, start, &mut |key, value| {
@@ -221,17 +230,23 @@ fn disk_query_reads_only_that_disks_rows() {
     let mut replica = Replica::new();
     backfill(&mut replica, 9);
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));
-    let read = |selectors: &[StripeSelector]| {
+    let measure_query = |selectors: &[StripeSelector]| {
         let (rows, seeks) = (Cell::default(), Cell::default());
-        let counting = CountingTable {
+        let counting_table = CountingTable {
             table: &replica.table,
             rows,
             seeks,
         };
-        let matched = stripes_at(&counting, selectors, 512).unwrap().len() as u64;
-        (matched, counting.rows.get(), counting.seeks.get())
+        let stripe_count = matching_stripes(&counting_table, selectors, 512)
+            .unwrap()
+            .len() as u64;
+        (
+            stripe_count,
+            counting_table.rows.get(),
+            counting_table.seeks.get(),
+        )
     };
-    let (matched, rows, seeks) = read(&[StripeSelector::Group(GroupId(3))]);
+    let (matched, rows, seeks) = measure_query(&[StripeSelector::Group(PlacementGroupId(3))]);
     assert_eq!(matched, 500);
     assert!(
         rows < 3 * matched && seeks < 5,
@@ -240,9 +255,11 @@ fn disk_query_reads_only_that_disks_rows() {
 
     // The query that a node repeats while none of its shards is displaced.
     let slots: BTreeSet<StripeSelector> = (100..700)
-        .map(|group| StripeSelector::OverrideFrom(GroupId(group), shard(group as usize % 14)))
+        .map(|group| {
+            StripeSelector::OverrideFrom(PlacementGroupId(group), shard(group as usize % 14))
+        })
         .collect();
-    let (matched, rows, seeks) = read(&slots.into_iter().collect::<Vec<_>>());
+    let (matched, rows, seeks) = measure_query(&slots.into_iter().collect::<Vec<_>>());
     assert!(
         (matched, seeks) == (0, 1) && rows < 10,
         "{rows} rows and {seeks} seeks for an empty result"

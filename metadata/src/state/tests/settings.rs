@@ -2,37 +2,40 @@
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
-use crate::state::{cluster_config, query_cluster};
+use crate::state::{cluster_config, cluster_overview};
 use tenfour_metadata_client::api::cluster::{
-    Bucket, BucketChange, BucketSettings, ClusterCommand, ClusterDone, ClusterRejection,
-    ClusterReply, DefaultRetention, ObjectLock,
+    Bucket, BucketChange, BucketSettings, ClusterCommand, ClusterRejection, ClusterReply,
+    ClusterSuccess, DefaultRetention, ObjectLock,
 };
 use tenfour_types::{BucketName, RetentionMode, Versioning};
 
-fn create(
+fn create_bucket(
     group_0: &mut GroupZero,
     name: &str,
     settings: BucketSettings,
 ) -> Result<Bucket, ClusterRejection> {
     let name = BucketName::new(name).unwrap();
-    let create = ClusterCommand::CreateBucketWithSettings {
+    let command = ClusterCommand::CreateBucketWithSettings {
         name,
         owner: "root".into(),
         created_ms: 1,
         settings,
     };
-    match group_0.run(create)? {
-        ClusterDone::Bucket(bucket) => Ok(bucket),
+    match group_0.run(command)? {
+        ClusterSuccess::Bucket(bucket) => Ok(bucket),
         other => panic!("{other:?}"),
     }
 }
 
-fn change(group_0: &mut GroupZero, bucket: BucketId, change: BucketChange) -> ClusterReply {
+fn change_bucket(group_0: &mut GroupZero, bucket: BucketId, change: BucketChange) -> ClusterReply {
     group_0.run(ClusterCommand::ChangeBucket { bucket, change })
 }
 
 fn settings(group_0: &GroupZero, bucket: BucketId) -> BucketSettings {
-    (*cluster_config(&group_0.table).unwrap().settings_of(bucket)).clone()
+    (*cluster_config(&group_0.table)
+        .unwrap()
+        .bucket_settings(bucket))
+    .clone()
 }
 
 fn document(name: &str, text: Option<&str>) -> BucketChange {
@@ -45,110 +48,118 @@ fn document(name: &str, text: Option<&str>) -> BucketChange {
 #[test]
 fn object_lock_and_its_versioning_cannot_be_disabled() {
     let mut group_0 = GroupZero::new();
-    let locked = |versioning| BucketSettings {
+    let locked_settings = |versioning| BucketSettings {
         versioning,
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
     for versioning in [Versioning::Off, Versioning::Suspended] {
         assert_eq!(
-            create(&mut group_0, "vault", locked(versioning)),
+            create_bucket(&mut group_0, "vault", locked_settings(versioning)),
             Err(ClusterRejection::VersioningOff)
         );
     }
-    let vault = create(&mut group_0, "vault", locked(Versioning::Enabled))
+    let vault = create_bucket(&mut group_0, "vault", locked_settings(Versioning::Enabled))
         .unwrap()
         .id;
-    let year = DefaultRetention {
+    let one_year_retention = DefaultRetention {
         mode: RetentionMode::Compliance,
         count: 1,
         is_years: true,
     };
-    let lock = |default| BucketChange::ObjectLock(ObjectLock { default });
+    let object_lock_change = |default_retention| {
+        BucketChange::ObjectLock(ObjectLock {
+            default: default_retention,
+        })
+    };
     assert_eq!(
-        change(&mut group_0, vault, lock(Some(year))),
-        Ok(ClusterDone::Done)
+        change_bucket(
+            &mut group_0,
+            vault,
+            object_lock_change(Some(one_year_retention))
+        ),
+        Ok(ClusterSuccess::Done)
     );
     for versioning in [Versioning::Off, Versioning::Suspended] {
-        let rejected = change(&mut group_0, vault, BucketChange::Versioning(versioning));
-        assert_eq!(rejected, Err(ClusterRejection::VersioningNeeded));
+        let reply = change_bucket(&mut group_0, vault, BucketChange::Versioning(versioning));
+        assert_eq!(reply, Err(ClusterRejection::CannotSuspendVersioning));
     }
     assert_eq!(
-        change(&mut group_0, vault, lock(None)),
-        Ok(ClusterDone::Done)
+        change_bucket(&mut group_0, vault, object_lock_change(None)),
+        Ok(ClusterSuccess::Done)
     );
     assert_eq!(
         settings(&group_0, vault),
-        locked(Versioning::Enabled),
+        locked_settings(Versioning::Enabled),
         "only the default retention should be removed"
     );
 
     // Object Lock can also be enabled later, if versioning is enabled.
-    let plain = create(&mut group_0, "plain", BucketSettings::default())
+    let plain_bucket = create_bucket(&mut group_0, "plain", BucketSettings::default())
         .unwrap()
         .id;
     assert_eq!(
-        change(&mut group_0, plain, lock(None)),
+        change_bucket(&mut group_0, plain_bucket, object_lock_change(None)),
         Err(ClusterRejection::VersioningOff)
     );
-    change(
+    change_bucket(
         &mut group_0,
-        plain,
+        plain_bucket,
         BucketChange::Versioning(Versioning::Enabled),
     )
     .unwrap();
-    change(
+    change_bucket(
         &mut group_0,
-        plain,
+        plain_bucket,
         BucketChange::Versioning(Versioning::Off),
     )
     .unwrap();
     assert_eq!(
-        settings(&group_0, plain).versioning,
+        settings(&group_0, plain_bucket).versioning,
         Versioning::Suspended,
         "versioning should be suspended rather than off"
     );
     assert_eq!(
-        change(&mut group_0, plain, lock(None)),
+        change_bucket(&mut group_0, plain_bucket, object_lock_change(None)),
         Err(ClusterRejection::VersioningOff)
     );
-    change(
+    change_bucket(
         &mut group_0,
-        plain,
+        plain_bucket,
         BucketChange::Versioning(Versioning::Enabled),
     )
     .unwrap();
     assert_eq!(
-        change(&mut group_0, plain, lock(None)),
-        Ok(ClusterDone::Done)
+        change_bucket(&mut group_0, plain_bucket, object_lock_change(None)),
+        Ok(ClusterSuccess::Done)
     );
 }
 
 #[test]
-fn only_effective_changes_are_fenced() {
+fn only_actual_changes_advance_the_config_version() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
-    let bucket = create(&mut group_0, "photos", BucketSettings::default())
+    let bucket = create_bucket(&mut group_0, "photos", BucketSettings::default())
         .unwrap()
         .id;
     let version = |group_0: &GroupZero| cluster_config(&group_0.table).unwrap().version;
-    let before = version(&group_0);
-    change(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
-    let after = version(&group_0);
-    assert!(after > before);
-    change(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
-    change(&mut group_0, bucket, document("lifecycle", None)).unwrap();
-    assert_eq!(version(&group_0), after);
+    let old_version = version(&group_0);
+    change_bucket(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
+    let new_version = version(&group_0);
+    assert!(new_version > old_version);
+    change_bucket(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
+    change_bucket(&mut group_0, bucket, document("lifecycle", None)).unwrap();
+    assert_eq!(version(&group_0), new_version);
     group_0.apply_fences(GROUP, &mut replica);
     assert_eq!(
         crate::state::rows::GroupHead::load(&replica.table)
             .unwrap()
             .config,
-        after
+        new_version
     );
 
     assert_eq!(
-        change(&mut group_0, BucketId(99), document("cors", None)),
+        change_bucket(&mut group_0, BucketId(99), document("cors", None)),
         Err(ClusterRejection::NoSuchBucket)
     );
 }
@@ -156,52 +167,55 @@ fn only_effective_changes_are_fenced() {
 #[test]
 fn settings_are_removed_with_their_bucket() {
     let mut group_0 = GroupZero::new();
-    let versioned = BucketSettings {
+    let versioned_settings = BucketSettings {
         versioning: Versioning::Enabled,
         ..BucketSettings::default()
     };
-    let bucket = create(&mut group_0, "photos", versioned.clone())
+    let bucket = create_bucket(&mut group_0, "photos", versioned_settings.clone())
         .unwrap()
         .id;
-    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
     assert_eq!(
         settings(&group_0, bucket),
-        versioned,
+        versioned_settings,
         "a closing bucket should keep its settings"
     );
     group_0
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
             round,
-            empty: true,
+            is_empty: true,
         })
         .unwrap();
     assert!(cluster_config(&group_0.table).unwrap().settings.is_empty());
-    let next = create(&mut group_0, "photos", BucketSettings::default())
+    let recreated_bucket = create_bucket(&mut group_0, "photos", BucketSettings::default())
         .unwrap()
         .id;
-    assert_eq!(settings(&group_0, next), BucketSettings::default());
+    assert_eq!(
+        settings(&group_0, recreated_bucket),
+        BucketSettings::default()
+    );
 }
 
 #[test]
 fn duplicate_change_applies_once() {
     let mut group_0 = GroupZero::new();
-    let bucket = create(&mut group_0, "photos", BucketSettings::default())
+    let bucket = create_bucket(&mut group_0, "photos", BucketSettings::default())
         .unwrap()
         .id;
-    let set = ClusterCommand::ChangeBucket {
+    let set_cors = ClusterCommand::ChangeBucket {
         bucket,
         change: document("cors", Some("one")),
     };
     let send = |group_0: &mut GroupZero, command: &ClusterCommand| {
         crate::state::apply_cluster(&mut group_0.table, Some(id(7, 7)), command).unwrap()
     };
-    let first = send(&mut group_0, &set);
-    change(&mut group_0, bucket, document("cors", None)).unwrap();
-    assert_eq!(send(&mut group_0, &set), first);
+    let first_result = send(&mut group_0, &set_cors);
+    change_bucket(&mut group_0, bucket, document("cors", None)).unwrap();
+    assert_eq!(send(&mut group_0, &set_cors), first_result);
     assert!(
         settings(&group_0, bucket).documents.is_empty(),
         "a late duplicate should not restore the setting"
@@ -209,19 +223,19 @@ fn duplicate_change_applies_once() {
 }
 
 #[test]
-fn cluster_time_is_fenced_and_monotonic() {
+fn cluster_time_is_monotonic_and_reaches_other_groups() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
-    let time = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().time_ms;
+    let time = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().time_ms;
     assert_eq!(time(&group_0), 0);
     for (now_ms, expected) in [(500, 500), (400, 500), (500, 500), (501, 501)] {
-        let fences = query_cluster(&group_0.table).unwrap().last_fence;
-        let before = time(&group_0);
+        let last_fence = cluster_overview(&group_0.table).unwrap().last_fence;
+        let previous_time_ms = time(&group_0);
         group_0.run(ClusterCommand::SetTime { now_ms }).unwrap();
-        let new_fences = query_cluster(&group_0.table).unwrap().last_fence - fences;
+        let new_fences = cluster_overview(&group_0.table).unwrap().last_fence - last_fence;
         assert_eq!(
             (time(&group_0), new_fences),
-            (expected, u64::from(expected > before))
+            (expected, u64::from(expected > previous_time_ms))
         );
         group_0.apply_fences(GROUP, &mut replica);
         assert_eq!(

@@ -2,12 +2,12 @@
 //! half.
 
 use super::{
-    BUCKET, GROUP, MIB, Replica, complete_command, create_command, delete_command, etag, id, key,
-    manifest, part_command, put_command, stripe,
+    BUCKET, GROUP, MIB, Replica, complete_command, create_upload_command, delete_command, etag, id,
+    key, manifest, part_command, put_command, stripe,
 };
 use crate::state::{
-    is_leaving_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent, split_at,
-    split_off,
+    is_leaving_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent,
+    split_log_index, split_off,
 };
 use crate::table::Space;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use tenfour_types::{
 
 const CHILD: MetaGroupId = MetaGroupId(2);
 
-fn slots() -> Vec<u16> {
+fn child_slots() -> Vec<u16> {
     (0..KEY_SLOTS).skip(1).step_by(2).collect()
 }
 
@@ -31,10 +31,10 @@ fn moves_to_child(name: &str) -> bool {
 }
 
 /// Returns `count` keys that either move to the child or stay in the parent.
-fn names(count: usize, is_leaving: bool) -> Vec<String> {
+fn key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
-        .filter(|name| moves_to_child(name) == is_leaving)
+        .filter(|name| moves_to_child(name) == is_moved_to_child)
         .take(count)
         .collect()
 }
@@ -58,11 +58,11 @@ fn list_keys(replica: &Replica) -> Vec<String> {
 }
 
 fn total_live_bytes(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
-    let mut sums = BTreeMap::new();
+    let mut live_bytes_by_stripe = BTreeMap::new();
     for (stripe, bytes) in replicas.iter().flat_map(|replica| replica.live_bytes()) {
-        *sums.entry(stripe).or_default() += bytes;
+        *live_bytes_by_stripe.entry(stripe).or_default() += bytes;
     }
-    sums
+    live_bytes_by_stripe
 }
 
 fn bucket_usage(replica: &Replica) -> BucketUsage {
@@ -85,32 +85,35 @@ fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> 
     parent.fence(Fence::SplitStarted {
         parent: GROUP,
         child: CHILD,
-        slots: slots(),
+        slots: child_slots(),
     });
     parent
-        .run(id(0, 0), IndexCommand::CountLeaving { limit: 3 })
+        .run(id(0, 0), IndexCommand::CountLeavingUsage { limit: 3 })
         .unwrap();
     concurrent_writes(parent);
     while !is_leaving_counted(&parent.table, CHILD).unwrap() {
         parent
-            .run(id(0, 0), IndexCommand::CountLeaving { limit: 3 })
+            .run(id(0, 0), IndexCommand::CountLeavingUsage { limit: 3 })
             .unwrap();
     }
-    assert_eq!(split_at(&parent.table, CHILD).unwrap(), None);
-    let assignment = (0..KEY_SLOTS)
+    assert_eq!(split_log_index(&parent.table, CHILD).unwrap(), None);
+    let slot_owners = (0..KEY_SLOTS)
         .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
         .collect();
     parent.fence(Fence::Split {
         parent: GROUP,
         child: CHILD,
-        slots: assignment,
-        since: ConfigVersion(0),
+        slots: slot_owners,
+        config_version: ConfigVersion(0),
     });
-    assert_eq!(split_at(&parent.table, CHILD).unwrap(), Some(parent.index));
+    assert_eq!(
+        split_log_index(&parent.table, CHILD).unwrap(),
+        Some(parent.applied_index)
+    );
     let mut child = Replica {
         table: parent.table.clone(),
-        index: parent.index,
-        fences: parent.fences,
+        applied_index: parent.applied_index,
+        last_fence_number: parent.last_fence_number,
         changes: Vec::new(),
     };
     for _ in 0..2 {
@@ -140,28 +143,31 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
-    let (parent_keys, child_keys) = (names(9, false), names(9, true));
+    let (parent_keys, child_keys) = (key_names(9, false), key_names(9, true));
     let mut sequence = 0;
-    let mut next = || {
+    let mut next_id = || {
         sequence += 1;
         id(1, sequence)
     };
     for name in parent_keys.iter().chain(&child_keys) {
-        let put = next();
+        let put_id = next_id();
         parent
-            .run(put, put_command(put, name, 7, etag(1), Precondition::None))
+            .run(
+                put_id,
+                put_command(put_id, name, 7, etag(1), Precondition::None),
+            )
             .unwrap();
     }
     // Two objects in one stripe, one from each half.
     let (row, _) = stripe(id(1, 500), 0, 100);
     for (name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
-        let put = next();
+        let put_id = next_id();
         let extent = Extent {
             stripe: row.id,
             offset,
             bytes: 40,
         };
-        let manifest = manifest(put, 40, etag(2), Body::Extents(vec![extent]));
+        let manifest = manifest(put_id, 40, etag(2), Body::Extents(vec![extent]));
         let (precondition, stripes) = (Precondition::None, vec![row.clone()]);
         let command = IndexCommand::PutObject {
             bucket: BUCKET,
@@ -170,35 +176,38 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             manifest,
             stripes,
         };
-        parent.run(put, command).unwrap();
+        parent.run(put_id, command).unwrap();
     }
     // One completed multipart object, and two uploads in progress.
     let uploads: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
         .map(|name| {
-            let (create, part) = (next(), next());
-            parent.run(create, create_command(name)).unwrap();
-            let upload = UploadId(create);
+            let (create_id, part_id) = (next_id(), next_id());
+            parent.run(create_id, create_upload_command(name)).unwrap();
+            let upload = UploadId(create_id);
             parent
-                .run(part, part_command(part, name, upload, 1, 11 * MIB))
+                .run(part_id, part_command(part_id, name, upload, 1, 11 * MIB))
                 .unwrap();
             if *name == child_keys[1] {
-                let complete = next();
-                let parts = [(1, part, 11 * MIB)];
+                let complete_id = next_id();
+                let parts = [(1, part_id, 11 * MIB)];
                 parent
-                    .run(complete, complete_command(complete, name, upload, &parts))
+                    .run(
+                        complete_id,
+                        complete_command(complete_id, name, upload, &parts),
+                    )
                     .unwrap();
             }
             upload
         })
         .into();
 
-    let concurrent_put = next();
+    let concurrent_put_id = next_id();
     let mut child = split(&mut parent, |parent| {
         parent
             .run(
-                concurrent_put,
+                concurrent_put_id,
                 put_command(
-                    concurrent_put,
+                    concurrent_put_id,
                     &child_keys[3],
                     9,
                     etag(3),
@@ -207,14 +216,14 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             )
             .unwrap();
     });
-    let mut unsplit = Replica {
+    let mut unsplit_replica = Replica {
         table: parent.table.clone(),
-        index: parent.index,
-        fences: parent.fences,
+        applied_index: parent.applied_index,
+        last_fence_number: parent.last_fence_number,
         changes: Vec::new(),
     };
-    unsplit.release_all();
-    let expected_live_bytes = total_live_bytes(&[&unsplit]);
+    unsplit_replica.release_all();
+    let expected_live_bytes = total_live_bytes(&[&unsplit_replica]);
     for replica in [&parent, &child] {
         assert_consistent(replica);
     }
@@ -227,7 +236,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             (list_keys(&parent), list_keys(&child)),
             (parent_keys.clone(), child_keys.clone())
         );
-        assert_eq!(child.object(&child_keys[3]), Some((concurrent_put, 9)));
+        assert_eq!(child.object(&child_keys[3]), Some((concurrent_put_id, 9)));
         trim(&mut parent);
         trim(&mut child);
     }
@@ -245,21 +254,27 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         (parent_usage, child_usage)
     );
     assert_eq!(
-        (parent.rows(Space::Parts), child.rows(Space::Parts)),
+        (
+            parent.row_count(Space::Parts),
+            child.row_count(Space::Parts)
+        ),
         (1, 2)
     );
 
     // The upload continues in its key's new group, even with stripe ids that name the parent.
-    let part = next();
-    let command = part_command(part, &child_keys[2], uploads[1], 2, 5);
-    child.run(part, command.clone()).unwrap();
-    let rejected = next();
-    let resent_command = part_command(rejected, &child_keys[2], uploads[1], 2, 5);
+    let part_id = next_id();
+    let command = part_command(part_id, &child_keys[2], uploads[1], 2, 5);
+    child.run(part_id, command.clone()).unwrap();
+    let rejected_id = next_id();
+    let resent_command = part_command(rejected_id, &child_keys[2], uploads[1], 2, 5);
     // The rejection is not recorded, so that the same command can be resent to the right group.
     for _ in 0..2 {
-        let error = parent.run(rejected, resent_command.clone()).unwrap_err();
+        let error = parent.run(rejected_id, resent_command.clone()).unwrap_err();
         assert!(
-            matches!(error, IndexRejection::Malformed(_) | IndexRejection::Moved),
+            matches!(
+                error,
+                IndexRejection::Malformed(_) | IndexRejection::KeyMoved
+            ),
             "{error}"
         );
     }
@@ -269,23 +284,23 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 fn replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
-    let name = &names(1, true)[0];
-    let (first, second) = (id(1, 1), id(1, 2));
-    let put = put_command(first, name, 7, etag(1), Precondition::Absent);
-    let original_reply = parent.run(first, put.clone());
+    let name = &key_names(1, true)[0];
+    let (put_id, delete_id) = (id(1, 1), id(1, 2));
+    let put = put_command(put_id, name, 7, etag(1), Precondition::Absent);
+    let original_reply = parent.run(put_id, put.clone());
     let mut child = split(&mut parent, |_| {});
     assert_eq!(
-        [parent.run(first, put.clone()), child.run(first, put)],
+        [parent.run(put_id, put.clone()), child.run(put_id, put)],
         [original_reply.clone(), original_reply]
     );
-    child.run(second, delete_command(name)).unwrap();
+    child.run(delete_id, delete_command(name)).unwrap();
     assert_eq!(child.object(name), None);
     assert_eq!(
-        child.readable_bytes(name, first),
+        child.readable_bytes(name, put_id),
         Some(7),
         "a read that started in the parent should be able to continue"
     );
-    let stripes = vec![stripe(first, 0, 7).0.id];
+    let stripes = vec![stripe(put_id, 0, 7).0.id];
     let stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
         stripes: stripes.clone(),
     }) {
@@ -299,7 +314,7 @@ fn replies_survive_split_and_child_accepts_new_commands() {
     for replica in [&mut parent, &mut child] {
         trim(replica);
         replica.release_all();
-        replica.watermark(1, 3, 0).unwrap();
+        replica.publish_watermark(1, 3, 0).unwrap();
         assert_eq!(stripe_states(replica), [StripeState::Garbage]);
     }
 }
@@ -308,10 +323,13 @@ fn replies_survive_split_and_child_accepts_new_commands() {
 fn split_preserves_total_quota() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
-    for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(4, true))) {
-        let put = id(1, sequence);
+    for (sequence, name) in (1..).zip(key_names(2, false).iter().chain(&key_names(4, true))) {
+        let put_id = id(1, sequence);
         parent
-            .run(put, put_command(put, name, 10, etag(1), Precondition::None))
+            .run(
+                put_id,
+                put_command(put_id, name, 10, etag(1), Precondition::None),
+            )
             .unwrap();
     }
     let share = QuotaShare {
@@ -342,28 +360,31 @@ fn split_preserves_total_quota() {
 }
 
 #[test]
-fn both_groups_recount_if_leaving_usage_is_unknown() {
+fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
-    for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(3, true))) {
-        let put = id(1, sequence);
+    for (sequence, name) in (1..).zip(key_names(2, false).iter().chain(&key_names(3, true))) {
+        let put_id = id(1, sequence);
         parent
-            .run(put, put_command(put, name, 10, etag(1), Precondition::None))
+            .run(
+                put_id,
+                put_command(put_id, name, 10, etag(1), Precondition::None),
+            )
             .unwrap();
     }
-    let assignment = (0..KEY_SLOTS)
+    let slot_owners = (0..KEY_SLOTS)
         .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
         .collect();
     parent.fence(Fence::Split {
         parent: GROUP,
         child: CHILD,
-        slots: assignment,
-        since: ConfigVersion(7),
+        slots: slot_owners,
+        config_version: ConfigVersion(7),
     });
     let mut child = Replica {
         table: parent.table.clone(),
-        index: parent.index,
-        fences: parent.fences,
+        applied_index: parent.applied_index,
+        last_fence_number: parent.last_fence_number,
         changes: Vec::new(),
     };
     split_off(&mut child.table, CHILD).unwrap();
@@ -379,10 +400,10 @@ fn both_groups_recount_if_leaving_usage_is_unknown() {
         );
         assert_consistent(replica);
     }
-    let moved = ObjectKey::new(&names(1, true)[0]).unwrap();
+    let moved_key = ObjectKey::new(&key_names(1, true)[0]).unwrap();
     let command = IndexCommand::DeleteObject {
         bucket: BUCKET,
-        key: moved,
+        key: moved_key,
         precondition: Precondition::None,
     };
     let envelope = tenfour_metadata_client::api::Envelope {
@@ -390,7 +411,7 @@ fn both_groups_recount_if_leaving_usage_is_unknown() {
         config: ConfigVersion(7),
         command,
     };
-    assert_eq!(parent.apply(&envelope), Err(IndexRejection::Moved));
+    assert_eq!(parent.apply(&envelope), Err(IndexRejection::KeyMoved));
     assert!(
         child.apply(&envelope).is_ok(),
         "the child should accept the same command id"

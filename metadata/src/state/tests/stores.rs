@@ -4,10 +4,10 @@ use super::*;
 use crate::table::{FjallStore, MemoryStore, SledStore, Store, digest, write_snapshot};
 use std::sync::Arc;
 
-fn fill(store: &impl Store) -> Vec<IndexReply> {
+fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
     let mut replies = Vec::new();
     let mut index = 0;
-    let mut batch = |commands: Vec<Envelope<IndexCommand>>| {
+    let mut apply_batch = |commands: Vec<Envelope<IndexCommand>>| {
         index += 1;
         let changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
@@ -22,7 +22,7 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
         store.commit(changes.unwrap()).unwrap();
     };
     let fence = |number, fence| envelope(id(0, 0), IndexCommand::Fence { number, fence });
-    batch(vec![
+    apply_batch(vec![
         fence(1, Fence::LeaseGranted(LeaseId(1))),
         fence(2, Fence::Config(ConfigVersion(0))),
     ]);
@@ -36,8 +36,8 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
                 etag(offset),
             )
         });
-        batch(puts.collect());
-        batch(vec![envelope(
+        apply_batch(puts.collect());
+        apply_batch(vec![envelope(
             id(1, 10_000 + round),
             delete_command(&format!("key-{round}")),
         )]);
@@ -46,7 +46,7 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
             stripes_below: 0,
             reads_below: round * 2,
         };
-        batch(vec![envelope(
+        apply_batch(vec![envelope(
             id(0, 0),
             IndexCommand::Watermark {
                 lease: LeaseId(1),
@@ -55,17 +55,17 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
         )]);
     }
     let upload = UploadId(id(1, 20_000));
-    batch(vec![envelope(upload.0, create_command("big"))]);
+    apply_batch(vec![envelope(upload.0, create_upload_command("big"))]);
     let parts = (1..=900).map(|number| {
         let id = id(1, 20_000 + u64::from(number));
         envelope(id, part_command(id, "big", upload, number, 5 * MIB))
     });
-    batch(parts.collect());
+    apply_batch(parts.collect());
     // A manifest with many parts exercises large values.
     let parts: Vec<_> = (1..=900)
         .map(|number| (number, id(1, 20_000 + u64::from(number)), 5 * MIB))
         .collect();
-    batch(vec![envelope(
+    apply_batch(vec![envelope(
         id(1, 30_000),
         complete_command(id(1, 30_000), "big", upload, &parts),
     )]);
@@ -94,22 +94,22 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     let memory = MemoryStore::new();
     let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
     let sled = sled_store(&dir.path().join("sled"));
-    let replies = fill(&memory);
+    let replies = apply_workload(&memory);
     assert!(replies.iter().filter(|reply| reply.is_ok()).count() > 1000);
-    assert!(replies == fill(&fjall) && replies == fill(&sled));
+    assert!(replies == apply_workload(&fjall) && replies == apply_workload(&sled));
     let snapshot = snapshot_bytes(&memory);
     assert!(snapshot.len() > 200_000);
     assert!(snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled));
 
-    let expected = memory.read(|table| digest(table)).unwrap();
+    let expected_digest = memory.read(|table| digest(table)).unwrap();
     for (name, store) in [
         ("memory", &MemoryStore::new() as &dyn SnapshotTarget),
         ("fjall", &fjall),
         ("sled", &sled),
     ] {
-        let summary = store.install_snapshot(&mut snapshot.as_slice());
-        assert_eq!(summary, expected, "{name}");
-        assert_eq!(store.digest(), expected, "{name}");
+        let installed_digest = store.install_snapshot(&mut snapshot.as_slice());
+        assert_eq!(installed_digest, expected_digest, "{name}");
+        assert_eq!(store.digest(), expected_digest, "{name}");
     }
     drop((fjall, sled));
     let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();

@@ -6,8 +6,8 @@ use super::versions::{delete_version, put_version};
 use super::*;
 use crate::state::{cluster_config, is_usage_consistent};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, Identities, IdentityChange, Quota,
-    User,
+    BucketChange, ClusterCommand, ClusterRejection, ClusterSuccess, Identities, IdentityChange,
+    Quota, User,
 };
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
@@ -41,7 +41,7 @@ fn quota_share_is_enforced_to_the_byte() {
     put(&mut replica, 2, "a", 7).unwrap();
     assert_eq!(put(&mut replica, 3, "b", 4), quota_exceeded(1, 4));
     assert_eq!(
-        replica.rows(Space::Stripes),
+        replica.row_count(Space::Stripes),
         1,
         "a rejected PUT should leave no stripe row"
     );
@@ -70,32 +70,34 @@ fn quota_share_is_enforced_to_the_byte() {
 }
 
 #[test]
-fn parts_count_on_upload_and_not_again_on_complete() {
+fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     let mut replica = Replica::new();
     replica.count_usage(u32::MAX);
     set_share(&mut replica, Some(1), Some(10 * MIB));
     let upload = UploadId(id(1, 1));
-    replica.run(upload.0, create_command("k")).unwrap();
-    let mut part = |sequence, number, size| {
+    replica.run(upload.0, create_upload_command("k")).unwrap();
+    let mut put_part = |sequence, number, size| {
         replica.run(
             id(1, sequence),
             part_command(id(1, sequence), "k", upload, number, size),
         )
     };
-    part(2, 1, 6 * MIB).unwrap();
-    assert_eq!(part(3, 2, 5 * MIB), quota_exceeded(0, 5 * MIB));
-    part(4, 2, 4 * MIB).unwrap();
-    part(5, 1, 5 * MIB).unwrap();
+    put_part(2, 1, 6 * MIB).unwrap();
+    assert_eq!(put_part(3, 2, 5 * MIB), quota_exceeded(0, 5 * MIB));
+    put_part(4, 2, 4 * MIB).unwrap();
+    put_part(5, 1, 5 * MIB).unwrap();
     assert_eq!(replica.usage(), Some(Usage::parts(9 * MIB)));
     let complete = complete_command(id(1, 6), "k", upload, &[(1, id(1, 5), 5 * MIB)]);
     replica.run(id(1, 6), complete).unwrap();
     assert_eq!(replica.usage(), Some(Usage::object(5 * MIB)));
-    let other = UploadId(id(1, 7));
-    replica.run(other.0, create_command("l")).unwrap();
+    let other_upload = UploadId(id(1, 7));
     replica
-        .run(id(1, 8), part_command(id(1, 8), "l", other, 1, 3))
+        .run(other_upload.0, create_upload_command("l"))
         .unwrap();
-    let complete = complete_command(id(1, 9), "l", other, &[(1, id(1, 8), 3)]);
+    replica
+        .run(id(1, 8), part_command(id(1, 8), "l", other_upload, 1, 3))
+        .unwrap();
+    let complete = complete_command(id(1, 9), "l", other_upload, &[(1, id(1, 8), 3)]);
     assert_eq!(
         replica.run(id(1, 9), complete),
         quota_exceeded(1, 0),
@@ -105,7 +107,7 @@ fn parts_count_on_upload_and_not_again_on_complete() {
     replica
         .run(
             id(1, 11),
-            complete_command(id(1, 11), "l", other, &[(1, id(1, 8), 3)]),
+            complete_command(id(1, 11), "l", other_upload, &[(1, id(1, 8), 3)]),
         )
         .unwrap();
     assert_eq!(replica.usage(), Some(Usage::object(3)));
@@ -123,7 +125,7 @@ fn replaced_versions_count_and_a_delete_is_never_rejected() {
             put_version(id, "k", Versioning::Enabled, Attributes::default()),
         )
     };
-    let Ok(IndexDone::Version(first)) = put(&mut replica, 1) else {
+    let Ok(IndexDone::Version(first_version)) = put(&mut replica, 1) else {
         panic!()
     };
     put(&mut replica, 2).unwrap();
@@ -138,7 +140,10 @@ fn replaced_versions_count_and_a_delete_is_never_rejected() {
         "a delete marker should count as an object of zero bytes"
     );
     replica
-        .run(id(1, 5), delete_version("k", Some(VersionRef::Id(first))))
+        .run(
+            id(1, 5),
+            delete_version("k", Some(VersionRef::Id(first_version))),
+        )
         .unwrap();
     assert_eq!(
         replica.usage(),
@@ -156,7 +161,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
         put(&mut replica, sequence, &format!("k{sequence}"), sequence).unwrap();
     }
     let upload = UploadId(id(1, 41));
-    replica.run(upload.0, create_command("u")).unwrap();
+    replica.run(upload.0, create_upload_command("u")).unwrap();
     replica
         .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
         .unwrap();
@@ -199,11 +204,11 @@ fn usage_is_backfilled_during_concurrent_changes() {
 #[test]
 fn upload_with_many_parts_is_counted_in_its_own_step() {
     let mut replica = Replica::new();
-    for (first, name) in [(1, "a"), (11, "b")] {
-        let upload = UploadId(id(1, first));
-        replica.run(upload.0, create_command(name)).unwrap();
+    for (first_sequence, name) in [(1, "a"), (11, "b")] {
+        let upload = UploadId(id(1, first_sequence));
+        replica.run(upload.0, create_upload_command(name)).unwrap();
         for number in 1..=3 {
-            let id = id(1, first + u64::from(number));
+            let id = id(1, first_sequence + u64::from(number));
             replica
                 .run(id, part_command(id, name, upload, number, 1))
                 .unwrap();
@@ -218,7 +223,7 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
 }
 
 #[test]
-fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
+fn quota_distribution_needs_latest_revision_and_is_removed_with_bucket() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
     let name = BucketName::new("photos").unwrap();
@@ -227,11 +232,11 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
         owner: "root".into(),
         created_ms: 1,
     };
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.run(create) else {
+    let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(create) else {
         panic!("no bucket")
     };
     let bucket = bucket.id;
-    let allocate_quota = |quota, bucket, revision, bytes| {
+    let distribute_quota = |quota, bucket, revision, bytes| {
         let quota_share = QuotaShare {
             objects: None,
             bytes: Some(bytes),
@@ -243,35 +248,42 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
             shares: vec![(GROUP, quota_share)],
         }
     };
-    let old = Quota {
+    let old_quota = Quota {
         bytes: Some(100),
         ..Quota::default()
     };
-    let new = Quota {
+    let new_quota = Quota {
         bytes: Some(60),
         ..Quota::default()
     };
-    for quota in [old, new] {
+    for quota in [old_quota, new_quota] {
         let (name, text) = (Quota::BUCKET_DOCUMENT.to_owned(), Some(quota.to_string()));
         let change = BucketChange::Document { name, text };
         group_0
             .run(ClusterCommand::ChangeBucket { bucket, change })
             .unwrap();
     }
-    let allocate = |bucket, revision, bytes| allocate_quota(new, bucket, revision, bytes);
+    let distribute_new_quota =
+        |bucket, revision, bytes| distribute_quota(new_quota, bucket, revision, bytes);
     assert_eq!(
-        group_0.run(allocate_quota(old, bucket, 0, 100)),
+        group_0.run(distribute_quota(old_quota, bucket, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
         "a distribution of the old quota should be rejected"
     );
-    assert_eq!(group_0.run(allocate(bucket, 0, 5)), Ok(ClusterDone::Done));
     assert_eq!(
-        group_0.run(allocate(bucket, 0, 50)),
+        group_0.run(distribute_new_quota(bucket, 0, 5)),
+        Ok(ClusterSuccess::Done)
+    );
+    assert_eq!(
+        group_0.run(distribute_new_quota(bucket, 0, 50)),
         Err(ClusterRejection::QuotaChanged)
     );
-    assert_eq!(group_0.run(allocate(bucket, 1, 6)), Ok(ClusterDone::Done));
     assert_eq!(
-        group_0.run(allocate(BucketId(99), 0, 5)),
+        group_0.run(distribute_new_quota(bucket, 1, 6)),
+        Ok(ClusterSuccess::Done)
+    );
+    assert_eq!(
+        group_0.run(distribute_new_quota(BucketId(99), 0, 5)),
         Err(ClusterRejection::NoSuchBucket)
     );
     group_0.apply_fences(GROUP, &mut replica);
@@ -284,7 +296,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     };
     assert_eq!(quota_state(&replica), (2, Some(6)));
 
-    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
     };
@@ -292,7 +304,7 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
             round,
-            empty: true,
+            is_empty: true,
         })
         .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
@@ -348,9 +360,9 @@ fn user_bucket_quota_is_enforced_and_not_inherited() {
     group_0
         .run(ClusterCommand::PutUser { user: user() })
         .unwrap();
-    let quotas = |identities: &Identities| Quota::user_quotas(identities).count();
+    let quota_count = |identities: &Identities| Quota::user_quotas(identities).count();
     assert_eq!(
-        quotas(&cluster_config(&group_0.table).unwrap().identities),
+        quota_count(&cluster_config(&group_0.table).unwrap().identities),
         0
     );
     for name in ["two", "three"] {

@@ -14,16 +14,16 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
 /// Creates a replica by writing versions and delete markers in the given order.
-fn replica_of(steps: &[(String, u8)]) -> Replica {
+fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
-    for (sequence, (name, step)) in (1..).zip(steps) {
+    for (sequence, (name, step_kind)) in (1..).zip(steps) {
         let id = id(1, sequence);
-        let versioning = if *step == 0 {
+        let versioning = if *step_kind == 0 {
             Versioning::Suspended
         } else {
             Versioning::Enabled
         };
-        let command = match step {
+        let command = match step_kind {
             1 => delete_version(name, None),
             _ => put_version(id, name, versioning, Attributes::default()),
         };
@@ -68,29 +68,32 @@ fn naive_listing(
     all_versions: &[VersionListEntry],
     request: &VersionsRequest,
 ) -> (Vec<VersionListEntry>, bool) {
-    let is_after = |key: &str, id: VersionId| {
-        let Some((after, version)) = &request.after else {
+    let is_after_marker = |key: &str, id: VersionId| {
+        let Some((key_marker, version_marker)) = &request.after else {
             return true;
         };
-        if let Some(marker_prefix) = common_prefix(after, request) {
-            return !key.starts_with(&marker_prefix) && key > after.as_str();
+        if let Some(marker_prefix) = common_prefix(key_marker, request) {
+            return !key.starts_with(&marker_prefix) && key > key_marker.as_str();
         }
-        let null = all_versions.iter().find_map(|entry| match entry {
+        let null_version_id = all_versions.iter().find_map(|entry| match entry {
             VersionListEntry::Version(entry)
-                if entry.key == *after && entry.attributes.id.is_null() =>
+                if entry.key == *key_marker && entry.attributes.id.is_null() =>
             {
                 Some(entry.attributes.id)
             }
             _ => None,
         });
-        let marker_order = match version {
+        let marker_order = match version_marker {
             None => None,
-            Some(VersionRef::Id(marker_order)) => Some(marker_order.order),
+            Some(VersionRef::Id(marker_id)) => Some(marker_id.order),
             // If the null version is gone, all versions of the key are listed again.
-            Some(VersionRef::Null) => Some(null.map_or(u64::MAX, |null| null.order)),
+            Some(VersionRef::Null) => {
+                Some(null_version_id.map_or(u64::MAX, |null_version_id| null_version_id.order))
+            }
         };
-        key > after.as_str()
-            || (key == after && marker_order.is_some_and(|marker_order| id.order < marker_order))
+        key > key_marker.as_str()
+            || (key == key_marker
+                && marker_order.is_some_and(|marker_order| id.order < marker_order))
     };
     let mut entries = Vec::new();
     for entry in all_versions {
@@ -98,7 +101,7 @@ fn naive_listing(
             panic!("the full listing should have no common prefixes")
         };
         if !version.key.starts_with(&request.prefix)
-            || !is_after(&version.key, version.attributes.id)
+            || !is_after_marker(&version.key, version.attributes.id)
         {
             continue;
         }
@@ -122,41 +125,41 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_page_of_versions_is_what_s3_says(
+    fn version_listing_page_matches_model(
         steps in steps(),
         prefix in "[ab/é]{0,2}",
         delimiter in prop::option::of("/|é|b|\\x00|"),
         after in prop::option::of((any::<Index>(), 0..5u8)),
-        most in 0..9u32,
+        limit in 0..9u32,
     ) {
-        let mut replica = replica_of(&steps);
-        let after = after.map(|(index, kind)| {
-            let all = versions(&replica);
-            let VersionListEntry::Version(entry) = index.get(&all) else { unreachable!() };
+        let mut replica = replica_with_versions(&steps);
+        let after = after.map(|(index, marker_kind)| {
+            let all_versions = versions(&replica);
+            let VersionListEntry::Version(entry) = index.get(&all_versions) else { unreachable!() };
             let version = VersionRef::Id(entry.attributes.id);
-            if kind == 4 {
+            if marker_kind == 4 {
                 // A client that empties a bucket deletes the listed versions, and continues after
                 // the last one.
                 replica.run(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
             }
-            let version = match kind {
+            let version = match marker_kind {
                 0 => None,
                 1 => Some(VersionRef::Null),
                 _ => Some(version),
             };
             (entry.key.clone(), version)
         });
-        let request = VersionsRequest { prefix, delimiter, after, ..request(None, most) };
+        let request = VersionsRequest { prefix, delimiter, after, ..request(None, limit) };
         let page = list(&replica.table, &request);
         prop_assert_eq!((page.entries, page.is_truncated), naive_listing(&versions(&replica), &request));
     }
 
     #[test]
-    fn pages_of_versions_put_together_are_the_whole(steps in steps(), is_rolled: bool, most in 1..5u32) {
-        let replica = replica_of(&steps);
-        let delimiter = is_rolled.then_some("/");
-        let whole = list(&replica.table, &request(delimiter, 1000)).entries;
-        let (mut request, mut pages) = (request(delimiter, most), Vec::new());
+    fn concatenated_version_pages_equal_full_listing(steps in steps(), has_delimiter: bool, page_size in 1..5u32) {
+        let replica = replica_with_versions(&steps);
+        let delimiter = has_delimiter.then_some("/");
+        let full_listing = list(&replica.table, &request(delimiter, 1000)).entries;
+        let (mut request, mut paged_entries) = (request(delimiter, page_size), Vec::new());
         loop {
             let page = list(&replica.table, &request);
             request.after = page.entries.last().map(|entry| match entry {
@@ -165,12 +168,12 @@ proptest! {
                 }
                 VersionListEntry::CommonPrefix(prefix) => (prefix.clone(), None),
             });
-            pages.extend(page.entries);
+            paged_entries.extend(page.entries);
             if !page.is_truncated {
                 break;
             }
         }
-        prop_assert_eq!(pages, whole);
+        prop_assert_eq!(paged_entries, full_listing);
     }
 }
 
@@ -196,37 +199,38 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
         .put(&mut table, key)
         .unwrap();
     }
-    let counting = CountingTable {
+    let counting_table = CountingTable {
         table: &table,
         seeks: Cell::new(0),
         rows: Cell::new(0),
     };
-    let page = list(&counting, &request(Some("/"), 1000));
+    let page = list(&counting_table, &request(Some("/"), 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (10, false));
-    let (seeks, rows) = (counting.seeks.take(), counting.rows.take());
+    let (seeks, rows) = (counting_table.seeks.take(), counting_table.rows.take());
     assert!(seeks <= 25 && rows <= 60, "{seeks} seeks, {rows} rows");
 
-    let page = list(&counting, &request(None, 1000));
+    let page = list(&counting_table, &request(None, 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
-    assert!(counting.seeks.take() <= 5 && counting.rows.take() <= 1002);
+    assert!(counting_table.seeks.take() <= 5 && counting_table.rows.take() <= 1002);
 
     // An object listing skips deleted keys without reading them.
-    let objects = ListRequest {
+    let list_request = ListRequest {
         bucket: BUCKET,
         prefix: String::new(),
         delimiter: None,
         after: None,
         limit: 1000,
     };
-    let IndexResponse::List(page) = query_index(&counting, 1, &IndexQuery::List(objects))
-        .unwrap()
-        .response
+    let IndexResponse::List(page) =
+        query_index(&counting_table, 1, &IndexQuery::List(list_request))
+            .unwrap()
+            .response
     else {
         panic!("unexpected response type")
     };
     assert_eq!((page.entries.len(), page.has_more), (0, false));
     assert!(
-        counting.rows.take() <= 1,
+        counting_table.rows.take() <= 1,
         "the cost should not depend on the number of markers"
     );
 }

@@ -7,7 +7,7 @@ use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection,
+    AttributeChange, DeleteConditions, EventKind, EventNotification, IndexDone, IndexRejection,
     NewVersion, VersionEntry, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
@@ -22,70 +22,70 @@ const RETENTION_MS: u64 = 100;
 enum Op {
     Put {
         name: usize,
-        kind: usize,
+        attributes_kind: usize,
         precondition: usize,
     },
     Delete {
         name: usize,
-        choice: usize,
+        version_choice: usize,
         condition: usize,
-        bypass: bool,
+        bypass_governance: bool,
     },
-    Change {
+    ChangeAttributes {
         name: usize,
-        choice: usize,
+        version_choice: usize,
         change: usize,
-        bypass: bool,
+        bypass_governance: bool,
     },
-    Create {
+    CreateUpload {
         name: usize,
     },
-    Part {
+    PutPart {
         upload: usize,
         number: u32,
         bytes: u64,
     },
     Complete {
         upload: usize,
-        kind: usize,
+        attributes_kind: usize,
     },
     Repeat {
-        choice: usize,
+        age: usize,
     },
     Watermark {
         lease: u64,
     },
-    Versioning {
+    SetVersioning {
         is_enabled: bool,
     },
     AdvanceTime,
     AcknowledgeEvents {
-        upto: u64,
+        last_number: u64,
     },
-    Count {
+    CountUsage {
         limit: u32,
     },
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
-    let (name, choice, upload) = (0..NAMES.len(), 0..6usize, 0..3usize);
+    let (name, version_choice, upload) = (0..NAMES.len(), 0..6usize, 0..3usize);
     let op = prop_oneof![
         10 => (name.clone(), 0..9usize, 0..9usize)
-            .prop_map(|(name, kind, precondition)| Op::Put { name, kind, precondition }),
-        8 => (name.clone(), choice.clone(), 0..12usize, any::<bool>())
-            .prop_map(|(name, choice, condition, bypass)| Op::Delete { name, choice, condition, bypass }),
-        4 => (name.clone(), choice, 0..7usize, any::<bool>())
-            .prop_map(|(name, choice, change, bypass)| Op::Change { name, choice, change, bypass }),
-        2 => name.prop_map(|name| Op::Create { name }),
+            .prop_map(|(name, attributes_kind, precondition)| Op::Put { name, attributes_kind, precondition }),
+        8 => (name.clone(), version_choice.clone(), 0..12usize, any::<bool>())
+            .prop_map(|(name, version_choice, condition, bypass)| Op::Delete { name, version_choice, condition, bypass_governance: bypass }),
+        4 => (name.clone(), version_choice, 0..7usize, any::<bool>())
+            .prop_map(|(name, version_choice, change, bypass)| Op::ChangeAttributes { name, version_choice, change, bypass_governance: bypass }),
+        2 => name.prop_map(|name| Op::CreateUpload { name }),
         3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
-            .prop_map(|(upload, number, bytes)| Op::Part { upload, number, bytes }),
-        3 => (upload, 0..9usize).prop_map(|(upload, kind)| Op::Complete { upload, kind }),
-        5 => (0..64usize).prop_map(|choice| Op::Repeat { choice }),
+            .prop_map(|(upload, number, bytes)| Op::PutPart { upload, number, bytes }),
+        3 => (upload, 0..9usize).prop_map(|(upload, attributes_kind)| Op::Complete { upload, attributes_kind }),
+        5 => (0..64usize).prop_map(|age| Op::Repeat { age }),
         4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
-        3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::Versioning { is_enabled }),
+        3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::SetVersioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
-        1 => (0..9u64).prop_map(|upto| Op::AcknowledgeEvents { upto }),
-        3 => (1..4u32).prop_map(|limit| Op::Count { limit }),
+        1 => (0..9u64).prop_map(|upto| Op::AcknowledgeEvents { last_number: upto }),
+        3 => (1..4u32).prop_map(|limit| Op::CountUsage { limit }),
     ];
     prop::collection::vec(op, 1..100)
 }
@@ -93,7 +93,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
 /// The expected client-visible state of a version.
 #[derive(Clone, Debug)]
 struct Version {
-    command: CommandId,
+    command_id: CommandId,
     size: u64,
     etag: ETag,
     modified_ms: u64,
@@ -103,14 +103,14 @@ struct Version {
 impl Version {
     fn from_manifest(manifest: &Manifest, attributes: Attributes) -> Self {
         let Manifest {
-            version: command,
+            version: command_id,
             size,
             etag,
             modified_ms,
             ..
         } = *manifest;
         Self {
-            command,
+            command_id,
             size,
             etag,
             modified_ms,
@@ -118,14 +118,14 @@ impl Version {
         }
     }
 
-    fn marker(command: CommandId, modified_ms: u64, id: VersionId) -> Self {
+    fn marker(command_id: CommandId, modified_ms: u64, id: VersionId) -> Self {
         let attributes = Attributes {
             id,
             is_marker: true,
             ..Attributes::default()
         };
         Self {
-            command,
+            command_id,
             size: 0,
             etag: ETag {
                 md5: [0; 16],
@@ -142,7 +142,7 @@ struct RemovedVersion {
     name: String,
     version: Version,
     /// Log index of the removal.
-    removed_at: u64,
+    removal_index: u64,
 }
 
 type Parts = BTreeMap<u32, (CommandId, u64)>;
@@ -150,15 +150,15 @@ type Parts = BTreeMap<u32, (CommandId, u64)>;
 /// Reference model of S3 versioning. Each key's versions are ordered newest first.
 #[derive(Default)]
 struct Model {
-    keys: BTreeMap<String, Vec<Version>>,
+    versions_by_key: BTreeMap<String, Vec<Version>>,
     uploads: BTreeMap<UploadId, (String, Parts)>,
-    completed: BTreeMap<UploadId, (CommandId, ETag, VersionId)>,
+    completed_uploads: BTreeMap<UploadId, (CommandId, ETag, VersionId)>,
     replies: BTreeMap<CommandId, IndexReply>,
-    removed: Vec<RemovedVersion>,
+    removed_versions: Vec<RemovedVersion>,
     events: Vec<(String, VersionId, EventKind)>,
-    acknowledged: usize,
+    acknowledged_events: usize,
     now_ms: u64,
-    index: u64,
+    log_index: u64,
 }
 
 impl Model {
@@ -177,7 +177,7 @@ impl Model {
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
         }
-        self.index = index;
+        self.log_index = index;
         // Date clamping is tested separately.
         let command = clamp_dates(&envelope.command, self.now_ms).into_owned();
         let reply = self.run(
@@ -212,22 +212,22 @@ impl Model {
                 key,
                 precondition,
                 manifest,
-                new,
+                new_version: options,
                 ..
             } => {
                 check_precondition(self.current(key.as_str()), precondition)?;
                 let attributes = Attributes {
                     id: assigned_id,
-                    ..new.attributes.clone()
+                    ..options.attributes.clone()
                 };
-                let kind = new
+                let kind = options
                     .notification
                     .as_ref()
                     .map(|notification| notification.kind);
                 self.add(
                     key.as_str(),
                     Version::from_manifest(manifest, attributes),
-                    new,
+                    options,
                     kind,
                 )?;
                 Ok(IndexDone::Version(assigned_id))
@@ -254,15 +254,15 @@ impl Model {
                 let name = key.as_str();
                 let position = self.position(name, *version);
                 let position = position.filter(|position| {
-                    version.is_some() || !self.keys[name][*position].attributes.is_marker
+                    version.is_some() || !self.versions_by_key[name][*position].attributes.is_marker
                 });
-                let existing = position.map(|position| &self.keys[name][position]);
+                let existing = position.map(|position| &self.versions_by_key[name][position]);
                 check_precondition(existing, &conditions.object)?;
-                let matches_condition = |requested: Option<u64>, value: fn(&Version) -> u64| {
-                    requested.is_none() || existing.is_none() || requested == existing.map(value)
+                let matches_condition = |expected: Option<u64>, value: fn(&Version) -> u64| {
+                    expected.is_none() || existing.is_none() || expected == existing.map(value)
                 };
                 let is_only_version = self
-                    .keys
+                    .versions_by_key
                     .get(name)
                     .is_none_or(|versions| versions.len() < 2);
                 if !matches_condition(conditions.size, |version| version.size)
@@ -300,7 +300,8 @@ impl Model {
                         is_marker: false,
                     });
                 };
-                let Attributes { id, is_marker, .. } = self.keys[name][position].attributes;
+                let Attributes { id, is_marker, .. } =
+                    self.versions_by_key[name][position].attributes;
                 self.remove(name, position, *bypass_governance)?;
                 self.events
                     .extend(kind.map(|kind| (name.to_owned(), id, kind)));
@@ -313,24 +314,25 @@ impl Model {
                 key,
                 version,
                 change,
-                notice: notification,
+                notification,
                 ..
             } => {
                 let now_ms = self.now_ms;
-                let missing = if version.is_some() {
+                let not_found_error = if version.is_some() {
                     IndexRejection::NoSuchVersion
                 } else {
                     IndexRejection::NoSuchKey
                 };
                 let position = self
                     .position(key.as_str(), *version)
-                    .ok_or(missing.clone())?;
-                let attributes = &mut self.keys.get_mut(key.as_str()).unwrap()[position].attributes;
+                    .ok_or(not_found_error.clone())?;
+                let attributes =
+                    &mut self.versions_by_key.get_mut(key.as_str()).unwrap()[position].attributes;
                 if attributes.is_marker {
                     return Err(if version.is_some() {
-                        IndexRejection::IsMarker
+                        IndexRejection::IsDeleteMarker
                     } else {
-                        missing
+                        not_found_error
                     });
                 }
                 match change {
@@ -379,7 +381,7 @@ impl Model {
                 manifest,
                 ..
             } => {
-                if let Some(&(version, etag, _)) = self.completed.get(upload) {
+                if let Some(&(version, etag, _)) = self.completed_uploads.get(upload) {
                     return Ok(IndexDone::Completed { version, etag });
                 }
                 self.complete(
@@ -397,21 +399,21 @@ impl Model {
                 key,
                 upload,
                 manifest,
-                new,
+                new_version: options,
                 ..
             } => {
-                if let Some(&(version, etag, id)) = self.completed.get(upload) {
+                if let Some(&(version, etag, id)) = self.completed_uploads.get(upload) {
                     return Ok(IndexDone::CompletedVersion { version, etag, id });
                 }
                 let attributes = Attributes {
                     id: assigned_id,
-                    ..new.attributes.clone()
+                    ..options.attributes.clone()
                 };
                 self.complete(
                     *upload,
                     key.as_str(),
                     Version::from_manifest(manifest, attributes),
-                    new,
+                    options,
                 )?;
                 Ok(IndexDone::CompletedVersion {
                     version: manifest.version,
@@ -420,8 +422,8 @@ impl Model {
                 })
             }
             IndexCommand::RemoveEvents { below, .. } => {
-                self.acknowledged = self
-                    .acknowledged
+                self.acknowledged_events = self
+                    .acknowledged_events
                     .max((*below as usize).min(self.events.len()));
                 Ok(IndexDone::Done)
             }
@@ -434,7 +436,7 @@ impl Model {
         upload: UploadId,
         name: &str,
         version: Version,
-        new: &NewVersion,
+        options: &NewVersion,
     ) -> Result<(), IndexRejection> {
         let (_, parts) = self
             .uploads
@@ -447,25 +449,26 @@ impl Model {
                     .into(),
             ));
         }
-        let small = parts
+        let undersized_part = parts
             .iter()
             .rev()
             .skip(1)
             .rfind(|(_, (_, bytes))| *bytes < 5 * MIB);
-        if let Some((number, _)) = small {
+        if let Some((number, _)) = undersized_part {
             return Err(IndexRejection::PartTooSmall(*number));
         }
-        let completed = (version.command, version.etag, version.attributes.id);
+        let completion = (version.command_id, version.etag, version.attributes.id);
         self.add(
             name,
             version,
-            new,
-            new.notification
+            options,
+            options
+                .notification
                 .as_ref()
                 .map(|notification| notification.kind),
         )?;
         self.uploads.remove(&upload);
-        self.completed.insert(upload, completed);
+        self.completed_uploads.insert(upload, completion);
         Ok(())
     }
 
@@ -474,20 +477,20 @@ impl Model {
         &mut self,
         name: &str,
         version: Version,
-        new: &NewVersion,
+        options: &NewVersion,
         event: Option<EventKind>,
     ) -> Result<(), IndexRejection> {
         let id = version.attributes.id;
-        let is_enabled = new.versioning == Versioning::Enabled;
-        let null = self
+        let is_enabled = options.versioning == Versioning::Enabled;
+        let null_position = self
             .position(name, Some(VersionRef::Null))
             .filter(|_| !is_enabled);
-        if let Some(position) = null {
-            self.check_lock(&self.keys[name][position], false)?;
+        if let Some(position) = null_position {
+            self.check_lock(&self.versions_by_key[name][position], false)?;
         }
-        let versions = self.keys.entry(name.to_owned()).or_default();
+        let versions = self.versions_by_key.entry(name.to_owned()).or_default();
         if id != VersionId::default() {
-            assert_eq!(id.nonce, if is_enabled { new.nonce } else { 0 });
+            assert_eq!(id.nonce, if is_enabled { options.nonce } else { 0 });
             assert!(
                 versions
                     .iter()
@@ -498,12 +501,12 @@ impl Model {
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = version.modified_ms;
         }
-        if let Some(position) = null {
-            let removed = versions.remove(position);
-            self.removed.push(RemovedVersion {
+        if let Some(position) = null_position {
+            let removed_version = versions.remove(position);
+            self.removed_versions.push(RemovedVersion {
                 name: name.to_owned(),
-                version: removed,
-                removed_at: self.index,
+                version: removed_version,
+                removal_index: self.log_index,
             });
         }
         versions.insert(0, version);
@@ -513,22 +516,27 @@ impl Model {
     }
 
     /// Permanently deletes a version.
-    fn remove(&mut self, name: &str, position: usize, bypass: bool) -> Result<(), IndexRejection> {
-        self.check_lock(&self.keys[name][position], bypass)?;
-        let versions = self.keys.get_mut(name).unwrap();
-        let removed = versions.remove(position);
+    fn remove(
+        &mut self,
+        name: &str,
+        position: usize,
+        bypass_governance: bool,
+    ) -> Result<(), IndexRejection> {
+        self.check_lock(&self.versions_by_key[name][position], bypass_governance)?;
+        let versions = self.versions_by_key.get_mut(name).unwrap();
+        let removed_version = versions.remove(position);
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = 0;
         }
-        self.removed.push(RemovedVersion {
+        self.removed_versions.push(RemovedVersion {
             name: name.to_owned(),
-            version: removed,
-            removed_at: self.index,
+            version: removed_version,
+            removal_index: self.log_index,
         });
         Ok(())
     }
 
-    fn check_lock(&self, version: &Version, bypass: bool) -> Result<(), IndexRejection> {
+    fn check_lock(&self, version: &Version, bypass_governance: bool) -> Result<(), IndexRejection> {
         let Attributes {
             legal_hold,
             retention,
@@ -536,7 +544,7 @@ impl Model {
         } = &version.attributes;
         let is_retained = retention.is_some_and(|retention| {
             retention.until_ms > self.now_ms
-                && !(bypass && retention.mode == RetentionMode::Governance)
+                && !(bypass_governance && retention.mode == RetentionMode::Governance)
         });
         if *legal_hold || is_retained {
             Err(IndexRejection::Locked)
@@ -546,7 +554,7 @@ impl Model {
     }
 
     fn position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
-        let versions = self.keys.get(name)?;
+        let versions = self.versions_by_key.get(name)?;
         versions.iter().position(|candidate| match version {
             None => true,
             Some(VersionRef::Null) => candidate.attributes.id.is_null(),
@@ -555,17 +563,17 @@ impl Model {
     }
 
     fn current(&self, name: &str) -> Option<&Version> {
-        self.keys
+        self.versions_by_key
             .get(name)?
             .first()
             .filter(|version| !version.attributes.is_marker)
     }
 
-    fn is_live(&self, command: CommandId) -> bool {
-        self.keys
+    fn is_live(&self, command_id: CommandId) -> bool {
+        self.versions_by_key
             .values()
             .flatten()
-            .any(|version| version.command == command)
+            .any(|version| version.command_id == command_id)
     }
 
     /// Returns all versions as a listing would.
@@ -582,13 +590,13 @@ impl Model {
                     etag: version.etag,
                     modified_ms: version.modified_ms,
                     checksums: Vec::new(),
-                    version: version.command,
+                    version: version.command_id,
                     attributes,
                 })
             };
             versions.iter().enumerate().map(entry).collect::<Vec<_>>()
         };
-        self.keys.iter().flat_map(key_entries).collect()
+        self.versions_by_key.iter().flat_map(key_entries).collect()
     }
 }
 
@@ -600,12 +608,12 @@ fn check_precondition(
         Precondition::None => (true, false),
         Precondition::Absent => (existing.is_none(), false),
         Precondition::Present => (existing.is_some(), true),
-        Precondition::Match(tags) => (
-            existing.is_some_and(|version| tags.contains(&version.etag)),
+        Precondition::Match(etags) => (
+            existing.is_some_and(|version| etags.contains(&version.etag)),
             true,
         ),
-        Precondition::Version(command) => (
-            existing.is_some_and(|version| version.command == *command),
+        Precondition::Version(command_id) => (
+            existing.is_some_and(|version| version.command_id == *command_id),
             false,
         ),
     };
@@ -621,7 +629,7 @@ struct Harness {
     replica: Replica,
     model: Model,
     versioning: Versioning,
-    sent: Vec<Envelope<IndexCommand>>,
+    sent_commands: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
     reads_below: [u64; 2],
     next_sequence: u64,
@@ -637,12 +645,12 @@ impl Harness {
             },
         );
         replica.fence(Fence::Time(NOW_MS));
-        let (versioning, sent, uploads) = (Versioning::Off, Vec::new(), Vec::new());
+        let (versioning, sent_commands, uploads) = (Versioning::Off, Vec::new(), Vec::new());
         Self {
             replica,
             model,
             versioning,
-            sent,
+            sent_commands,
             uploads,
             reads_below: [0; 2],
             next_sequence: 0,
@@ -651,22 +659,24 @@ impl Harness {
 
     fn step(&mut self, op: &Op) {
         match *op {
-            Op::Repeat { choice } => {
-                let repeated = self
-                    .sent
+            Op::Repeat { age } => {
+                let repeated_command = self
+                    .sent_commands
                     .len()
-                    .checked_sub(1 + choice)
-                    .and_then(|position| self.sent.get(position))
+                    .checked_sub(1 + age)
+                    .and_then(|position| self.sent_commands.get(position))
                     .cloned();
-                repeated.iter().for_each(|envelope| self.compare(envelope));
+                repeated_command
+                    .iter()
+                    .for_each(|envelope| self.apply_and_compare(envelope));
             }
             Op::Watermark { lease } => {
-                let index = self.replica.index;
-                self.replica.watermark(lease, 0, index).unwrap();
+                let index = self.replica.applied_index;
+                self.replica.publish_watermark(lease, 0, index).unwrap();
                 self.reads_below[lease as usize - 1] = index;
             }
-            Op::Count { limit } => self.replica.count_usage(limit),
-            Op::Versioning { is_enabled } => {
+            Op::CountUsage { limit } => self.replica.count_usage(limit),
+            Op::SetVersioning { is_enabled } => {
                 self.versioning = if is_enabled {
                     Versioning::Enabled
                 } else {
@@ -681,10 +691,10 @@ impl Harness {
             ref client_op => {
                 self.next_sequence += 1;
                 let id = id(1 + self.next_sequence % 2, self.next_sequence);
-                if let Some(command) = self.command(id, client_op) {
+                if let Some(command) = self.build_command(id, client_op) {
                     let envelope = envelope(id, into_shared_stripe(id, command));
-                    self.sent.push(envelope.clone());
-                    self.compare(&envelope);
+                    self.sent_commands.push(envelope.clone());
+                    self.apply_and_compare(&envelope);
                 }
             }
         }
@@ -695,7 +705,7 @@ impl Harness {
         );
     }
 
-    fn compare(&mut self, envelope: &Envelope<IndexCommand>) {
+    fn apply_and_compare(&mut self, envelope: &Envelope<IndexCommand>) {
         let reply = self.replica.apply(envelope);
         let assigned_id = match reply {
             Ok(
@@ -705,7 +715,9 @@ impl Harness {
             ) => id,
             _ => VersionId::default(),
         };
-        let expected = self.model.apply(envelope, assigned_id, self.replica.index);
+        let expected = self
+            .model
+            .apply(envelope, assigned_id, self.replica.applied_index);
         if reply != expected {
             // The replica forgets a completed upload once the resulting version is deleted and
             // released.
@@ -724,21 +736,21 @@ impl Harness {
         }
     }
 
-    fn command(&mut self, id: CommandId, op: &Op) -> Option<IndexCommand> {
+    fn build_command(&mut self, id: CommandId, op: &Op) -> Option<IndexCommand> {
         let bucket = BUCKET;
         Some(match *op {
             Op::Put {
                 name,
-                kind,
+                attributes_kind,
                 precondition,
             } => {
                 let size = [0, 1, 1, 13 * MIB][id.sequence as usize % 4];
                 let precondition = self.precondition(self.model.current(NAMES[name]), precondition);
                 let put = put_command(id, NAMES[name], size, etag(id.sequence % 3), precondition);
-                let new = self.new_version(id, kind, EventKind::Put);
+                let options = self.new_version(id, attributes_kind, EventKind::Put);
                 let is_plain = self.versioning == Versioning::Off
-                    && new.notification.is_none()
-                    && new.attributes == Attributes::default();
+                    && options.notification.is_none()
+                    && options.attributes == Attributes::default();
                 match put {
                     IndexCommand::PutObject {
                         bucket,
@@ -752,18 +764,18 @@ impl Harness {
                         precondition,
                         manifest,
                         stripes,
-                        new,
+                        new_version: options,
                     },
                     put => put,
                 }
             }
             Op::Delete {
                 name,
-                choice,
+                version_choice,
                 condition,
-                bypass,
+                bypass_governance,
             } => {
-                let version = self.pick_version(NAMES[name], choice);
+                let version = self.pick_version(NAMES[name], version_choice);
                 let marker = self.new_version(id, 0, EventKind::Deleted);
                 if self.versioning == Versioning::Off
                     && version.is_none()
@@ -772,8 +784,9 @@ impl Harness {
                     return Some(delete_command(NAMES[name]));
                 }
                 let position = self.model.position(NAMES[name], version);
-                let existing = position.map(|position| &self.model.keys[NAMES[name]][position]);
-                let conditions = Conditions {
+                let existing =
+                    position.map(|position| &self.model.versions_by_key[NAMES[name]][position]);
+                let conditions = DeleteConditions {
                     object: self.precondition(existing, condition),
                     modified_s: (condition == 6).then_some(id.sequence % 2),
                     size: (condition == 7).then(|| {
@@ -797,18 +810,18 @@ impl Harness {
                     conditions,
                     marker,
                     deleted_ms: id.sequence,
-                    bypass_governance: bypass,
+                    bypass_governance,
                 }
             }
-            Op::Change {
+            Op::ChangeAttributes {
                 name,
-                choice,
+                version_choice,
                 change,
-                bypass,
+                bypass_governance,
             } => {
                 let retention = |mode, until_ms| AttributeChange::Retention {
                     retention: Some(Retention { mode, until_ms }),
-                    bypass_governance: bypass,
+                    bypass_governance,
                 };
                 let until_ms = self.model.now_ms + RETENTION_MS / 2;
                 let change = match change {
@@ -820,33 +833,36 @@ impl Harness {
                     5 => AttributeChange::Grants(Some("[]".into())),
                     _ => AttributeChange::Retention {
                         retention: None,
-                        bypass_governance: bypass,
+                        bypass_governance,
                     },
                 };
-                let notice = notification(id, EventKind::TagsPut);
-                let version = self.pick_version(NAMES[name], choice);
+                let event_notification = notification(id, EventKind::TagsPut);
+                let version = self.pick_version(NAMES[name], version_choice);
                 IndexCommand::ChangeAttributes {
                     bucket,
                     key: key(NAMES[name]),
                     version,
                     change,
-                    notice,
+                    notification: event_notification,
                 }
             }
-            Op::Create { name } => {
+            Op::CreateUpload { name } => {
                 self.uploads.push((UploadId(id), NAMES[name]));
-                create_command(NAMES[name])
+                create_upload_command(NAMES[name])
             }
-            Op::Part {
+            Op::PutPart {
                 upload,
                 number,
                 bytes,
             } => {
-                let (upload, name) = self.upload(upload)?;
+                let (upload, name) = self.recent_upload(upload)?;
                 part_command(id, name, upload, number, bytes)
             }
-            Op::Complete { upload, kind } => {
-                let (upload, name) = self.upload(upload)?;
+            Op::Complete {
+                upload,
+                attributes_kind,
+            } => {
+                let (upload, name) = self.recent_upload(upload)?;
                 let parts = self
                     .model
                     .uploads
@@ -857,7 +873,7 @@ impl Harness {
                     .into_iter()
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
-                let new = self.new_version(id, kind, EventKind::Complete);
+                let options = self.new_version(id, attributes_kind, EventKind::Complete);
                 match complete_command(id, name, upload, &parts) {
                     IndexCommand::CompleteUpload {
                         bucket,
@@ -871,14 +887,14 @@ impl Harness {
                         upload,
                         precondition,
                         manifest,
-                        new,
+                        new_version: options,
                     },
                     complete => complete,
                 }
             }
-            Op::AcknowledgeEvents { upto } => IndexCommand::RemoveEvents {
+            Op::AcknowledgeEvents { last_number } => IndexCommand::RemoveEvents {
                 target: TARGET.into(),
-                below: upto + 1,
+                below: last_number + 1,
                 error: String::new(),
                 dropped: Vec::new(),
             },
@@ -886,7 +902,7 @@ impl Harness {
         })
     }
 
-    fn new_version(&self, id: CommandId, kind: usize, event: EventKind) -> NewVersion {
+    fn new_version(&self, id: CommandId, attributes_kind: usize, event: EventKind) -> NewVersion {
         let retention = |mode| {
             Some(Retention {
                 mode,
@@ -894,7 +910,7 @@ impl Harness {
             })
         };
         let defaults = Attributes::default();
-        let attributes = match kind {
+        let attributes = match attributes_kind {
             1 => Attributes {
                 tags: vec![("made by".into(), id.sequence.to_string())],
                 ..defaults
@@ -932,7 +948,7 @@ impl Harness {
             1 => Precondition::Absent,
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(1)]),
-            4 => Precondition::Version(existing.map_or(id(9, 9), |version| version.command)),
+            4 => Precondition::Version(existing.map_or(id(9, 9), |version| version.command_id)),
             5 => Precondition::Version(id(9, 9)),
             _ => Precondition::None,
         }
@@ -946,13 +962,13 @@ impl Harness {
             2 => Some(VersionRef::Null),
             3 => Some(
                 self.model
-                    .removed
+                    .removed_versions
                     .last()
                     .map_or(VersionRef::Null, |removed| version_ref(&removed.version)),
             ),
             _ => self
                 .model
-                .keys
+                .versions_by_key
                 .get(name)
                 .and_then(|versions| versions.get(choice - 4))
                 .map(version_ref),
@@ -960,7 +976,7 @@ impl Harness {
     }
 
     /// Returns a recent upload; `age` 0 is the newest.
-    fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
+    fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()
             .checked_sub(1 + age)
@@ -968,12 +984,12 @@ impl Harness {
             .copied()
     }
 
-    fn readable(&self, name: &str, version: &Version) -> Option<u64> {
+    fn readable_bytes(&self, name: &str, version: &Version) -> Option<u64> {
         let (id, range) = (version.attributes.id, (0, u64::MAX));
         let query = IndexQuery::VersionSegments {
             bucket: BUCKET,
             key: key(name),
-            version: version.command,
+            version: version.command_id,
             id,
             range,
         };
@@ -989,9 +1005,9 @@ impl Harness {
             let current = self
                 .model
                 .current(name)
-                .map(|version| (version.command, version.size));
+                .map(|version| (version.command_id, version.size));
             assert_eq!(self.replica.object(name), current, "{name:?}");
-            for version in self.model.keys.get(name).into_iter().flatten() {
+            for version in self.model.versions_by_key.get(name).into_iter().flatten() {
                 let id = Some(VersionRef::Id(version.attributes.id));
                 let version_query = |version| IndexQuery::Version {
                     bucket: BUCKET,
@@ -1006,7 +1022,7 @@ impl Harness {
                 };
                 assert_eq!(
                     (view.manifest.version, &view.attributes),
-                    (version.command, &version.attributes)
+                    (version.command_id, &version.attributes)
                 );
                 if version.attributes.id.is_null() {
                     assert_eq!(
@@ -1014,25 +1030,26 @@ impl Harness {
                         IndexResponse::Object(Some(view))
                     );
                 }
-                assert_eq!(self.readable(name, version), Some(version.size));
+                assert_eq!(self.readable_bytes(name, version), Some(version.size));
             }
         }
         // A removed version stays readable until every read watermark reaches its removal.
-        let floor = self.reads_below.into_iter().min().unwrap_or(0);
+        let min_watermark = self.reads_below.into_iter().min().unwrap_or(0);
         for RemovedVersion {
             name,
             version,
-            removed_at: position,
-        } in &self.model.removed
+            removal_index,
+        } in &self.model.removed_versions
         {
-            let is_readable = *position > floor && !version.attributes.is_marker;
+            let is_readable = *removal_index > min_watermark && !version.attributes.is_marker;
             assert_eq!(
-                self.readable(name, version),
+                self.readable_bytes(name, version),
                 is_readable.then_some(version.size),
                 "{version:?}"
             );
         }
-        let is_empty = self.model.keys.values().all(Vec::is_empty) && self.model.uploads.is_empty();
+        let is_empty =
+            self.model.versions_by_key.values().all(Vec::is_empty) && self.model.uploads.is_empty();
         assert_eq!(
             self.replica.query(&IndexQuery::IsEmpty { bucket: BUCKET }),
             IndexResponse::IsEmpty(is_empty)
@@ -1051,54 +1068,60 @@ impl Harness {
                 event.notification.kind,
             )
         });
-        let waiting = (0u64..)
+        let pending_events = (0u64..)
             .zip(&self.model.events)
-            .skip(self.model.acknowledged);
-        let waiting = waiting.map(|(number, (name, id, kind))| (number, name.clone(), *id, *kind));
-        assert!(events.eq(waiting), "{:?}", self.model.events);
+            .skip(self.model.acknowledged_events);
+        let pending_events =
+            pending_events.map(|(number, (name, id, kind))| (number, name.clone(), *id, *kind));
+        assert!(events.eq(pending_events), "{:?}", self.model.events);
     }
 
     /// Releases all removed data, then checks that the stripe table holds exactly the bytes of all
     /// versions and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
-        let versions: u64 = self
+        let version_bytes: u64 = self
             .model
-            .keys
+            .versions_by_key
             .values()
             .flatten()
             .map(|version| version.size)
             .sum();
-        let parts: u64 = self
+        let part_bytes: u64 = self
             .model
             .uploads
             .values()
             .flat_map(|(_, parts)| parts.values())
             .map(|(_, bytes)| bytes)
             .sum();
-        let live: u64 = self
+        let live_bytes: u64 = self
             .replica
             .live_bytes()
             .iter()
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
-        assert_eq!(live, versions + parts);
+        assert_eq!(live_bytes, version_bytes + part_bytes);
         self.replica.count_usage(u32::MAX);
-        let objects = self.model.keys.values().map(Vec::len).sum::<usize>() as u64;
+        let objects = self
+            .model
+            .versions_by_key
+            .values()
+            .map(Vec::len)
+            .sum::<usize>() as u64;
         assert_eq!(
             self.replica.usage(),
             Some(Usage {
                 objects,
-                bytes: versions + parts
+                bytes: version_bytes + part_bytes
             })
         );
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
-        assert_eq!(self.replica.rows(Space::Past), 0);
+        assert_eq!(self.replica.row_count(Space::Past), 0);
         // A null version that is noncurrent or a delete marker has an extra row that points to it.
         let is_noncurrent_null = |(position, version): &(usize, &Version)| {
             version.attributes.id.is_null() && (*position > 0 || version.attributes.is_marker)
         };
-        let count = |versions: &Vec<Version>| {
+        let row_count = |versions: &Vec<Version>| {
             versions.len()
                 + versions
                     .iter()
@@ -1107,8 +1130,12 @@ impl Harness {
                     .count()
         };
         assert_eq!(
-            self.replica.rows(Space::Objects),
-            self.model.keys.values().map(count).sum::<usize>()
+            self.replica.row_count(Space::Objects),
+            self.model
+                .versions_by_key
+                .values()
+                .map(row_count)
+                .sum::<usize>()
         );
     }
 }
@@ -1122,8 +1149,8 @@ fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
         kind,
         user: "user".into(),
         address: "::1".into(),
-        request: id.sequence.to_string(),
-        at_ms: 5,
+        request_id: id.sequence.to_string(),
+        timestamp_ms: 5,
         bucket: "bucket".into(),
         owner: "user".into(),
         rule: "rule".into(),
@@ -1158,9 +1185,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn versions_are_what_the_model_says(ops in ops()) {
-        let once = replay(&ops);
-        prop_assert!(once.table == replay(&ops).table, "replaying the same commands must produce the same rows");
+    fn versions_match_model_and_replay_is_deterministic(ops in ops()) {
+        let first_replica = replay(&ops);
+        prop_assert!(first_replica.table == replay(&ops).table, "replaying the same commands must produce the same rows");
     }
 }
 
@@ -1171,7 +1198,7 @@ pub(super) fn put_version(
     versioning: Versioning,
     attributes: Attributes,
 ) -> IndexCommand {
-    let new = NewVersion {
+    let options = NewVersion {
         versioning,
         nonce: 7,
         attributes,
@@ -1190,7 +1217,7 @@ pub(super) fn put_version(
             precondition,
             manifest,
             stripes,
-            new,
+            new_version: options,
         },
         other => other,
     }
@@ -1201,7 +1228,7 @@ pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCo
         bucket: BUCKET,
         key: key(name),
         version,
-        conditions: Conditions::default(),
+        conditions: DeleteConditions::default(),
         marker: NewVersion {
             versioning: Versioning::Enabled,
             nonce: 8,
@@ -1219,13 +1246,13 @@ fn only_cluster_time_expires_retention() {
         mode: RetentionMode::Compliance,
         until_ms: 500,
     });
-    let locked = Attributes {
+    let locked_attributes = Attributes {
         retention,
         ..Attributes::default()
     };
     let Ok(IndexDone::Version(version)) = replica.run(
         id(1, 1),
-        put_version(id(1, 1), "k", Versioning::Enabled, locked),
+        put_version(id(1, 1), "k", Versioning::Enabled, locked_attributes),
     ) else {
         panic!("no version")
     };
@@ -1238,13 +1265,16 @@ fn only_cluster_time_expires_retention() {
     replica.fence(Fence::Time(499));
     assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
     // Commands that are unaware of versioning cannot destroy the locked version either.
-    let plain = replica.run(id(1, 4), delete_command("k"));
+    let delete_reply = replica.run(id(1, 4), delete_command("k"));
     assert!(
-        matches!(plain, Err(IndexRejection::Malformed(_))),
-        "{plain:?}"
+        matches!(delete_reply, Err(IndexRejection::Malformed(_))),
+        "{delete_reply:?}"
     );
-    let put = replica.apply(&put_envelope(id(1, 5), "k", 3, etag(2)));
-    assert!(matches!(put, Err(IndexRejection::Malformed(_))), "{put:?}");
+    let put_reply = replica.apply(&put_envelope(id(1, 5), "k", 3, etag(2)));
+    assert!(
+        matches!(put_reply, Err(IndexRejection::Malformed(_))),
+        "{put_reply:?}"
+    );
     replica.fence(Fence::Time(500));
     replica.fence(Fence::Time(3));
     assert_eq!(
@@ -1257,14 +1287,14 @@ fn only_cluster_time_expires_retention() {
         Err(IndexRejection::Locked),
         "a retry must get the recorded rejection"
     );
-    let removed = IndexDone::VersionDeleted {
+    let deletion_result = IndexDone::VersionDeleted {
         id: Some(version),
         is_marker: false,
     };
-    assert_eq!(replica.run(id(1, 6), delete()), Ok(removed.clone()));
+    assert_eq!(replica.run(id(1, 6), delete()), Ok(deletion_result.clone()));
     assert_eq!(
         replica.run(id(1, 6), delete()),
-        Ok(removed),
+        Ok(deletion_result),
         "a retry must get the recorded result"
     );
 }
@@ -1292,7 +1322,7 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
             .unwrap();
     }
     assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(true));
-    assert_eq!(replica.rows(Space::Objects), 0);
+    assert_eq!(replica.row_count(Space::Objects), 0);
 }
 
 #[test]
@@ -1313,18 +1343,18 @@ fn object_without_attributes_uses_level_2_format() {
     };
     assert_eq!(row(&replica), manifest.to_bytes());
     // Adding and then removing tags restores the original encoding.
-    let tag = |tags| IndexCommand::ChangeAttributes {
+    let set_tags = |tags| IndexCommand::ChangeAttributes {
         bucket: BUCKET,
         key: key("k"),
         version: None,
         change: AttributeChange::Tags(tags),
-        notice: None,
+        notification: None,
     };
     replica
-        .run(id(1, 2), tag(vec![("a".into(), "b".into())]))
+        .run(id(1, 2), set_tags(vec![("a".into(), "b".into())]))
         .unwrap();
     assert_ne!(row(&replica), manifest.to_bytes());
-    replica.run(id(1, 3), tag(Vec::new())).unwrap();
+    replica.run(id(1, 3), set_tags(Vec::new())).unwrap();
     assert_eq!(row(&replica), manifest.to_bytes());
     // Once versioning is enabled, the object becomes the null version and is the oldest.
     replica
@@ -1356,12 +1386,12 @@ fn reserved_bucket_ids_are_empty() {
         .unwrap();
     for bit in [61, 62, 63] {
         let bucket = BucketId(BUCKET.0 | 1 << bit);
-        let object = IndexQuery::Object {
+        let object_query = IndexQuery::Object {
             bucket,
             key: key("k"),
             range: None,
         };
-        assert_eq!(replica.query(&object), IndexResponse::Object(None));
+        assert_eq!(replica.query(&object_query), IndexResponse::Object(None));
         assert_eq!(
             replica.query(&IndexQuery::IsEmpty { bucket }),
             IndexResponse::IsEmpty(true)
@@ -1409,12 +1439,12 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     replica.run(id(1, 2), put(2, "a")).unwrap();
     replica.run(id(1, 3), delete_command("long")).unwrap();
     replica.run(id(1, 4), delete_command("a")).unwrap();
-    let index = replica.index;
+    let index = replica.applied_index;
     for lease in [1, 2] {
-        replica.watermark(lease, 0, index).unwrap();
+        replica.publish_watermark(lease, 0, index).unwrap();
     }
     assert!(
-        replica.rows(Space::Past) > 1,
+        replica.row_count(Space::Past) > 1,
         "the watermark should not have released everything"
     );
     for sequence in 5..40 {

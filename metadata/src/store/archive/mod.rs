@@ -44,16 +44,16 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The archive of one group. Clones share state.
 #[derive(Clone)]
-pub(crate) struct GroupArchive(Arc<Shared>);
+pub(crate) struct GroupArchive(Arc<ArchiveState>);
 
-struct Shared {
+struct ArchiveState {
     group: u16,
     segments: Arc<Segments>,
     writer: Mutex<Writer>,
     /// Exclusive upper bound of the readable entries.
     end: AtomicU64,
     /// Entries in `start..end` are contiguous, unless segments were removed.
-    begin: AtomicU64,
+    start: AtomicU64,
 }
 
 #[derive(Default)]
@@ -73,13 +73,13 @@ struct OpenSegment {
 
 impl GroupArchive {
     pub(super) fn new(group: u16, segments: Arc<Segments>) -> Self {
-        let (begin, end) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
-        Self(Arc::new(Shared {
+        let (start, end) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
+        Self(Arc::new(ArchiveState {
             group,
             segments,
             writer: Mutex::default(),
             end,
-            begin,
+            start,
         }))
     }
 
@@ -101,7 +101,7 @@ impl GroupArchive {
                 "failed to write to the log archive; restarting it in a minute"
             );
             // The failed write leaves a gap, so report no coverage until the archive restarts.
-            shared.begin.store(u64::MAX, Ordering::Release);
+            shared.start.store(u64::MAX, Ordering::Release);
             *writer = Writer {
                 next_index: Some(0),
                 paused_until: Some(Instant::now() + FAILURE_BACKOFF),
@@ -112,16 +112,16 @@ impl GroupArchive {
 
     /// Returns whether the archive holds all entries starting at `from`.
     pub(crate) fn covers(&self, from: u64) -> bool {
-        let Shared {
+        let ArchiveState {
             group,
             segments,
-            begin,
+            start: begin,
             ..
         } = &*self.0;
         begin.load(Ordering::Acquire) <= from
             && segments
                 .first_index(*group)
-                .is_some_and(|first| first <= from)
+                .is_some_and(|first_index| first_index <= from)
     }
 
     /// Pins the entries starting at `from` for a replica that cannot be served yet. Pinned entries
@@ -140,16 +140,18 @@ impl GroupArchive {
     }
 }
 
-impl Shared {
+impl ArchiveState {
     fn write(&self, writer: &mut Writer, entries: &[Entry]) -> io::Result<()> {
         let mut records = Vec::new();
         for entry in entries {
             let index = entry.log_id.index;
-            let is_gap = writer.next_index.is_some_and(|next| next != index);
+            let is_gap = writer
+                .next_index
+                .is_some_and(|next_index| next_index != index);
             let is_full = writer
                 .open_segment
                 .as_ref()
-                .is_none_or(|open| open.bytes + records.len() as u64 >= SEGMENT_BYTES);
+                .is_none_or(|segment| segment.bytes + records.len() as u64 >= SEGMENT_BYTES);
             if is_gap || is_full {
                 self.write_records(writer, &mut records)?;
                 let file = self.segments.create(self.group, index, is_gap)?;
@@ -159,7 +161,7 @@ impl Shared {
                     bytes: 0,
                 });
                 if is_gap || writer.next_index.is_none() {
-                    self.begin.store(index, Ordering::Release);
+                    self.start.store(index, Ordering::Release);
                 }
             }
             push_record(&mut records, self.group, entry)?;
@@ -169,14 +171,15 @@ impl Shared {
     }
 
     fn write_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
-        let (Some(open), Some(next)) = (&mut writer.open_segment, writer.next_index) else {
+        let (Some(segment), Some(next_index)) = (&mut writer.open_segment, writer.next_index)
+        else {
             return Ok(());
         };
-        open.file.write_all(records)?;
-        open.bytes += records.len() as u64;
+        segment.file.write_all(records)?;
+        segment.bytes += records.len() as u64;
         self.segments
-            .record_write(self.group, open.first_index, records.len() as u64)?;
-        self.end.store(next, Ordering::Release);
+            .record_write(self.group, segment.first_index, records.len() as u64)?;
+        self.end.store(next_index, Ordering::Release);
         records.clear();
         Ok(())
     }
@@ -185,14 +188,14 @@ impl Shared {
 fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<()> {
     let bytes = postcard::to_stdvec(entry).map_err(io::Error::other)?;
     records.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-    records.extend_from_slice(&checksum(&key(group, entry.log_id.index), &bytes));
+    records.extend_from_slice(&checksum(&checksum_key(group, entry.log_id.index), &bytes));
     records.extend_from_slice(&bytes);
     Ok(())
 }
 
 /// Returns the key that a record's checksum covers in addition to the entry, so that misplaced
 /// records are detected.
-fn key(group: u16, index: u64) -> [u8; 10] {
+fn checksum_key(group: u16, index: u64) -> [u8; 10] {
     let mut key = [0; 10];
     key[..2].copy_from_slice(&group.to_le_bytes());
     key[2..].copy_from_slice(&index.to_le_bytes());
@@ -216,50 +219,56 @@ mod tests {
         }
     }
 
-    fn open(dir: &Path, bytes_max: u64) -> Arc<Segments> {
+    fn open_segments(dir: &Path, bytes_max: u64) -> Arc<Segments> {
         let segments = Segments::open(dir);
         segments.set_limit(bytes_max);
         Arc::new(segments)
     }
 
     /// Reads `from..to` in batches and returns the indexes found.
-    fn read(archive: &GroupArchive, from: u64, to: u64) -> Vec<u64> {
-        let (mut reader, mut read) = (archive.reader(), Vec::new());
+    fn read_indexes(archive: &GroupArchive, from: u64, to: u64) -> Vec<u64> {
+        let (mut reader, mut indexes) = (archive.reader(), Vec::new());
         loop {
-            let next = from + read.len() as u64;
-            let entries = reader.read(next, to, 100_000);
+            let next_index = from + indexes.len() as u64;
+            let entries = reader.read(next_index, to, 100_000);
             if entries.is_empty() {
-                return read;
+                return indexes;
             }
-            read.extend(entries.iter().map(|entry| entry.log_id.index));
+            indexes.extend(entries.iter().map(|entry| entry.log_id.index));
         }
     }
 
     #[test]
     fn entries_are_readable_across_segments_and_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
-        let other = GroupArchive::new(2, Arc::clone(&archive.0.segments));
+        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
+        let other_archive = GroupArchive::new(2, Arc::clone(&archive.0.segments));
         for index in 10..40 {
             archive.append(&[entry(index, 500_000)]);
-            other.append(&[entry(index, 10)]);
+            other_archive.append(&[entry(index, 10)]);
         }
         assert!(archive.0.segments.count(1) > 1, "several segments");
-        assert_eq!(read(&archive, 10, 100), (10..40).collect::<Vec<_>>());
-        assert_eq!(read(&archive, 25, 28), [25, 26, 27]);
-        assert!(read(&archive, 9, 100).is_empty());
+        assert_eq!(
+            read_indexes(&archive, 10, 100),
+            (10..40).collect::<Vec<_>>()
+        );
+        assert_eq!(read_indexes(&archive, 25, 28), [25, 26, 27]);
+        assert!(read_indexes(&archive, 9, 100).is_empty());
         assert_eq!(archive.reader().read(20, 21, 1), [entry(20, 500_000)]);
         assert!(archive.covers(10) && !archive.covers(9));
-        drop((archive, other));
+        drop((archive, other_archive));
 
         // After the restart the tables are behind the archive, so some entries are applied again.
-        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         assert!(
-            read(&archive, 10, 100).is_empty(),
+            read_indexes(&archive, 10, 100).is_empty(),
             "the end of the log is unknown until the first append"
         );
         archive.append(&[entry(35, 10), entry(36, 10), entry(37, 10)]);
-        assert_eq!(read(&archive, 10, 100), (10..38).collect::<Vec<_>>());
+        assert_eq!(
+            read_indexes(&archive, 10, 100),
+            (10..38).collect::<Vec<_>>()
+        );
         assert_eq!(
             archive.reader().read(35, 36, 1),
             [entry(35, 10)],
@@ -274,24 +283,27 @@ mod tests {
     #[test]
     fn archive_restarts_after_snapshot() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         archive.append(&[entry(1, 10), entry(2, 10)]);
         archive.append(&[entry(90, 10), entry(91, 10)]);
         assert_eq!(
-            (read(&archive, 1, 100), read(&archive, 90, 100)),
+            (
+                read_indexes(&archive, 1, 100),
+                read_indexes(&archive, 90, 100)
+            ),
             (vec![], vec![90, 91])
         );
         // A gap across a restart is only detected while reading.
         drop(archive);
-        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         archive.append(&[entry(200, 10)]);
-        assert_eq!(read(&archive, 90, 300), [90, 91]);
+        assert_eq!(read_indexes(&archive, 90, 300), [90, 91]);
     }
 
     #[test]
     fn unwritable_archive_covers_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         (0..9).for_each(|index| archive.append(&[entry(index, 1_000_000)]));
         assert!(archive.covers(3));
         // The segment is full. Make creating the next one fail.
@@ -304,7 +316,7 @@ mod tests {
     #[test]
     fn reading_stops_at_damaged_entry() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         (0..10).for_each(|index| archive.append(&[entry(index, 100)]));
         let path = std::fs::read_dir(dir.path().join("archive"))
             .unwrap()
@@ -316,14 +328,14 @@ mod tests {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        let indexes = read(&archive, 0, 10);
+        let indexes = read_indexes(&archive, 0, 10);
         assert!((4..=5).contains(&indexes.len()), "{indexes:?}");
     }
 
     #[test]
     fn oldest_unpinned_segment_is_evicted_first() {
         let dir = tempfile::tempdir().unwrap();
-        let segments = open(dir.path(), 3 * SEGMENT_BYTES);
+        let segments = open_segments(dir.path(), 3 * SEGMENT_BYTES);
         let archives = [1, 2].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
         archives[0].pin_from(Some(0));
         // Five segments per group.
@@ -350,7 +362,7 @@ mod tests {
     #[test]
     fn open_segments_are_evicted_when_no_space_is_left() {
         let dir = tempfile::tempdir().unwrap();
-        let segments = open(dir.path(), 1 << 30);
+        let segments = open_segments(dir.path(), 1 << 30);
         let archives = [1, 2, 3].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
         archives
             .iter()
@@ -364,14 +376,14 @@ mod tests {
             .lock()
             .open_segment
             .as_ref()
-            .map(|open| open.file.metadata().unwrap().len());
+            .map(|segment| segment.file.metadata().unwrap().len());
         assert_eq!(
             open_file_bytes,
             Some(0),
             "an open handle must not hold disk space"
         );
         archives[0].append(&[entry(8, 10)]);
-        assert!(!archives[0].covers(8) && read(&archives[0], 7, 9).is_empty());
+        assert!(!archives[0].covers(8) && read_indexes(&archives[0], 7, 9).is_empty());
         assert_eq!(
             segments.bytes(),
             0,

@@ -1,6 +1,6 @@
 //! Sequential reader for a group's log archive.
 
-use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, key};
+use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, checksum_key};
 use crate::raft_types::Entry;
 use crate::store::checksum::checksum;
 use std::fs::File;
@@ -23,7 +23,7 @@ struct OpenSegment {
     first_index: u64,
     next_index: u64,
     /// First index of the following segment, if one existed when this one was opened.
-    next_segment: Option<u64>,
+    next_segment_start: Option<u64>,
 }
 
 impl ArchiveReader {
@@ -59,10 +59,9 @@ impl ArchiveReader {
     }
 
     fn read_entry(&mut self, index: u64) -> io::Result<(Entry, usize)> {
-        let is_sequential = self
-            .open_segment
-            .as_ref()
-            .is_some_and(|open| open.next_index == index && open.next_segment != Some(index));
+        let is_sequential = self.open_segment.as_ref().is_some_and(|segment| {
+            segment.next_index == index && segment.next_segment_start != Some(index)
+        });
         if !is_sequential {
             self.open_segment = Some(self.seek_to(index)?);
         }
@@ -71,7 +70,8 @@ impl ArchiveReader {
         match open.read_record(group, index) {
             // This was the last segment when it was opened, but it may have filled up since.
             Err(error)
-                if error.kind() == ErrorKind::UnexpectedEof && open.next_segment.is_none() =>
+                if error.kind() == ErrorKind::UnexpectedEof
+                    && open.next_segment_start.is_none() =>
             {
                 let segment = self.seek_to(index)?;
                 let open = self.open_segment.insert(segment);
@@ -81,29 +81,29 @@ impl ArchiveReader {
                     Err(error)
                 }
             }
-            read => read,
+            result => result,
         }
     }
 
     fn seek_to(&self, index: u64) -> io::Result<OpenSegment> {
         let shared = &*self.archive.0;
-        let (first, next_segment) = shared
+        let (first_index, next_segment_start) = shared
             .segments
             .find(shared.group, index)
             .ok_or(ErrorKind::NotFound)?;
-        let file = File::open(shared.segments.path((shared.group, first)))?;
-        let mut open = OpenSegment {
+        let file = File::open(shared.segments.path((shared.group, first_index)))?;
+        let mut segment = OpenSegment {
             file: BufReader::with_capacity(BUFFER_BYTES, file),
-            first_index: first,
-            next_index: first,
-            next_segment,
+            first_index,
+            next_index: first_index,
+            next_segment_start,
         };
-        while open.next_index < index {
-            let (length, _) = open.read_header()?;
-            open.file.seek_relative(length as i64)?;
-            open.next_index += 1;
+        while segment.next_index < index {
+            let (length, _) = segment.read_header()?;
+            segment.file.seek_relative(length as i64)?;
+            segment.next_index += 1;
         }
-        Ok(open)
+        Ok(segment)
     }
 }
 
@@ -126,7 +126,7 @@ impl OpenSegment {
         let mut bytes = vec![0; length];
         self.file.read_exact(&mut bytes)?;
         self.next_index += 1;
-        if crc != checksum(&key(group, index), &bytes) {
+        if crc != checksum(&checksum_key(group, index), &bytes) {
             return Err(ErrorKind::InvalidData.into());
         }
         let entry: Entry = postcard::from_bytes(&bytes).map_err(io::Error::other)?;

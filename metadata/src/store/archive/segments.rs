@@ -25,11 +25,11 @@ type SegmentId = (u16, u64);
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes_max: AtomicU64,
-    inventory: Mutex<SegmentIndex>,
+    inventory: Mutex<SegmentInventory>,
 }
 
 #[derive(Default)]
-struct SegmentIndex {
+struct SegmentInventory {
     segments: BTreeMap<SegmentId, Segment>,
     bytes: u64,
     /// First pinned entry of each group.
@@ -46,9 +46,9 @@ impl Segments {
     /// Loads the segments in a log store directory. Writes are disabled until
     /// [`Segments::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
-        let (dir, mut inventory) = (log_dir.join(DIR), SegmentIndex::default());
+        let (dir, mut inventory) = (log_dir.join(DIR), SegmentInventory::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let (Some(name), Ok(metadata)) = (
+            let (Some(id), Ok(metadata)) = (
                 parse_file_name(&entry.file_name().to_string_lossy()),
                 entry.metadata(),
             ) else {
@@ -57,7 +57,7 @@ impl Segments {
             let created = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
             inventory.bytes += metadata.len();
             inventory.segments.insert(
-                name,
+                id,
                 Segment {
                     bytes: metadata.len(),
                     created,
@@ -79,7 +79,7 @@ impl Segments {
             let segment_ids: Vec<SegmentId> = inventory.segments.keys().copied().collect();
             segment_ids
                 .into_iter()
-                .for_each(|name| self.remove(&mut inventory, name));
+                .for_each(|id| self.remove(&mut inventory, id));
         }
         self.trim(&mut inventory);
     }
@@ -91,24 +91,24 @@ impl Segments {
     /// Creates a segment. Removes the group's segments that start at or after `first_index`, whose
     /// entries are being reapplied after a restart. With `is_gap`, removes all of the group's
     /// segments.
-    pub(super) fn create(&self, group: u16, first: u64, is_gap: bool) -> io::Result<File> {
+    pub(super) fn create(&self, group: u16, first_index: u64, is_gap: bool) -> io::Result<File> {
         let mut inventory = self.inventory.lock();
-        let from = if is_gap { 0 } else { first };
-        let outdated: Vec<SegmentId> = inventory
+        let first_outdated_index = if is_gap { 0 } else { first_index };
+        let outdated_segments: Vec<SegmentId> = inventory
             .segments
-            .range((group, from)..=(group, u64::MAX))
+            .range((group, first_outdated_index)..=(group, u64::MAX))
             .map(|(id, _)| *id)
             .collect();
-        outdated
+        outdated_segments
             .into_iter()
             .for_each(|id| self.remove(&mut inventory, id));
         match fs::create_dir(&self.dir) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let file = File::create(self.path((group, first)))?;
+        let file = File::create(self.path((group, first_index)))?;
         inventory.segments.insert(
-            (group, first),
+            (group, first_index),
             Segment {
                 bytes: 0,
                 created: SystemTime::now(),
@@ -120,11 +120,11 @@ impl Segments {
 
     /// Accounts for bytes written to a segment. Fails if the segment was evicted, in which case the
     /// write is lost.
-    pub(super) fn record_write(&self, group: u16, first: u64, bytes: u64) -> io::Result<()> {
+    pub(super) fn record_write(&self, group: u16, first_index: u64, bytes: u64) -> io::Result<()> {
         let mut inventory = self.inventory.lock();
         let segment = inventory
             .segments
-            .get_mut(&(group, first))
+            .get_mut(&(group, first_index))
             .ok_or(ErrorKind::StorageFull)?;
         segment.bytes += bytes;
         inventory.bytes += bytes;
@@ -152,30 +152,33 @@ impl Segments {
             .segments
             .range((group, 0)..=(group, u64::MAX))
             .next()
-            .map(|((_, first), _)| *first)
+            .map(|((_, first_index), _)| *first_index)
     }
 
     /// Finds the segment that would hold `index`. Returns its first index and that of the following
     /// segment.
     pub(super) fn find(&self, group: u16, index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
-        let (_, first) = *inventory
+        let (_, first_index) = *inventory
             .segments
             .range((group, 0)..=(group, index))
             .next_back()?
             .0;
-        let following = inventory
+        let next_segment = inventory
             .segments
-            .range((group, first)..=(group, u64::MAX))
+            .range((group, first_index)..=(group, u64::MAX))
             .nth(1);
-        Some((first, following.map(|((_, next), _)| *next)))
+        Some((
+            first_index,
+            next_segment.map(|((_, next_first_index), _)| *next_first_index),
+        ))
     }
 
-    pub(super) fn path(&self, (group, first): SegmentId) -> PathBuf {
-        self.dir.join(format!("{group}-{first}{EXTENSION}"))
+    pub(super) fn path(&self, (group, first_index): SegmentId) -> PathBuf {
+        self.dir.join(format!("{group}-{first_index}{EXTENSION}"))
     }
 
-    fn remove(&self, inventory: &mut SegmentIndex, id: SegmentId) {
+    fn remove(&self, inventory: &mut SegmentInventory, id: SegmentId) {
         if let Err(error) = fs::remove_file(self.path(id))
             && error.kind() != ErrorKind::NotFound
         {
@@ -192,12 +195,12 @@ impl Segments {
 
     /// Evicts segments to enforce the size limit. Pinned and open segments are evicted only above
     /// twice the limit.
-    fn trim(&self, inventory: &mut SegmentIndex) {
+    fn trim(&self, inventory: &mut SegmentInventory) {
         inventory.last_space_check = Some(Instant::now());
-        let free =
-            rustix::fs::statvfs(&self.dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        let disk_limit = free.map_or(u64::MAX, |free| {
-            (free + inventory.bytes) / FREE_SPACE_DIVISOR
+        let free_bytes = rustix::fs::statvfs(&self.dir)
+            .map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+        let disk_limit = free_bytes.map_or(u64::MAX, |free_bytes| {
+            (free_bytes + inventory.bytes) / FREE_SPACE_DIVISOR
         });
         let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
         while inventory.bytes > bytes_max {
@@ -207,16 +210,19 @@ impl Segments {
                 self.remove(inventory, oldest);
                 continue;
             }
-            let Some(open_segment) = inventory.oldest_open().filter(|_| is_far_over_limit) else {
+            let Some(open_segment) = inventory
+                .oldest_open_segment()
+                .filter(|_| is_far_over_limit)
+            else {
                 return;
             };
             // The writer may keep the file open for a long time, so truncate it to free the space
             // now.
-            let truncated = File::options()
+            let truncate_result = File::options()
                 .write(true)
                 .open(self.path(open_segment))
                 .and_then(|file| file.set_len(0));
-            if let Err(error) = truncated {
+            if let Err(error) = truncate_result {
                 tracing::debug!(
                     %error,
                     "failed to truncate a log archive segment; its space is freed when it is closed"
@@ -242,36 +248,36 @@ impl Segments {
     }
 }
 
-impl SegmentIndex {
+impl SegmentInventory {
     /// Returns the oldest segment that is not being written. Skips pinned segments unless
     /// `include_pinned` is set.
     fn oldest(&self, include_pinned: bool) -> Option<SegmentId> {
-        let pairs = self.segments.iter().zip(self.segments.keys().skip(1));
-        let removable = pairs.filter(|((name, _), next)| {
+        let segments_with_successor = self.segments.iter().zip(self.segments.keys().skip(1));
+        let candidates = segments_with_successor.filter(|((id, _), next_id)| {
             let is_pinned = self
                 .pinned_from
-                .get(&name.0)
-                .is_some_and(|from| next.1 > *from);
-            name.0 == next.0 && (include_pinned || !is_pinned)
+                .get(&id.0)
+                .is_some_and(|first_pinned_index| next_id.1 > *first_pinned_index);
+            id.0 == next_id.0 && (include_pinned || !is_pinned)
         });
-        removable
+        candidates
             .min_by_key(|((_, segment), _)| segment.created)
-            .map(|((name, _), _)| *name)
+            .map(|((id, _), _)| *id)
     }
 
     /// Returns the oldest non-empty segment. Used when each group has only its open segment left.
-    fn oldest_open(&self) -> Option<SegmentId> {
-        let non_empty = self
+    fn oldest_open_segment(&self) -> Option<SegmentId> {
+        let candidates = self
             .segments
             .iter()
             .filter(|(_, segment)| segment.bytes > 0);
-        non_empty
+        candidates
             .min_by_key(|(_, segment)| segment.created)
-            .map(|(name, _)| *name)
+            .map(|(id, _)| *id)
     }
 }
 
 fn parse_file_name(name: &str) -> Option<SegmentId> {
-    let (group, first) = name.strip_suffix(EXTENSION)?.split_once('-')?;
-    Some((group.parse().ok()?, first.parse().ok()?))
+    let (group, first_index) = name.strip_suffix(EXTENSION)?.split_once('-')?;
+    Some((group.parse().ok()?, first_index.parse().ok()?))
 }

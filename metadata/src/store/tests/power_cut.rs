@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const IMAGE_BYTES: u64 = 256 << 20;
-const CHILD: &str = "TENFOUR_POWER_CUT_FOLDER";
-const GROUPS: u16 = 2;
+const CHILD_DIR_ENV: &str = "TENFOUR_POWER_CUT_FOLDER";
+const GROUP_COUNT: u16 = 2;
 
 /// Builds a deterministic batch of 1 B to 1 MiB, usually small, whose content identifies its entry.
 fn build_batch(group: u16, index: u64) -> BatchBuilder {
@@ -47,7 +47,7 @@ fn open(dir: &Path) -> Vec<LogStore> {
     let database = Arc::new(Database::open(dir).unwrap());
     let mut loaded = database.load().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
-    let stores = (0..GROUPS).map(|group| {
+    let stores = (0..GROUP_COUNT).map(|group| {
         LogStore::new(
             group,
             Arc::clone(&database),
@@ -61,7 +61,7 @@ fn open(dir: &Path) -> Vec<LogStore> {
 /// Appends until killed, printing the group and index of each acknowledged entry.
 #[test]
 fn child_that_appends() {
-    let Some(dir) = std::env::var_os(CHILD) else {
+    let Some(dir) = std::env::var_os(CHILD_DIR_ENV) else {
         return;
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -85,8 +85,9 @@ fn child_that_appends() {
                     let line = format!("acked {group} {index}\n");
                     std::io::stdout().write_all(line.as_bytes()).unwrap();
                     if index % 50 == 49 {
-                        let upto = LogId::new(openraft::CommittedLeaderId::new(1, 1), index - 20);
-                        store.purge(upto).await.unwrap();
+                        let last_purged =
+                            LogId::new(openraft::CommittedLeaderId::new(1, 1), index - 20);
+                        store.purge(last_purged).await.unwrap();
                     }
                 }
             }));
@@ -102,9 +103,14 @@ struct MountGuard<'a>(&'a Path);
 impl<'a> MountGuard<'a> {
     fn new(image: &Path, mount_point: &'a Path) -> Option<Self> {
         std::fs::create_dir_all(mount_point).unwrap();
-        run(
+        run_succeeds(
             "mount",
-            &["-o", "loop,commit=600", path(image), path(mount_point)],
+            &[
+                "-o",
+                "loop,commit=600",
+                path_str(image),
+                path_str(mount_point),
+            ],
         )
         .then_some(Self(mount_point))
     }
@@ -112,17 +118,17 @@ impl<'a> MountGuard<'a> {
 
 impl Drop for MountGuard<'_> {
     fn drop(&mut self) {
-        if !run("umount", &[path(self.0)]) {
-            run("umount", &["-l", path(self.0)]);
+        if !run_succeeds("umount", &[path_str(self.0)]) {
+            run_succeeds("umount", &["-l", path_str(self.0)]);
         }
     }
 }
 
-fn path(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn run(program: &str, arguments: &[&str]) -> bool {
+fn run_succeeds(program: &str, arguments: &[&str]) -> bool {
     let ran = Command::new(program)
         .args(arguments)
         .stdout(Stdio::null())
@@ -143,19 +149,18 @@ impl Drop for KillOnDrop {
 #[test]
 fn acknowledged_entries_survive_power_cut() {
     let dir = tempfile::tempdir().unwrap();
-    let (image, copy) = (dir.path().join("disk"), dir.path().join("copy"));
+    let (image, image_copy) = (dir.path().join("disk"), dir.path().join("copy"));
     std::fs::File::create(&image)
         .unwrap()
         .set_len(IMAGE_BYTES)
         .unwrap();
     let mount_point = dir.path().join("mounted");
-    let formatted = run("mkfs.ext4", &["-q", "-F", path(&image)]);
-    let Some(mounted) = formatted
+    let is_formatted = run_succeeds("mkfs.ext4", &["-q", "-F", path_str(&image)]);
+    let Some(mount_guard) = is_formatted
         .then(|| MountGuard::new(&image, &mount_point))
         .flatten()
     else {
-        let skip_reason =
-            "the power-cut test needs root, mkfs.ext4 and loop devices; run it on a host that has them";
+        let skip_reason = "the power-cut test needs root, mkfs.ext4 and loop devices; run it on a host that has them";
         assert!(
             std::env::var_os("TENFOUR_MUST_RUN").is_none(),
             "{skip_reason}"
@@ -169,14 +174,14 @@ fn acknowledged_entries_survive_power_cut() {
             "store::tests::power_cut::child_that_appends",
             "--nocapture",
         ])
-        .env(CHILD, mount_point.join("log"))
+        .env(CHILD_DIR_ENV, mount_point.join("log"))
         .stdout(Stdio::piped())
         .spawn()
         .map(KillOnDrop)
         .unwrap();
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let deadline = Instant::now() + Duration::from_millis(2500);
-    let (mut acked, mut count) = ([None; GROUPS as usize], 0);
+    let (mut last_acked, mut acked_count) = ([None; GROUP_COUNT as usize], 0);
     for line in lines.by_ref() {
         let line = line.unwrap();
         let mut words = line
@@ -189,48 +194,52 @@ fn acknowledged_entries_survive_power_cut() {
         ) else {
             continue;
         };
-        acked[group] = Some(index);
-        count += 1;
+        last_acked[group] = Some(index);
+        acked_count += 1;
         if Instant::now() > deadline {
             break;
         }
     }
     // Simulate the power cut: stop the child while the image is copied.
-    assert!(run("kill", &["-STOP", &child.0.id().to_string()]));
-    assert!(count > 40, "only {count} entries were acknowledged");
-    std::fs::copy(&image, &copy).unwrap();
+    assert!(run_succeeds("kill", &["-STOP", &child.0.id().to_string()]));
+    assert!(
+        acked_count > 40,
+        "only {acked_count} entries were acknowledged"
+    );
+    std::fs::copy(&image, &image_copy).unwrap();
     drop(child);
-    drop(mounted);
+    drop(mount_guard);
 
     let copy_mount_point = dir.path().join("after");
-    let _mounted = MountGuard::new(&copy, &copy_mount_point).expect("the copy cannot be mounted");
+    let _mount_guard =
+        MountGuard::new(&image_copy, &copy_mount_point).expect("the copy cannot be mounted");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     for (group, mut store) in open(&copy_mount_point.join("log")).into_iter().enumerate() {
         runtime.block_on(async {
-            let last = acked[group].expect("nothing was acknowledged");
+            let last_acked_index = last_acked[group].expect("nothing was acknowledged");
             assert_eq!(
                 store.read_vote().await.unwrap(),
                 Some(Vote::new(group as u64 + 5, 1))
             );
             let state = store.get_log_state().await.unwrap();
-            let first = state.last_purged_log_id.map_or(0, |id| id.index + 1);
+            let first_index = state.last_purged_log_id.map_or(0, |id| id.index + 1);
             assert!(
-                first <= last,
-                "group {group}: {first} entries were purged, but the last acknowledged one is \
-                 {last}"
+                first_index <= last_acked_index,
+                "group {group}: {first_index} entries were purged, but the last acknowledged one is \
+                 {last_acked_index}"
             );
-            for index in first..=last {
+            for index in first_index..=last_acked_index {
                 let entries = store.try_get_log_entries(index..index + 1).await.unwrap();
                 assert_eq!(
                     entries,
                     [entry(group as u16, index)],
-                    "group {group}: entry {index} of {last} is lost"
+                    "group {group}: entry {index} of {last_acked_index} is lost"
                 );
             }
         });
     }
-    eprintln!("{count} acknowledged entries survived");
+    eprintln!("{acked_count} acknowledged entries survived");
 }

@@ -25,8 +25,11 @@ pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
     } else {
         Tables::Index(FjallStore::open(&dir.join("tables")).unwrap())
     };
-    let machine = StateMachine::open(MetaGroupId(group), tables, dir).unwrap();
-    (LogStore::new(group, database, writer, loaded), machine)
+    let state_machine = StateMachine::open(MetaGroupId(group), tables, dir).unwrap();
+    (
+        LogStore::new(group, database, writer, loaded),
+        state_machine,
+    )
 }
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
@@ -41,7 +44,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 }
 
 #[test]
-fn openraft_suite_passes_for_index_group() {
+fn openraft_suite_passes_for_object_metadata_group() {
     Suite::test_all(Builder { group: 1 }).unwrap();
 }
 
@@ -60,7 +63,7 @@ mod reopened {
     use std::path::Path;
     use tenfour_types::limits::MESSAGE_BYTES_MAX;
 
-    fn id(index: u64) -> LogId {
+    fn log_id(index: u64) -> LogId {
         LogId::new(openraft::CommittedLeaderId::new(3, 1), index)
     }
 
@@ -68,20 +71,20 @@ mod reopened {
         let mut batch = BatchBuilder::new();
         assert!(batch.push(&vec![index as u8; bytes]));
         Entry {
-            log_id: id(index),
+            log_id: log_id(index),
             payload: EntryPayload::Normal(batch.build()),
         }
     }
 
     /// Saves a vote, appends entries 0 to 19, purges up to 4, and truncates from 15.
-    async fn fill(dir: &Path) {
+    async fn populate_log(dir: &Path) {
         let (mut log, _machine) = open(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
         log.blocking_append((0..20).map(|index| entry(index, 40_000)))
             .await
             .unwrap();
-        log.purge(id(4)).await.unwrap();
-        log.truncate(id(15)).await.unwrap();
+        log.purge(log_id(4)).await.unwrap();
+        log.truncate(log_id(15)).await.unwrap();
     }
 
     async fn log_bounds(log: &mut LogStore) -> (Option<LogId>, Option<LogId>) {
@@ -107,10 +110,13 @@ mod reopened {
     #[tokio::test]
     async fn log_survives_reopen() {
         let dir = tempfile::tempdir().unwrap();
-        fill(dir.path()).await;
+        populate_log(dir.path()).await;
         wait_for_release(dir.path()).await;
         let (mut log, _machine) = open(dir.path(), 1);
-        assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
+        assert_eq!(
+            log_bounds(&mut log).await,
+            (Some(log_id(4)), Some(log_id(14)))
+        );
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
         let entries = log.try_get_log_entries(0..100).await.unwrap();
         assert_eq!(
@@ -126,7 +132,7 @@ mod reopened {
     #[tokio::test]
     async fn lost_tail_is_detected() {
         let dir = tempfile::tempdir().unwrap();
-        fill(dir.path()).await;
+        populate_log(dir.path()).await;
         wait_for_release(dir.path()).await;
         let database = Database::open(&dir.path().join("log")).unwrap();
         database.remove_entries(1, 14, u64::MAX).unwrap();
@@ -137,18 +143,24 @@ mod reopened {
     #[tokio::test]
     async fn log_survives_crash_during_snapshot_install() {
         let dir = tempfile::tempdir().unwrap();
-        fill(dir.path()).await;
+        populate_log(dir.path()).await;
         for is_installed in [false, true] {
             wait_for_release(dir.path()).await;
             let (mut log, mut machine) = open(dir.path(), 1);
-            assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
+            assert_eq!(
+                log_bounds(&mut log).await,
+                (Some(log_id(4)), Some(log_id(14)))
+            );
             // openraft purges without waiting for the snapshot to be installed.
-            log.purge(id(50)).await.unwrap();
-            assert_eq!(log_bounds(&mut log).await, (Some(id(50)), Some(id(50))));
+            log.purge(log_id(50)).await.unwrap();
+            assert_eq!(
+                log_bounds(&mut log).await,
+                (Some(log_id(50)), Some(log_id(50)))
+            );
             if is_installed {
                 machine
                     .apply([Entry {
-                        log_id: id(50),
+                        log_id: log_id(50),
                         payload: EntryPayload::Blank,
                     }])
                     .await
@@ -157,7 +169,10 @@ mod reopened {
         }
         wait_for_release(dir.path()).await;
         let (mut log, mut machine) = open(dir.path(), 1);
-        assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
+        assert_eq!(
+            log_bounds(&mut log).await,
+            (Some(log_id(4)), Some(log_id(14)))
+        );
         StorageHelper::new(&mut log, &mut machine)
             .get_initial_state()
             .await
@@ -166,11 +181,14 @@ mod reopened {
         drop((log, machine));
         wait_for_release(dir.path()).await;
         let (mut log, _machine) = open(dir.path(), 1);
-        assert_eq!(log_bounds(&mut log).await, (Some(id(50)), Some(id(51))));
+        assert_eq!(
+            log_bounds(&mut log).await,
+            (Some(log_id(50)), Some(log_id(51)))
+        );
     }
 
     #[tokio::test]
-    async fn log_continues_after_fetched_tables_from_any_term() {
+    async fn log_continues_after_tables_are_copied_from_a_peer_with_an_older_term() {
         let applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
         for end in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
@@ -189,7 +207,7 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn follower_read_fits_message_across_cache_boundary() {
+    async fn replication_read_across_cache_boundary_fits_in_one_message() {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, _machine) = open(dir.path(), 1);
         log.blocking_append((0..12).map(|index| entry(index, 1_040_000)))
@@ -208,14 +226,14 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn follower_read_is_contiguous_or_empty() {
+    async fn replication_read_is_contiguous_or_empty() {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, _machine) = open(dir.path(), 1);
         log.blocking_append((0..20).map(|index| entry(index, 100)))
             .await
             .unwrap();
         let mut reader = log.get_log_reader().await;
-        log.purge(id(4)).await.unwrap();
+        log.purge(log_id(4)).await.unwrap();
         assert_eq!(
             reader.limited_get_log_entries(3, 15).await.unwrap(),
             [],
@@ -226,7 +244,7 @@ mod reopened {
             [entry(5, 100), entry(6, 100)]
         );
         // A new leader replaces the entries from here on.
-        log.truncate(id(15)).await.unwrap();
+        log.truncate(log_id(15)).await.unwrap();
         log.blocking_append((15..20).map(|index| entry(index, 200)))
             .await
             .unwrap();

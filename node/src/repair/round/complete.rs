@@ -10,13 +10,13 @@
 use super::super::RoundError;
 use super::super::assignment::Assignment;
 use super::Round;
-use crate::stripe_table::{Fallback, RowScan};
+use crate::stripe_table::{RowScan, ScanFallback};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::index::StripeSelector;
-use tenfour_types::{Epoch, GroupId, Scaled, ShardIndex, TargetId};
+use tenfour_types::{DiskId, Epoch, PlacementGroupId, Scaled, ShardIndex};
 use tokio::time::{Instant, sleep};
 
 /// Maximum number of slots per command.
@@ -26,18 +26,18 @@ const MISPLACED_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A slot is reported anyway once the number of stripes blocking it has not decreased for this
 /// long.
-const STUCK_AFTER: Duration = Duration::from_secs(3600);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Slots of this node, with their disks.
-type Slots = BTreeMap<(GroupId, ShardIndex), TargetId>;
+type Slots = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
 /// For each slot, the number of stripes whose tolerance its completion would reduce.
-type WeakenedStripes = BTreeMap<(GroupId, ShardIndex), usize>;
+type WeakenedStripes = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
 
 /// Deferred slots, kept between rounds: the lowest number of blocking stripes seen, and when it was
 /// reached.
 #[derive(Default)]
 pub(in crate::repair) struct DeferredSlots(
-    Mutex<BTreeMap<(GroupId, ShardIndex), (usize, Instant)>>,
+    Mutex<BTreeMap<(PlacementGroupId, ShardIndex), (usize, Instant)>>,
 );
 
 impl DeferredSlots {
@@ -48,19 +48,19 @@ impl DeferredSlots {
     /// Returns the slots that must stay deferred.
     fn still_deferred(
         &self,
-        weakened: &WeakenedStripes,
+        weakened_stripes: &WeakenedStripes,
         now: Instant,
-    ) -> BTreeSet<(GroupId, ShardIndex)> {
-        let mut waiting = self.0.lock();
-        waiting.retain(|slot, _| weakened.contains_key(slot));
-        let is_deferred = |(slot, stripes): (&(GroupId, ShardIndex), &usize)| {
-            let (fewest, improved_at) = waiting.entry(*slot).or_insert((*stripes, now));
-            if *stripes < *fewest {
-                (*fewest, *improved_at) = (*stripes, now);
+    ) -> BTreeSet<(PlacementGroupId, ShardIndex)> {
+        let mut deferrals = self.0.lock();
+        deferrals.retain(|slot, _| weakened_stripes.contains_key(slot));
+        let is_deferred = |(slot, stripes): (&(PlacementGroupId, ShardIndex), &usize)| {
+            let (min_stripes, improved_at) = deferrals.entry(*slot).or_insert((*stripes, now));
+            if *stripes < *min_stripes {
+                (*min_stripes, *improved_at) = (*stripes, now);
             }
-            (now.duration_since(*improved_at) < STUCK_AFTER.scaled()).then_some(*slot)
+            (now.duration_since(*improved_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
         };
-        weakened.iter().filter_map(is_deferred).collect()
+        weakened_stripes.iter().filter_map(is_deferred).collect()
     }
 }
 
@@ -69,43 +69,46 @@ impl Round<'_> {
     pub(super) async fn complete_slots(
         &self,
         assignment: &Assignment<'_>,
-        unfinished: &HashSet<(GroupId, ShardIndex)>,
+        unfinished_slots: &HashSet<(PlacementGroupId, ShardIndex)>,
         epoch: Epoch,
-        full: &BTreeSet<TargetId>,
+        full_disks: &BTreeSet<DiskId>,
     ) -> Result<(), RoundError> {
-        let finished = assignment
-            .moving()
+        let finished_slots = assignment
+            .moving_slots()
             .iter()
-            .filter(|(slot, _)| !unfinished.contains(slot));
-        let mut remaining: Slots = finished.map(|(slot, target)| (*slot, *target)).collect();
+            .filter(|(slot, _)| !unfinished_slots.contains(slot));
+        let mut remaining_slots: Slots =
+            finished_slots.map(|(slot, disk)| (*slot, *disk)).collect();
         let deadline = Instant::now() + MISPLACED_TIMEOUT.scaled();
-        while !remaining.is_empty() {
-            let weakened = self.weakened_stripes(&remaining, full).await?;
-            let deferred = self
+        while !remaining_slots.is_empty() {
+            let weakened_stripes = self
+                .count_weakened_stripes(&remaining_slots, full_disks)
+                .await?;
+            let deferred_slots = self
                 .worker
                 .deferred_slots
-                .still_deferred(&weakened, Instant::now());
-            if deferred.len() < weakened.len() {
-                let slots = weakened.len() - deferred.len();
+                .still_deferred(&weakened_stripes, Instant::now());
+            if deferred_slots.len() < weakened_stripes.len() {
+                let stuck_slots = weakened_stripes.len() - deferred_slots.len();
                 tracing::warn!(
-                    slots,
+                    slots = stuck_slots,
                     "marking slots as repaired although misplaced shards are not returning to \
                      their home disks"
                 );
             }
-            let (waiting, complete): (Slots, Slots) = remaining
+            let (waiting_slots, complete_slots): (Slots, Slots) = remaining_slots
                 .into_iter()
-                .partition(|(slot, _)| deferred.contains(slot));
-            self.report_complete(&complete, epoch).await?;
-            remaining = waiting;
-            if remaining.is_empty() {
+                .partition(|(slot, _)| deferred_slots.contains(slot));
+            self.report_complete(&complete_slots, epoch).await?;
+            remaining_slots = waiting_slots;
+            if remaining_slots.is_empty() {
                 break;
             }
             if Instant::now() >= deadline
                 || assignment.has_uncovered_losses(&self.worker.metadata.map())
             {
                 tracing::info!(
-                    slots = remaining.len(),
+                    slots = remaining_slots.len(),
                     "waiting for misplaced shards to return to their home disks before marking \
                      slots as repaired"
                 );
@@ -118,57 +121,59 @@ impl Round<'_> {
 
     /// Counts, per slot, the stripes with misplaced shards whose tolerance its completion would
     /// reduce.
-    async fn weakened_stripes(
+    async fn count_weakened_stripes(
         &self,
         slots: &Slots,
-        full: &BTreeSet<TargetId>,
+        full_disks: &BTreeSet<DiskId>,
     ) -> Result<WeakenedStripes, RoundError> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
         // If the previous holders are lost, deferring gains nothing.
-        let has_sources = |(group, index): &&(GroupId, ShardIndex)| {
-            map.row(*group)
+        let has_sources = |(group, index): &&(PlacementGroupId, ShardIndex)| {
+            map.placement_group(*group)
                 .is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())
         };
-        let moved: BTreeSet<(GroupId, ShardIndex)> =
+        let moved_slots: BTreeSet<(PlacementGroupId, ShardIndex)> =
             slots.keys().filter(has_sources).copied().collect();
-        let groups: BTreeSet<GroupId> = moved.iter().map(|(group, _)| *group).collect();
+        let groups: BTreeSet<PlacementGroupId> =
+            moved_slots.iter().map(|(group, _)| *group).collect();
         let group_selectors =
             |group| ShardIndex::all().map(move |index| StripeSelector::OverrideFrom(group, index));
         let mut rows = RowScan::new(
             metadata,
             groups.into_iter().flat_map(group_selectors).collect(),
-            Fallback::Overridden,
+            ScanFallback::Overridden,
         );
-        let mut weakened = WeakenedStripes::new();
-        while let Some(page) = rows.next().await? {
+        let mut weakened_stripes = WeakenedStripes::new();
+        while let Some(page) = rows.next_page().await? {
             for row in page {
-                let affected = ShardIndex::all()
+                let affected_slots = ShardIndex::all()
                     .map(|index| (row.group, index))
-                    .filter(|slot| moved.contains(slot));
-                let narrowed = affected.filter(|(_, index)| {
-                    map.move_reduces_tolerance(&row, *index, |home| !full.contains(&home))
+                    .filter(|slot| moved_slots.contains(slot));
+                let weakened_slots = affected_slots.filter(|(_, index)| {
+                    map.move_reduces_tolerance(&row, *index, |home| !full_disks.contains(&home))
                 });
-                narrowed.for_each(|slot| *weakened.entry(slot).or_default() += 1);
+                weakened_slots.for_each(|slot| *weakened_stripes.entry(slot).or_default() += 1);
             }
         }
-        Ok(weakened)
+        Ok(weakened_stripes)
     }
 
     async fn report_complete(&self, slots: &Slots, epoch: Epoch) -> Result<(), RoundError> {
-        let mut complete: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
-        for (slot, target) in slots {
-            complete.entry(*target).or_default().push(*slot);
+        let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
+            BTreeMap::new();
+        for (slot, disk) in slots {
+            slots_by_disk.entry(*disk).or_default().push(*slot);
         }
-        for (target, slots) in complete {
+        for (disk, slots) in slots_by_disk {
             for slots in slots.chunks(BATCH_SLOTS) {
                 let command = ClusterCommand::SlotsRepaired {
-                    target,
+                    disk,
                     epoch,
                     slots: slots.to_vec(),
                 };
-                if let Err(error) = self.worker.metadata.cluster(command).await? {
-                    tracing::warn!(%target, refusal = %error, "failed to mark slots as repaired");
+                if let Err(error) = self.worker.metadata.cluster_command(command).await? {
+                    tracing::warn!(target = %disk, refusal = %error, "failed to mark slots as repaired");
                 }
             }
         }
@@ -182,16 +187,16 @@ mod tests {
 
     #[test]
     fn slot_is_deferred_only_while_progress_is_made() {
-        let (waiting, started, half) = (
+        let (deferred_slots, started, half_timeout) = (
             DeferredSlots::default(),
             Instant::now(),
-            STUCK_AFTER.scaled() / 2,
+            STUCK_TIMEOUT.scaled() / 2,
         );
-        let slot = (GroupId(1), ShardIndex::new(3).unwrap());
-        let is_deferred = |stripes: usize, halves: u32| {
-            let weakened = WeakenedStripes::from([(slot, stripes)]);
-            !waiting
-                .still_deferred(&weakened, started + half * halves)
+        let slot = (PlacementGroupId(1), ShardIndex::new(3).unwrap());
+        let is_deferred = |stripes: usize, half_timeouts: u32| {
+            let weakened_stripes = WeakenedStripes::from([(slot, stripes)]);
+            !deferred_slots
+                .still_deferred(&weakened_stripes, started + half_timeout * half_timeouts)
                 .is_empty()
         };
         assert!(
@@ -203,7 +208,7 @@ mod tests {
             "no progress for too long"
         );
         assert!(
-            waiting
+            deferred_slots
                 .still_deferred(&WeakenedStripes::new(), started)
                 .is_empty()
         );

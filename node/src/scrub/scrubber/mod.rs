@@ -6,7 +6,7 @@ use super::ScrubConfig;
 use super::progress::{Counters, Finding};
 use super::state::{Phase, STATE_KEY, ScrubState};
 use crate::rate_limiter::RateLimiter;
-use crate::store::{ShardKey, StoredCopy, Target};
+use crate::store::{DiskStore, ShardKey, StoredCopy};
 use crate::stripe_table::RowsError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,20 +45,20 @@ enum ScrubError {
     #[error("metadata request failed: {0}")]
     Metadata(#[from] tenfour_metadata_client::MetadataError),
     #[error("disk error: {0}")]
-    Target(#[from] ShardError),
+    Disk(#[from] ShardError),
 }
 
 pub(super) struct Scrubber {
-    target: Arc<Target<Buffer>>,
+    store: Arc<DiskStore<Buffer>>,
     metadata: Metadata,
     counters: Arc<Counters>,
     config: ScrubConfig,
-    requested: watch::Receiver<u64>,
+    latest_request: watch::Receiver<u64>,
     state: ScrubState,
     /// The last state in which no finding awaited repair.
     safe_state: ScrubState,
     /// The stripe table scan in progress.
-    table: Option<TableScan>,
+    table_scan: Option<TableScan>,
     /// Remaining time that this cycle may wait for repair without progress.
     repair_wait_budget: Duration,
     /// When the scrubber started, and the disk's earlier uptime in seconds.
@@ -70,22 +70,22 @@ pub(super) struct Scrubber {
 
 impl Scrubber {
     pub(super) fn new(
-        target: Arc<Target<Buffer>>,
+        store: Arc<DiskStore<Buffer>>,
         metadata: Metadata,
         config: ScrubConfig,
         counters: Arc<Counters>,
-        requested: watch::Receiver<u64>,
+        latest_request: watch::Receiver<u64>,
     ) -> Self {
         let (state, now) = (ScrubState::default(), Instant::now());
         Self {
-            target,
+            store,
             metadata,
             counters,
             config,
-            requested,
+            latest_request,
             state,
             safe_state: state,
-            table: None,
+            table_scan: None,
             repair_wait_budget: REPAIR_WAIT_MAX,
             uptime_base: (now, 0),
             last_saved: now,
@@ -95,35 +95,36 @@ impl Scrubber {
 
     /// Runs cycles until the disk is poisoned.
     pub(super) async fn run(mut self) {
-        let saved = self
-            .target
-            .run_blocking(|target| target.load_value(STATE_KEY))
+        let saved_state = self
+            .store
+            .run_blocking(|store| store.load_value(STATE_KEY))
             .await
             .ok()
             .flatten();
-        self.state = saved
+        self.state = saved_state
             .and_then(|bytes| ScrubState::from_bytes(&bytes))
             .unwrap_or_default();
         self.safe_state = self.state;
         self.uptime_base = (Instant::now(), self.state.uptime_s);
-        while !self.target.is_poisoned() {
+        while !self.store.is_poisoned() {
             self.publish_progress();
-            if self.target.rebuild_progress().is_some() {
+            if self.store.rebuild_progress().is_some() {
                 // While the index is being rebuilt, missing shards cannot be identified.
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let requested = *self.requested.borrow();
+            let latest_request = *self.latest_request.borrow();
             if self
                 .state
-                .is_due(self.target.id(), requested, self.config.cycle)
+                .is_due(self.store.id(), latest_request, self.config.cycle)
             {
-                tracing::info!(target_id = %self.target.id(), wish = requested, "scrub started");
-                self.state.begin(requested, self.target.next_sequence());
-                (self.table, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
+                tracing::info!(target_id = %self.store.id(), wish = latest_request, "scrub started");
+                self.state
+                    .start_cycle(latest_request, self.store.next_sequence());
+                (self.table_scan, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
             }
             if let Err(error) = self.step().await {
-                tracing::warn!(target_id = %self.target.id(), %error, "scrub failed; will retry");
+                tracing::warn!(target_id = %self.store.id(), %error, "scrub failed; will retry");
                 sleep(RETRY_INTERVAL.scaled()).await;
             }
             self.save_state().await;
@@ -134,24 +135,24 @@ impl Scrubber {
     /// Runs the next step of the cycle, or idles briefly.
     async fn step(&mut self) -> Result<(), ScrubError> {
         match self.state.phase {
-            Phase::Table => {
-                if self.compare().await? {
-                    self.state.phase = Phase::Copies(None);
+            Phase::CompareTable => {
+                if self.compare_next_page().await? {
+                    self.state.phase = Phase::VerifyCopies(None);
                 }
             }
-            Phase::Copies(after) => self.verify_next_page(after).await?,
-            Phase::Idle => drop(timeout(POLL_INTERVAL, self.requested.changed()).await),
+            Phase::VerifyCopies(cursor) => self.verify_next_page(cursor).await?,
+            Phase::Idle => drop(timeout(POLL_INTERVAL, self.latest_request.changed()).await),
         }
         Ok(())
     }
 
     /// Verifies the next page of copies.
-    async fn verify_next_page(&mut self, after: Option<ShardKey>) -> Result<(), ScrubError> {
-        self.used_bytes = self.target.status().used_bytes;
+    async fn verify_next_page(&mut self, cursor: Option<ShardKey>) -> Result<(), ScrubError> {
+        self.used_bytes = self.store.status().used_bytes;
         self.wait_for_repair().await;
         let listing = self
-            .target
-            .run_blocking(move |target| target.copies(after, PAGE_COPIES))
+            .store
+            .run_blocking(move |store| store.copies(cursor, PAGE_COPIES))
             .await??;
         let limiter = RateLimiter::new(self.bytes_per_second());
         let sequence_limit = self.state.sequence_limit;
@@ -162,30 +163,30 @@ impl Scrubber {
             .into_iter()
             .filter(|copy| copy.sequence < sequence_limit)
         {
-            let requests = self.target.requests();
+            let requests_before = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
-            if *self.requested.borrow() > self.state.request {
+            if *self.latest_request.borrow() > self.state.request_number {
                 return Ok(());
             }
             let started = Instant::now();
             self.verify(key).await?;
             self.state.bytes_read += record_bytes;
-            self.state.phase = Phase::Copies(Some(key));
+            self.state.phase = Phase::VerifyCopies(Some(key));
             self.publish_progress();
-            if self.target.requests() != requests {
+            if self.store.request_count() != requests_before {
                 sleep((started.elapsed() * IDLE_FACTOR).min(IDLE_MAX)).await;
             }
         }
         match listing.next {
-            Some(next) => self.state.phase = Phase::Copies(Some(next)),
+            Some(next) => self.state.phase = Phase::VerifyCopies(Some(next)),
             None => self.finish_cycle(),
         }
         Ok(())
     }
 
     async fn verify(&self, key: ShardKey) -> Result<(), ScrubError> {
-        match self.target.verify_async(key).await {
-            Ok(()) => self.counters.record_intact(self.target.id()),
+        match self.store.verify_async(key).await {
+            Ok(()) => self.counters.record_intact(self.store.id()),
             // It was deleted after it was listed.
             Err(ShardError::NotFound) => {}
             Err(ShardError::Damaged) => self.report_finding(&key, Finding::Damaged),
@@ -196,7 +197,7 @@ impl Scrubber {
     }
 
     fn report_finding(&self, key: &ShardKey, finding: Finding) {
-        let (target_id, stripe, index) = (self.target.id(), key.stripe, key.index);
+        let (target_id, stripe, index) = (self.store.id(), key.stripe, key.index);
         tracing::warn!(
             %target_id,
             %stripe,
@@ -208,26 +209,26 @@ impl Scrubber {
     }
 
     fn finish_cycle(&mut self) {
-        self.state.end();
+        self.state.finish_cycle();
         let (
             target_id,
             ScrubState {
                 uptime_s,
-                started_s: started,
-                bytes_read: read,
+                started_s: start_time_s,
+                bytes_read: total_bytes_read,
                 ..
             },
-        ) = (self.target.id(), self.state);
-        let seconds = uptime_s - started;
-        tracing::info!(%target_id, seconds, bytes = read, "scrub finished");
+        ) = (self.store.id(), self.state);
+        let elapsed_s = uptime_s - start_time_s;
+        tracing::info!(%target_id, seconds = elapsed_s, bytes = total_bytes_read, "scrub finished");
         if self
             .config
             .cycle
-            .is_some_and(|cycle| seconds > cycle.as_secs())
+            .is_some_and(|cycle| elapsed_s > cycle.as_secs())
         {
             tracing::warn!(
                 %target_id,
-                seconds,
+                seconds = elapsed_s,
                 "the scrub took longer than its configured cycle: raise scrub_bandwidth"
             );
         }
@@ -236,35 +237,39 @@ impl Scrubber {
     /// Waits for repair to catch up, since findings are kept in memory. The wait is bounded, so
     /// that unrepairable shards cannot block a cycle.
     async fn wait_for_repair(&mut self) {
-        let mut previous_pending = usize::MAX;
+        let mut previous_pending_repairs = usize::MAX;
         loop {
-            let pending = self.target.damaged().len();
-            if pending <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
+            let pending_repairs = self.store.damaged_keys().len();
+            if pending_repairs <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
                 return;
             }
-            if pending >= previous_pending {
+            if pending_repairs >= previous_pending_repairs {
                 self.repair_wait_budget = self.repair_wait_budget.saturating_sub(RETRY_INTERVAL);
             }
-            previous_pending = pending;
+            previous_pending_repairs = pending_repairs;
             sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
 
     /// Returns the maximum rate for a requested cycle, or else the rate needed to finish on time.
     fn bytes_per_second(&self) -> u64 {
-        let max = self.config.bytes_per_second;
+        let max_rate = self.config.bytes_per_second;
         let Some(cycle) = self.config.cycle.filter(|_| !self.state.is_requested()) else {
-            return max;
+            return max_rate;
         };
-        let seconds = (cycle.as_secs() * CYCLE_FRACTION.0 / CYCLE_FRACTION.1).max(1);
-        let needed = (self.used_bytes / seconds).max(BYTES_PER_SECOND_MIN);
-        if max == 0 { needed } else { needed.min(max) }
+        let budget_s = (cycle.as_secs() * CYCLE_FRACTION.0 / CYCLE_FRACTION.1).max(1);
+        let required_rate = (self.used_bytes / budget_s).max(BYTES_PER_SECOND_MIN);
+        if max_rate == 0 {
+            required_rate
+        } else {
+            required_rate.min(max_rate)
+        }
     }
 
     fn publish_progress(&mut self) {
         self.state.uptime_s = self.uptime_base.1 + self.uptime_base.0.elapsed().as_secs();
         self.counters
-            .set_state(self.target.id(), self.state, self.used_bytes);
+            .set_state(self.store.id(), self.state, self.used_bytes);
     }
 
     /// Saves a checkpoint. While findings await repair, saves the position from before them, since
@@ -274,15 +279,15 @@ impl Scrubber {
             return;
         }
         self.last_saved = Instant::now();
-        if self.target.damaged().is_empty() {
+        if self.store.damaged_keys().is_empty() {
             self.safe_state = self.state;
         }
         self.safe_state.uptime_s = self.state.uptime_s;
         let bytes = self.safe_state.to_bytes();
         // Best effort.
         let _ = self
-            .target
-            .run_blocking(move |target| target.save_value(STATE_KEY, &bytes))
+            .store
+            .run_blocking(move |store| store.save_value(STATE_KEY, &bytes))
             .await;
     }
 }

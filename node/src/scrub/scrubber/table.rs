@@ -8,39 +8,39 @@
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
 use crate::store::ShardKey;
-use crate::stripe_table::{Fallback, RowScan, fetch_row};
+use crate::stripe_table::{RowScan, ScanFallback, fetch_row};
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::ClusterMap;
-use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
+use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep};
 
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
     rows: RowScan,
     /// Shards of the last page that the index lacks, pending confirmation.
-    missing: Vec<ShardKey>,
+    missing_keys: Vec<ShardKey>,
 }
 
 impl Scrubber {
     /// Compares the next page, or resumes the last one after an error. Returns whether the scan is
     /// finished.
-    pub(super) async fn compare(&mut self) -> Result<bool, ScrubError> {
+    pub(super) async fn compare_next_page(&mut self) -> Result<bool, ScrubError> {
         let started = Instant::now();
-        let mut table = match self.table.take() {
-            Some(table) => table,
+        let mut scan = match self.table_scan.take() {
+            Some(scan) => scan,
             None => {
-                let selectors = selectors(&*self.metadata.refresh_map().await?, self.target.id());
+                let selectors = selectors(&*self.metadata.refresh_map().await?, self.store.id());
                 TableScan {
-                    rows: RowScan::new(&self.metadata, selectors, Fallback::All),
-                    missing: Vec::new(),
+                    rows: RowScan::new(&self.metadata, selectors, ScanFallback::All),
+                    missing_keys: Vec::new(),
                 }
             }
         };
-        let compared = self.compare_page(&mut table).await;
-        self.table = Some(table);
-        let is_last = compared?;
+        let result = self.compare_page(&mut scan).await;
+        self.table_scan = Some(scan);
+        let is_last = result?;
         if is_last {
-            self.table = None;
+            self.table_scan = None;
         }
         self.wait_for_repair().await;
         // Idle half of the time, to leave capacity for other queries.
@@ -48,32 +48,32 @@ impl Scrubber {
         Ok(is_last)
     }
 
-    async fn compare_page(&self, table: &mut TableScan) -> Result<bool, ScrubError> {
-        if table.missing.is_empty() {
-            let Some(page) = table.rows.next().await? else {
+    async fn compare_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
+        if scan.missing_keys.is_empty() {
+            let Some(page) = scan.rows.next_page().await? else {
                 return Ok(true);
             };
-            let (map, target) = (self.metadata.map(), self.target.id());
-            let expected = page
+            let (map, disk_id) = (self.metadata.map(), self.store.id());
+            let expected_keys = page
                 .iter()
-                .flat_map(|row| expected_shards(&map, row, target))
+                .flat_map(|row| expected_shards(&map, row, disk_id))
                 .collect();
-            table.missing = self
-                .target
-                .run_blocking(|target| target.missing(expected))
+            scan.missing_keys = self
+                .store
+                .run_blocking(|store| store.find_missing(expected_keys))
                 .await??;
         }
-        if !table.missing.is_empty() {
-            self.confirm(&table.missing).await?;
-            table.missing.clear();
+        if !scan.missing_keys.is_empty() {
+            self.confirm_missing(&scan.missing_keys).await?;
+            scan.missing_keys.clear();
         }
         Ok(false)
     }
 
     /// Rechecks missing shards, since rows and map may have changed.
-    async fn confirm(&self, missing: &[ShardKey]) -> Result<(), ScrubError> {
+    async fn confirm_missing(&self, missing_keys: &[ShardKey]) -> Result<(), ScrubError> {
         let mut rows = Vec::new();
-        for key in missing {
+        for key in missing_keys {
             rows.extend(
                 fetch_row(&self.metadata, key.stripe)
                     .await?
@@ -82,7 +82,7 @@ impl Scrubber {
         }
         let map = self.metadata.refresh_map().await?;
         let is_expected = |(key, row): &(ShardKey, StripeRow)| {
-            expected_shards(&map, row, self.target.id()).contains(key)
+            expected_shards(&map, row, self.store.id()).contains(key)
         };
         let still_expected = rows
             .into_iter()
@@ -90,11 +90,11 @@ impl Scrubber {
             .map(|(key, _)| key)
             .collect();
         for key in self
-            .target
-            .run_blocking(|target| target.missing(still_expected))
+            .store
+            .run_blocking(|store| store.find_missing(still_expected))
             .await??
         {
-            self.target.mark_missing(key);
+            self.store.mark_missing(key);
             self.report_finding(&key, Finding::Missing);
         }
         Ok(())
@@ -102,23 +102,23 @@ impl Scrubber {
 }
 
 /// Returns selectors for the rows that may have shards on the disk.
-fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
-    let groups = (0..).map(GroupId).zip(&map.groups);
-    let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.target == target));
+fn selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
+    let groups = (0..).map(PlacementGroupId).zip(&map.groups);
+    let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.disk == disk_id));
     groups
         .map(|(group, _)| StripeSelector::Group(group))
-        .chain([StripeSelector::OverrideOn(target)])
+        .chain([StripeSelector::OverrideOn(disk_id)])
         .collect()
 }
 
 /// Returns the shards of a stripe that must be on the disk.
-fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
+fn expected_shards(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<ShardKey> {
     let is_local = |index: &ShardIndex| match row.override_for(*index) {
-        Some(override_disk) => override_disk == target,
+        Some(override_disk) => override_disk == disk_id,
         None => map
-            .row(row.group)
+            .placement_group(row.group)
             .map(|group| group.slot(*index))
-            .is_some_and(|slot| slot.target == target && slot.sources.is_empty()),
+            .is_some_and(|slot| slot.disk == disk_id && slot.sources.is_empty()),
     };
     let key = |index: ShardIndex| ShardKey {
         stripe: row.id,
@@ -132,12 +132,14 @@ fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<S
 mod tests {
     use super::*;
     use tenfour_placement::{PlacementGroup, Slot};
-    use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, Override, StripeId};
+    use tenfour_types::{
+        Digest, Epoch, LeaseId, MetaGroupId, Override, PlacementGroupId, StripeId,
+    };
 
     #[test]
     fn shard_is_expected_at_override_or_at_repaired_home() {
         let slot = |id: usize| Slot {
-            target: TargetId(id as u32),
+            disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
@@ -154,40 +156,40 @@ mod tests {
         let digests = std::array::from_fn(|index| Digest([index as u8; 16]));
         let overrides = vec![Override {
             index: ShardIndex::new(3).unwrap(),
-            target: TargetId(4),
+            disk: DiskId(4),
         }];
         let row = StripeRow {
             id,
-            group: GroupId(0),
+            group: PlacementGroupId(0),
             epoch: Epoch(1),
             data_bytes: 1,
             live_bytes: 1,
             digests,
             overrides,
         };
-        let shards_on = |map: &ClusterMap, target| {
-            expected_shards(map, &row, TargetId(target))
+        let shards_on = |map: &ClusterMap, disk_id| {
+            expected_shards(map, &row, DiskId(disk_id))
                 .iter()
                 .map(|key| (key.index.get(), key.digest.0[0]))
                 .collect::<Vec<_>>()
         };
         assert_eq!(shards_on(&map, 4), [(3, 3), (4, 4)]);
         assert_eq!(shards_on(&map, 3), []);
-        map.groups[0].slots[4].sources = vec![TargetId(14)];
+        map.groups[0].slots[4].sources = vec![DiskId(14)];
         assert_eq!(
             shards_on(&map, 4),
             [(3, 3)],
             "the other shard's slot is still moving"
         );
         assert_eq!(shards_on(&map, 14), []);
-        let group = StripeSelector::Group(GroupId(0));
+        let group = StripeSelector::Group(PlacementGroupId(0));
         assert_eq!(
-            selectors(&map, TargetId(4)),
-            [group, StripeSelector::OverrideOn(TargetId(4))]
+            selectors(&map, DiskId(4)),
+            [group, StripeSelector::OverrideOn(DiskId(4))]
         );
         assert_eq!(
-            selectors(&map, TargetId(14)),
-            [StripeSelector::OverrideOn(TargetId(14))]
+            selectors(&map, DiskId(14)),
+            [StripeSelector::OverrideOn(DiskId(14))]
         );
     }
 }

@@ -4,7 +4,7 @@
 //! waits for memory.
 
 use super::{FETCHES_MAX, Session, SessionError, StorageResponse};
-use crate::store::{Fetched, fetch_buffer_bytes};
+use crate::store::{FetchedBlocks, fetch_buffer_bytes};
 use tenfour_rdma::{Buffer, Remote};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
@@ -15,12 +15,12 @@ use tenfour_types::{ShardIndex, StripeRow};
 const RESERVE_DIVISOR: usize = 8;
 
 impl Session {
-    pub(super) async fn compute(
+    pub(super) async fn reconstruct_for_peer(
         &mut self,
         request: u32,
         row: StripeRow,
         index: ShardIndex,
-        into: Remote,
+        destination: Remote,
     ) -> Result<(), SessionError> {
         let bytes = row.shard_bytes();
         let is_low_on_memory =
@@ -32,7 +32,7 @@ impl Session {
             request,
             result: Err(error),
         };
-        if into.bytes as usize != bytes || bytes > SHARD_BYTES_MAX {
+        if destination.bytes as usize != bytes || bytes > SHARD_BYTES_MAX {
             return self.send(&rejection(ShardError::Malformed)).await;
         }
         let memory = if is_overloaded {
@@ -43,29 +43,29 @@ impl Session {
         let (Some(helper), Some(memory)) = (self.node_state.helper(), memory) else {
             return self.send(&rejection(ShardError::Overloaded)).await;
         };
-        let pending = self.pending();
+        let pending_response = self.new_pending_response();
         self.fetches_in_flight += 1;
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
-            let result = helper.compute(row, index, memory).await;
-            pending.send(StorageResponse::Computed {
-                request,
-                into,
+            let result = helper.reconstruct_shard(row, index, memory).await;
+            pending_response.send(StorageResponse::Reconstructed {
+                request_id: request,
+                destination,
                 result,
             });
         });
         Ok(())
     }
 
-    pub(super) async fn on_computed(
+    pub(super) async fn on_reconstructed(
         &mut self,
         request: u32,
-        into: Remote,
-        result: Result<Fetched<Buffer>, ShardError>,
+        destination: Remote,
+        result: Result<FetchedBlocks<Buffer>, ShardError>,
     ) -> Result<(), SessionError> {
         self.fetches_in_flight = self.fetches_in_flight.saturating_sub(1);
         match result {
-            Ok(fetched) => self.send_shard(request, into, fetched).await,
+            Ok(fetched) => self.send_shard(request, destination, fetched).await,
             Err(error) => {
                 self.send(&FromNode::Fetched {
                     request,

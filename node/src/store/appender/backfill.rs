@@ -9,7 +9,7 @@ use super::Appender;
 use crate::disk::Disk;
 use crate::store::index::{Gap, IndexRow};
 use crate::store::record::{RecordMemory, Tombstone};
-use crate::store::redo::Redo;
+use crate::store::redo::RedoChanges;
 use crate::store::scan::ScannedRecord;
 use crate::store::shared::Shared;
 use crate::store::space::State;
@@ -41,36 +41,36 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             generation,
             remaining_gap,
             segment,
-            records: found,
+            records: scanned_records,
         } = batch;
         let Shared { index, space, .. } = &*self.shared;
         if space.lock().gap != Some(gap) || index.generation() != generation {
             return Err(ShardError::Overloaded);
         }
-        let mut superseded = Vec::new();
-        for found in &found {
+        let mut tombstones = Vec::new();
+        for record in &scanned_records {
             // Outside the lock, since this may block on index I/O.
-            let redo = Redo::new(index, segment, found)
+            let redo = RedoChanges::new(index, segment, record)
                 .map_err(|error| self.shared.handle_index_error(&error))?;
             let mut state = space.lock();
-            if let Some((key, newest)) = redo.newest
-                && newest.sequence > found.sequence
-                && was_written_since(&state, &gap, &newest)
+            if let Some((key, newest_row)) = redo.newest_row
+                && newest_row.sequence > record.sequence
+                && was_written_since(&state, &gap, &newest_row)
             {
                 let segment_generation = state
                     .segments
                     .get(&segment)
                     .map_or(0, |segment| segment.header.generation_id);
-                superseded.push(Tombstone {
+                tombstones.push(Tombstone {
                     key,
                     generation: segment_generation,
-                    sequence: found.sequence,
+                    sequence: record.sequence,
                 });
             }
             redo.apply(index, &mut state, segment);
         }
         space.lock().gap = remaining_gap;
-        Ok(superseded)
+        Ok(tombstones)
     }
 
     /// Checkpoints once the gap is closed, which marks the index as complete.
@@ -87,5 +87,5 @@ fn was_written_since<F>(state: &State<F>, gap: &Gap, copy: &IndexRow) -> bool {
         .segments
         .get(&copy.segment)
         .map_or(0, |segment| segment.header.order);
-    (order, copy.offset) >= (gap.to, gap.end)
+    (order, copy.offset) >= (gap.last_order, gap.end_offset)
 }

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
 /// Interval at which a waiting appender requests another checkpoint, since the one in progress may
 /// not cover enough.
-const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a closing disk waits for a checkpoint in progress. Without a final checkpoint, the next
 /// start only has to replay more.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn checkpoint_if_due(&self) {
-        let rows = self.shared.index.recent_rows();
+        let row_count = self.shared.index.recent_row_count();
         let segments_behind = {
             let state = self.shared.space.lock();
             state
@@ -27,11 +27,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 .order
                 .saturating_sub(state.checkpointed_order)
         };
-        if rows < ROWS_BEFORE_CHECKPOINT && segments_behind < SEGMENTS_BEFORE_CHECKPOINT {
+        if row_count < ROWS_BEFORE_CHECKPOINT && segments_behind < SEGMENTS_BEFORE_CHECKPOINT {
             return;
         }
         self.checkpoint();
-        if rows >= ROWS_IN_MEMORY_MAX {
+        if row_count >= ROWS_IN_MEMORY_MAX {
             self.wait_for_checkpoint();
         }
     }
@@ -52,16 +52,16 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return false;
         }
         let mut state = self.shared.space.lock();
-        if state.checkpoint.is_some() {
+        if state.pending_checkpoint.is_some() {
             return false;
         }
         let position = state.position();
-        state.checkpoint = self
+        state.pending_checkpoint = self
             .shared
             .index
             .freeze(position, || state.checkpoint_meta());
         self.shared.space.maintenance_wakeup.notify_one();
-        state.checkpoint.is_some()
+        state.pending_checkpoint.is_some()
     }
 
     /// Checkpoints the whole log, waiting for an earlier checkpoint if necessary.
@@ -75,25 +75,25 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             self.shared
                 .space
                 .space_ready
-                .wait_for(&mut state, CHECKPOINT_POLL);
+                .wait_for(&mut state, CHECKPOINT_POLL_INTERVAL);
         }
     }
 
     fn can_checkpoint(&self, state: &State<D::File>) -> bool {
         let is_in_service = !self.shared.health.is_poisoned() && !self.shared.index.is_broken();
-        !state.stopping && !state.is_checkpoint_blocked && is_in_service
+        !state.is_stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
     /// Waits until a durable checkpoint covers the log so far, then lets maintenance search for
     /// free space again.
-    pub(super) fn checkpoint_now(&self) {
+    pub(super) fn checkpoint_and_wait(&self) {
         let order = self.shared.space.lock().position().order;
         self.wait_until(|state| state.checkpointed_order >= order);
         self.shared.space.lock().clear_full();
     }
 
     fn wait_for_checkpoint(&self) {
-        self.wait_until(|_| self.shared.index.recent_rows() < ROWS_IN_MEMORY_MAX);
+        self.wait_until(|_| self.shared.index.recent_row_count() < ROWS_IN_MEMORY_MAX);
     }
 
     fn wait_until(&self, condition: impl Fn(&State<D::File>) -> bool) {
@@ -106,7 +106,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             self.shared
                 .space
                 .space_ready
-                .wait_for(&mut state, CHECKPOINT_POLL);
+                .wait_for(&mut state, CHECKPOINT_POLL_INTERVAL);
         }
     }
 }
@@ -115,22 +115,22 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 mod tests {
     use super::*;
     use crate::disk::{AlignedBuffer, FaultyDisk};
-    use crate::store::open::{Recovered, recover};
+    use crate::store::open::{RecoveredState, recover};
     use crate::store::progress::Progress;
     use crate::store::queue::Queue;
     use crate::store::shared::{Health, Shared};
     use crate::store::superblock::{Superblock, create};
     use std::sync::Arc;
-    use tenfour_types::{ClusterId, NodeId, TargetId};
+    use tenfour_types::{ClusterId, DiskId, NodeId};
 
     #[test]
     fn checkpoint_never_passes_failed_write() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let (cluster, target, node) = (ClusterId([9; 16]), TargetId(7), NodeId(3));
+        let (cluster, disk_id, node) = (ClusterId([9; 16]), DiskId(7), NodeId(3));
         let superblock = Superblock {
             cluster,
-            target,
+            disk_id,
             node,
             generation: 5,
             segment_bytes: 1 << 20,
@@ -143,12 +143,16 @@ mod tests {
             &Progress::default(),
             usize::MAX,
         );
-        let Recovered {
+        let RecoveredState {
             index,
             space,
-            torn_offsets: torn,
+            torn_offsets: offsets,
         } = recovered.unwrap();
-        let health = Arc::new(Health::new(target, dir.path().to_owned(), Arc::new(|_| {})));
+        let health = Arc::new(Health::new(
+            disk_id,
+            dir.path().to_owned(),
+            Arc::new(|_| {}),
+        ));
         let shared = Arc::new(Shared {
             disk,
             superblock_file,
@@ -158,9 +162,10 @@ mod tests {
             rebuild_progress: Progress::default(),
         });
         let queue = Arc::new(Queue::new(1));
-        let appender = Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, torn).unwrap();
+        let appender =
+            Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, offsets).unwrap();
         shared.health.poison("writing records", &"no");
         appender.checkpoint();
-        assert!(shared.space.lock().checkpoint.is_none());
+        assert!(shared.space.lock().pending_checkpoint.is_none());
     }
 }

@@ -7,7 +7,7 @@
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
-use crate::store::record::{RecordMemory, ShardKey, Tombstone, Verified};
+use crate::store::record::{RecordMemory, ShardKey, Tombstone, VerifiedRecord};
 use crate::store::shared::Shared;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(in crate::store) struct BatchPosition<F> {
 }
 
 struct Record<M> {
-    verified: Verified<M>,
+    record: VerifiedRecord<M>,
     update: IndexUpdate,
     callback: StoreCallback<M>,
 }
@@ -60,7 +60,7 @@ pub(in crate::store) struct IndexUpdate {
     pub(in crate::store) key: ShardKey,
     pub(in crate::store) row: IndexRow,
     /// The copy that this record supersedes.
-    pub(in crate::store) replaces: Option<IndexRow>,
+    pub(in crate::store) replaced_row: Option<IndexRow>,
 }
 
 impl<F, M: RecordMemory> Batch<F, M> {
@@ -92,20 +92,20 @@ impl<F, M: RecordMemory> Batch<F, M> {
 
     pub(in crate::store) fn add(
         &mut self,
-        verified: Verified<M>,
+        record: VerifiedRecord<M>,
         row: IndexRow,
-        replaces: Option<IndexRow>,
+        replaced_row: Option<IndexRow>,
         callback: StoreCallback<M>,
     ) {
         let update = IndexUpdate {
-            key: verified.key(),
+            key: record.key(),
             row,
-            replaces,
+            replaced_row,
         };
-        self.bytes += verified.bytes().len();
+        self.bytes += record.bytes().len();
         self.keys.insert(update.key);
         self.records.push(Record {
-            verified,
+            record,
             update,
             callback,
         });
@@ -116,26 +116,26 @@ impl<F, M: RecordMemory> Batch<F, M> {
         self,
         engine: &mut D::Engine,
         shared: &Shared<D>,
-    ) -> Result<Written<F, M>, FailedBatch<M>> {
+    ) -> Result<WrittenBatch<F, M>, FailedBatch<M>> {
         let Some(position) = &self.position else {
-            return Ok(Written(self));
+            return Ok(WrittenBatch(self));
         };
         let parts: Vec<&[u8]> = self
             .records
             .iter()
-            .map(|record| record.verified.bytes())
+            .map(|record| record.record.bytes())
             .collect();
         let timing = &shared.health.timing;
-        let written = timing
+        let write_result = timing
             .writes
-            .run(|| engine.write(&position.file, u64::from(position.offset), &parts));
-        match timing.count_errors(written) {
-            Ok(()) => Ok(Written(self)),
+            .time(|| engine.write(&position.file, u64::from(position.offset), &parts));
+        match timing.count_errors(write_result) {
+            Ok(()) => Ok(WrittenBatch(self)),
             // ENOSPC is fatal like any other error here, since the segment's space was already
             // written once.
             Err(error) => {
                 shared.health.poison("writing records", &error);
-                Err(self.fail(ShardError::TargetOut))
+                Err(self.fail(ShardError::DiskOut))
             }
         }
     }
@@ -144,7 +144,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let records = self
             .records
             .into_iter()
-            .map(|record| (record.verified.into_memory(), record.callback));
+            .map(|record| (record.record.into_memory(), record.callback));
         FailedBatch {
             callbacks: records.chain(self.duplicates).collect(),
             error,
@@ -153,64 +153,64 @@ impl<F, M: RecordMemory> Batch<F, M> {
 }
 
 /// A batch that is written but not flushed, so a power loss can still drop it.
-pub(in crate::store) struct Written<F, M>(Batch<F, M>);
+pub(in crate::store) struct WrittenBatch<F, M>(Batch<F, M>);
 
-impl<F, M: RecordMemory> Written<F, M> {
+impl<F, M: RecordMemory> WrittenBatch<F, M> {
     /// Performs the batch's single `fdatasync`. A failure poisons the disk, and is never retried.
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
         engine: &mut D::Engine,
         shared: &Shared<D>,
-    ) -> Result<Flushed<F, M>, FailedBatch<M>> {
+    ) -> Result<FlushedBatch<F, M>, FailedBatch<M>> {
         if let Some(position) = &self.0.position
             && !is_planted(Bug::AckBeforeFsync)
-            && let Err(error) = flush_counted(engine, position.file.as_ref(), shared)
+            && let Err(error) = flush_with_metrics(engine, position.file.as_ref(), shared)
         {
             shared.health.poison("flushing records", &error);
-            return Err(self.0.fail(ShardError::TargetOut));
+            return Err(self.0.fail(ShardError::DiskOut));
         }
-        Ok(Flushed(self.0))
+        Ok(FlushedBatch(self.0))
     }
 }
 
 /// A batch that is durable, provided that the disk's directory is still in place.
-pub(in crate::store) struct Flushed<F, M>(Batch<F, M>);
+pub(in crate::store) struct FlushedBatch<F, M>(Batch<F, M>);
 
-impl<F, M: RecordMemory> Flushed<F, M> {
+impl<F, M: RecordMemory> FlushedBatch<F, M> {
     /// Checks the disk's directory, which confirms that a restart will find the records.
     pub(in crate::store) fn confirm<D: Disk<File = F>>(
         self,
         shared: &Shared<D>,
-    ) -> Result<Confirmed<M>, FailedBatch<M>> {
+    ) -> Result<ConfirmedBatch<M>, FailedBatch<M>> {
         if let Err(reason) = shared.check_dir() {
             shared
                 .health
                 .poison("checking the disk's directory", &reason);
         }
         if shared.health.is_poisoned() {
-            return Err(self.0.fail(ShardError::TargetOut));
+            return Err(self.0.fail(ShardError::DiskOut));
         }
-        let rows = self.0.records.iter().map(|record| record.update).collect();
+        let index_updates = self.0.records.iter().map(|record| record.update).collect();
         let records = self
             .0
             .records
             .into_iter()
-            .map(|record| (record.verified.into_memory(), record.callback));
-        Ok(Confirmed {
-            rows,
+            .map(|record| (record.record.into_memory(), record.callback));
+        Ok(ConfirmedBatch {
+            index_updates,
             callbacks: records.chain(self.0.duplicates).collect(),
         })
     }
 }
 
 /// A durable batch, to be added to the index and then acknowledged.
-pub(in crate::store) struct Confirmed<M> {
-    pub(in crate::store) rows: Vec<IndexUpdate>,
+pub(in crate::store) struct ConfirmedBatch<M> {
+    pub(in crate::store) index_updates: Vec<IndexUpdate>,
     callbacks: Vec<(M, StoreCallback<M>)>,
 }
 
-impl<M> Confirmed<M> {
-    pub(in crate::store) fn complete(self) {
+impl<M> ConfirmedBatch<M> {
+    pub(in crate::store) fn acknowledge(self) {
         for (memory, callback) in self.callbacks {
             callback(StoreOutcome {
                 memory,
@@ -227,7 +227,7 @@ pub(in crate::store) struct FailedBatch<M> {
 }
 
 impl<M> FailedBatch<M> {
-    pub(in crate::store) fn complete(self) {
+    pub(in crate::store) fn send_errors(self) {
         for (memory, callback) in self.callbacks {
             callback(StoreOutcome {
                 memory,
@@ -247,12 +247,12 @@ pub(in crate::store) fn write_durably<D: Disk>(
     operation: &str,
 ) -> Result<Durable, ShardError> {
     let timing = &shared.health.timing;
-    let written = timing
+    let write_result = timing
         .writes
-        .run(|| engine.write(&position.file, u64::from(position.offset), records));
+        .time(|| engine.write(&position.file, u64::from(position.offset), records));
     if let Err(error) = timing
-        .count_errors(written)
-        .and_then(|()| flush_counted(engine, position.file.as_ref(), shared))
+        .count_errors(write_result)
+        .and_then(|()| flush_with_metrics(engine, position.file.as_ref(), shared))
     {
         shared.health.poison(operation, &error);
     }
@@ -262,7 +262,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
             .poison("checking the disk's directory", &reason);
     }
     if shared.health.is_poisoned() {
-        Err(ShardError::TargetOut)
+        Err(ShardError::DiskOut)
     } else {
         Ok(Durable(()))
     }
@@ -273,13 +273,13 @@ pub(in crate::store) fn durable_if_empty(tombstones: &[Tombstone]) -> Option<Dur
     tombstones.is_empty().then_some(Durable(()))
 }
 
-fn flush_counted<D: Disk>(
+fn flush_with_metrics<D: Disk>(
     engine: &mut D::Engine,
     file: &D::File,
     shared: &Shared<D>,
 ) -> std::io::Result<()> {
     let timing = &shared.health.timing;
-    timing.count_errors(timing.flushes.run(|| engine.flush(file)))?;
-    shared.health.flushes.fetch_add(1, Ordering::Relaxed);
+    timing.count_errors(timing.flushes.time(|| engine.flush(file)))?;
+    shared.health.flush_count.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }

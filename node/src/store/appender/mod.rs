@@ -17,11 +17,11 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use crate::store::index::{IndexRow, ROWS_IN_MEMORY_MAX};
 use crate::store::queue::Queue;
 use crate::store::record::{
-    RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, Verified, write_tombstones,
+    RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, VerifiedRecord, encode_tombstones,
 };
-use crate::store::segment::FIRST_RECORD;
+use crate::store::segment::FIRST_RECORD_OFFSET;
 use crate::store::shared::Shared;
-use crate::store::space::{Allocation, Purpose};
+use crate::store::space::{Allocation, AllocationPurpose};
 use commit::{
     Batch, BatchPosition, DeleteCallback, Durable, IndexUpdate, StoreCallback, StoreOutcome,
     durable_if_empty, write_durably,
@@ -40,7 +40,7 @@ pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
 type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
-    Store(Verified<M>, StoreCallback<M>),
+    Store(VerifiedRecord<M>, StoreCallback<M>),
     Delete(Vec<ShardKey>, DeleteCallback),
     /// Records relocated by the disk's compactor.
     Move(MoveBatch, MoveResultSender),
@@ -60,8 +60,8 @@ impl<M: RecordMemory> AppendJob<M> {
             }
             Self::Delete(_, callback) => callback(Err(error)),
             // The receiver may be gone.
-            Self::Move(_, callback) | Self::Backfill(_, callback) => {
-                drop(callback.send(Err(error)));
+            Self::Move(_, result_sender) | Self::Backfill(_, result_sender) => {
+                drop(result_sender.send(Err(error)));
             }
         }
     }
@@ -80,7 +80,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn new(
         shared: Arc<Shared<D>>,
         queue: Arc<Queue<AppendJob<M>>>,
-        torn: Vec<u32>,
+        torn_offsets: Vec<u32>,
     ) -> std::io::Result<Self> {
         let (engine, next_sequence) = (shared.disk.engine()?, shared.space.lock().next_sequence);
         Ok(Self {
@@ -88,7 +88,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             engine,
             queue,
             next_sequence,
-            torn_offsets: torn,
+            torn_offsets,
         })
     }
 
@@ -96,12 +96,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// maintenance thread to write.
     pub(super) fn run(mut self) {
         let mut jobs = Vec::new();
-        if let Err(error) = self.erase_torn() {
+        if let Err(error) = self.erase_torn_records() {
             self.shared.health.poison("erasing torn records", &error);
         }
         self.shared.space.end_append();
-        while self.queue.take(&mut jobs, BATCH_JOBS_MAX) {
-            if self.shared.index.is_broken() || !self.shared.space.begin_append() {
+        while self.queue.take_batch(&mut jobs, BATCH_JOBS_MAX) {
+            if self.shared.index.is_broken() || !self.shared.space.try_start_append() {
                 jobs.drain(..)
                     .for_each(|job| job.reject(ShardError::Overloaded));
                 continue;
@@ -121,10 +121,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
-                AppendJob::Backfill(backfill, callback) => {
-                    let superseded =
+                AppendJob::Backfill(backfill, result_sender) => {
+                    let result =
                         backfill.map_or(Ok(Vec::new()), |backfill| self.apply_backfill(backfill));
-                    drop(callback.send(superseded));
+                    drop(result_sender.send(result));
                     self.checkpoint_if_backfilled();
                 }
                 AppendJob::Store(record, callback) => {
@@ -141,11 +141,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     batch = Batch::new();
                     callback(self.delete(&keys));
                 }
-                AppendJob::Move(moves, callback) => {
+                AppendJob::Move(moves, result_sender) => {
                     self.commit(batch);
                     batch = Batch::new();
                     let is_last = moves.records.is_empty();
-                    drop(callback.send(self.relocate(moves)));
+                    drop(result_sender.send(self.relocate(moves)));
                     if is_last {
                         // An emptied segment can be reused only after a checkpoint.
                         self.checkpoint();
@@ -160,7 +160,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     fn store(
         &mut self,
         mut batch: Batch<D::File, M>,
-        mut record: Verified<M>,
+        mut record: VerifiedRecord<M>,
         callback: StoreCallback<M>,
     ) -> Batch<D::File, M> {
         let key = record.key();
@@ -168,26 +168,26 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
-        let located = self.shared.locate_indexed(&key);
-        if let Err(error @ (ShardError::TargetOut | ShardError::Overloaded)) = located {
+        let lookup = self.shared.locate_indexed(&key);
+        if let Err(error @ (ShardError::DiskOut | ShardError::Overloaded)) = lookup {
             callback(StoreOutcome {
                 memory: record.into_memory(),
                 result: Err(error),
             });
             return batch;
         }
-        let is_marked = self.shared.index.take_damaged(&key);
-        if located.is_ok() && !is_marked {
+        let is_marked_damaged = self.shared.index.take_damaged(&key);
+        if lookup.is_ok() && !is_marked_damaged {
             batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
-        let replaces = located.ok();
+        let replaced_row = lookup.ok();
         let length = record.header().record_bytes() as u32;
-        let (batch, allocation) = self.allocate(batch, length, Purpose::Shard);
+        let (batch, allocation) = self.allocate(batch, length, AllocationPurpose::Shard);
         let (segment, offset, stamp) = match allocation {
             Ok(allocation) => allocation,
             Err(error) => {
-                if is_marked {
+                if is_marked_damaged {
                     self.shared.index.mark_damaged(key);
                 }
                 callback(StoreOutcome {
@@ -205,7 +205,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             sequence: stamp.sequence,
         };
         if record.stamp(stamp) {
-            batch.add(record, row, replaces, callback);
+            batch.add(record, row, replaced_row, callback);
         } else {
             callback(StoreOutcome {
                 memory: record.into_memory(),
@@ -221,28 +221,28 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         mut batch: Batch<D::File, M>,
         length: u32,
-        purpose: Purpose,
+        purpose: AllocationPurpose,
     ) -> AllocationResult<D::File, M> {
-        if length > self.shared.space.segment_bytes - FIRST_RECORD {
-            return (batch, Err(ShardError::TargetFull));
+        if length > self.shared.space.segment_bytes - FIRST_RECORD_OFFSET {
+            return (batch, Err(ShardError::DiskFull));
         }
         loop {
             if self.shared.health.is_poisoned() {
-                return (batch, Err(ShardError::TargetOut));
+                return (batch, Err(ShardError::DiskOut));
             }
             // The index rebuild waits for this append to end.
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
             // The index could not record any further appends.
-            if self.shared.index.recent_rows() >= ROWS_IN_MEMORY_MAX
+            if self.shared.index.recent_row_count() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
-                return (batch, Err(ShardError::TargetFull));
+                return (batch, Err(ShardError::DiskFull));
             }
             match self.shared.space.allocate(length, purpose) {
                 Allocation::Allocated {
-                    number,
+                    segment_number: number,
                     generation,
                     offset,
                     file,
@@ -263,9 +263,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 Allocation::Full if self.shared.space.lock().awaits_checkpoint() => {
                     self.commit(batch);
                     batch = Batch::new();
-                    self.checkpoint_now();
+                    self.checkpoint_and_wait();
                 }
-                Allocation::Full => return (batch, Err(ShardError::TargetFull)),
+                Allocation::Full => return (batch, Err(ShardError::DiskFull)),
                 Allocation::NextSegment => {
                     self.commit(batch);
                     batch = Batch::new();
@@ -275,7 +275,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     self.commit(batch);
                     batch = Batch::new();
                     let Shared { health, space, .. } = &*self.shared;
-                    health.timing.waits.run(|| space.wait(length, purpose));
+                    health
+                        .timing
+                        .waits
+                        .time(|| space.wait_for_space(length, purpose));
                 }
             }
         }
@@ -290,48 +293,57 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return;
         }
         if self.shared.health.is_poisoned() {
-            return batch.fail(ShardError::TargetOut).complete();
+            return batch.fail(ShardError::DiskOut).send_errors();
         }
         let shared = Arc::clone(&self.shared);
-        let committed = batch
+        let result = batch
             .write(&mut self.engine, &shared)
-            .and_then(|written| written.flush(&mut self.engine, &shared))
-            .and_then(|flushed| flushed.confirm(&shared));
-        match committed {
-            Ok(confirmed) => {
-                self.update_index(&confirmed.rows);
-                confirmed.complete();
+            .and_then(|written_batch| written_batch.flush(&mut self.engine, &shared))
+            .and_then(|flushed_batch| flushed_batch.confirm(&shared));
+        match result {
+            Ok(confirmed_batch) => {
+                self.update_index(&confirmed_batch.index_updates);
+                confirmed_batch.acknowledge();
             }
-            Err(failed) => failed.complete(),
+            Err(failed_batch) => failed_batch.send_errors(),
         }
     }
 
-    pub(super) fn update_index(&self, rows: &[IndexUpdate]) {
+    pub(super) fn update_index(&self, index_updates: &[IndexUpdate]) {
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
-        for IndexUpdate { row, replaces, .. } in rows {
-            if let Some(old) = replaces {
-                state.account(old, false);
+        for IndexUpdate {
+            row,
+            replaced_row: replaces,
+            ..
+        } in index_updates
+        {
+            if let Some(old_row) = replaces {
+                state.update_live_stats(old_row, false);
             }
-            state.account(row, true);
+            state.update_live_stats(row, true);
         }
         state.next_sequence = self.next_sequence;
-        index.apply(rows.iter().map(|update| (update.key, Some(update.row))));
+        index.apply(
+            index_updates
+                .iter()
+                .map(|update| (update.key, Some(update.row))),
+        );
     }
 
     /// Deletes copies: first writes durable tombstones, then removes the index rows.
     fn delete(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
         if self.shared.health.is_poisoned() {
-            return Err(ShardError::TargetOut);
+            return Err(ShardError::DiskOut);
         }
         // A copy that is not indexed yet would be resurrected.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
-        let mut tombstoned = Vec::new();
+        let mut deleted_rows = Vec::new();
         for key in keys {
             match self.shared.locate(key) {
-                Ok(row) => tombstoned.push((*key, row)),
+                Ok(row) => deleted_rows.push((*key, row)),
                 // Any remaining row points into a segment that was removed or reused.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
                     self.shared.index.apply([(*key, None)]);
@@ -339,47 +351,47 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 Err(error) => return Err(error),
             }
         }
-        tombstoned.sort_unstable_by_key(|(_, row)| row.sequence);
-        tombstoned.dedup_by_key(|(key, _)| *key);
-        let tombstones = self.tombstones(&tombstoned);
-        let mut proof = durable_if_empty(&tombstones);
+        deleted_rows.sort_unstable_by_key(|(_, row)| row.sequence);
+        deleted_rows.dedup_by_key(|(key, _)| *key);
+        let tombstones = self.build_tombstones(&deleted_rows);
+        let mut durable = durable_if_empty(&tombstones);
         let batch_size = self.shared.space.tombstone_batch_size();
         for (entries, rows) in tombstones
             .chunks(batch_size)
-            .zip(tombstoned.chunks(batch_size))
+            .zip(deleted_rows.chunks(batch_size))
         {
-            proof = Some(self.write_tombstones(entries, rows, Purpose::Tombstone)?);
+            durable = Some(self.write_tombstones(entries, rows, AllocationPurpose::Tombstone)?);
         }
         for key in keys {
             self.shared.index.take_damaged(key);
         }
-        proof.ok_or(ShardError::TargetOut)
+        durable.ok_or(ShardError::DiskOut)
     }
 
     /// Zeroes the headers of the torn records that recovery found, before anything is appended. A
     /// tombstone would not work: a later rebuild would treat the header as a newer copy that
     /// supersedes the good one, and then delete it. After a crash during this step, the segment is
     /// still the last one, so the torn records are found again.
-    fn erase_torn(&mut self) -> std::io::Result<()> {
-        let torn = std::mem::take(&mut self.torn_offsets);
+    fn erase_torn_records(&mut self) -> std::io::Result<()> {
+        let torn_offsets = std::mem::take(&mut self.torn_offsets);
         let file = self
             .shared
             .space
             .lock()
-            .active
+            .active_head
             .as_ref()
             .map(|head| Arc::clone(&head.file));
-        let Some(file) = file.filter(|_| !torn.is_empty()) else {
+        let Some(file) = file.filter(|_| !torn_offsets.is_empty()) else {
             return Ok(());
         };
         let zeroes = AlignedBuffer::zeroed(BLOCK_BYTES);
-        for offset in torn {
+        for offset in torn_offsets {
             self.engine.write(&file, offset.into(), &[&zeroes])?;
         }
         self.engine.flush(&file)
     }
 
-    pub(super) fn tombstones(&self, tombstoned: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
+    pub(super) fn build_tombstones(&self, deleted_rows: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
         let state = self.shared.space.lock();
         let generation = |row: &IndexRow| {
             state
@@ -387,7 +399,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 .get(&row.segment)
                 .map_or(0, |segment| segment.header.generation_id)
         };
-        tombstoned
+        deleted_rows
             .iter()
             .map(|(key, row)| Tombstone {
                 key: *key,
@@ -401,31 +413,32 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         entries: &[Tombstone],
         rows: &[(ShardKey, IndexRow)],
-        purpose: Purpose,
+        purpose: AllocationPurpose,
     ) -> Result<Durable, ShardError> {
         let mut records: Vec<AlignedBuffer> = entries
             .chunks(TOMBSTONES_MAX)
-            .map(write_tombstones)
+            .map(encode_tombstones)
             .collect();
         let bytes = (records.len() * BLOCK_BYTES) as u32;
         let (batch, allocation) = self.allocate(Batch::new(), bytes, purpose);
-        let (segment, _, first) = allocation?;
-        let position = batch.position.ok_or(ShardError::TargetOut)?;
-        let offsets = (first.offset..).step_by(BLOCK_BYTES);
-        for ((sequence, offset), record) in (first.sequence..).zip(offsets).zip(&mut records) {
+        let (segment, _, first_stamp) = allocation?;
+        let position = batch.position.ok_or(ShardError::DiskOut)?;
+        let offsets = (first_stamp.offset..).step_by(BLOCK_BYTES);
+        for ((sequence, offset), record) in (first_stamp.sequence..).zip(offsets).zip(&mut records)
+        {
             let record_bytes = BLOCK_BYTES as u32;
             if !(Stamp {
                 sequence,
                 record_bytes,
                 offset,
-                ..first
+                ..first_stamp
             })
             .write(crc64, record)
             {
-                return Err(ShardError::TargetOut);
+                return Err(ShardError::DiskOut);
             }
         }
-        self.next_sequence = first.sequence + records.len() as u64;
+        self.next_sequence = first_stamp.sequence + records.len() as u64;
         let parts: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
         let durable = write_durably(
             &mut self.engine,
@@ -438,7 +451,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let mut state = space.lock();
         state.add_tombstone_refs(segment, entries.iter().map(|entry| entry.generation));
         for (_, row) in rows {
-            state.account(row, false);
+            state.update_live_stats(row, false);
         }
         state.next_sequence = self.next_sequence;
         index.apply(rows.iter().map(|(key, _)| (*key, None)));

@@ -8,8 +8,8 @@ use super::Appender;
 use super::commit::{Batch, IndexUpdate, write_durably};
 use crate::disk::{AlignedBuffer, Disk};
 use crate::store::index::IndexRow;
-use crate::store::record::{RecordMemory, Tombstone, Verified};
-use crate::store::space::Purpose;
+use crate::store::record::{RecordMemory, Tombstone, VerifiedRecord};
+use crate::store::space::AllocationPurpose;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
 use tenfour_types::record::Stamp;
@@ -18,7 +18,7 @@ use tenfour_types::shard_service::ShardError;
 /// A verified record and its current location.
 pub(in crate::store) struct MovedRecord {
     pub(in crate::store) row: IndexRow,
-    pub(in crate::store) record: Verified<AlignedBuffer>,
+    pub(in crate::store) record: VerifiedRecord<AlignedBuffer>,
 }
 
 /// Records and tombstones to append again, in that order.
@@ -45,7 +45,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .tombstones
             .chunks(self.shared.space.tombstone_batch_size())
         {
-            self.write_tombstones(entries, &[], Purpose::MovedTombstone)?;
+            self.write_tombstones(entries, &[], AllocationPurpose::MovedTombstone)?;
         }
         Ok(old_copies)
     }
@@ -54,7 +54,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let mut records = Vec::with_capacity(candidates.len());
         for candidate in candidates {
             // Skip records that were deleted or stored again since they were read.
-            if self.shared.find(&candidate.record.key())? == Some(candidate.row) {
+            if self.shared.find_copy(&candidate.record.key())? == Some(candidate.row) {
                 records.push(candidate);
             }
         }
@@ -65,11 +65,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        let (batch, allocation) = self.allocate(Batch::new(), bytes, Purpose::Move);
-        let (segment, mut offset, first) = allocation?;
-        let position = batch.position.ok_or(ShardError::TargetOut)?;
+        let (batch, allocation) = self.allocate(Batch::new(), bytes, AllocationPurpose::Move);
+        let (segment, mut offset, first_stamp) = allocation?;
+        let position = batch.position.ok_or(ShardError::DiskOut)?;
         let mut updates = Vec::with_capacity(records.len());
-        for (sequence, candidate) in (first.sequence..).zip(&mut records) {
+        for (sequence, candidate) in (first_stamp.sequence..).zip(&mut records) {
             let (key, record_bytes) = (
                 candidate.record.key(),
                 candidate.record.bytes().len() as u32,
@@ -78,7 +78,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 sequence,
                 record_bytes,
                 offset,
-                ..first
+                ..first_stamp
             }) {
                 return Err(ShardError::Malformed);
             }
@@ -91,11 +91,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             updates.push(IndexUpdate {
                 key,
                 row,
-                replaces: Some(candidate.row),
+                replaced_row: Some(candidate.row),
             });
             offset += record_bytes;
         }
-        self.next_sequence = first.sequence + updates.len() as u64;
+        self.next_sequence = first_stamp.sequence + updates.len() as u64;
         let parts: Vec<&[u8]> = records
             .iter()
             .map(|candidate| candidate.record.bytes())
@@ -107,11 +107,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             &parts,
             "moving records",
         )?;
-        let old: Vec<_> = records
+        let old_rows: Vec<_> = records
             .iter()
             .map(|candidate| (candidate.record.key(), candidate.row))
             .collect();
-        let old_copies = self.tombstones(&old);
+        let old_copies = self.build_tombstones(&old_rows);
         self.update_index(&updates);
         self.shared
             .space

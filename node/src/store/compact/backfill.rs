@@ -15,7 +15,7 @@ use crate::store::index::{Gap, ROWS_BEFORE_CHECKPOINT};
 use crate::store::queue::Queue;
 use crate::store::record::{RecordMemory, ShardKey, Tombstone};
 use crate::store::scan::{Entry, ScannedRecord, SegmentScanner};
-use crate::store::segment::{FIRST_RECORD, SegmentHeader, file_name};
+use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 use crate::store::shared::Shared;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::sync_channel;
@@ -32,7 +32,7 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_SEGMENTS_MAX` such
 /// segments, the disk is considered failed.
 const ATTEMPTS_MAX: u32 = 3;
-const UNREADABLE_MAX: usize = 8;
+const UNREADABLE_SEGMENTS_MAX: usize = 8;
 /// Delay after an error, or while too many rows await a checkpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of pending tombstones kept in memory.
@@ -43,28 +43,28 @@ type AppendQueue<M> = Queue<AppendJob<M>>;
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Scans until the index is complete or an error occurs.
     pub(super) fn backfill(&mut self) {
-        if let Err(error) = self.read_gap() {
+        if let Err(error) = self.scan_gap() {
             tracing::debug!(%error, "index rebuild failed; will retry");
             pause(&self.shared, RETRY_INTERVAL);
         }
     }
 
-    fn read_gap(&mut self) -> Result<(), ShardError> {
+    fn scan_gap(&mut self) -> Result<(), ShardError> {
         // Returns only once the appender has erased the torn records.
         submit(&self.queue, None)?;
-        let (unindexed, generation) = {
+        let (unindexed_segments, generation) = {
             let state = self.shared.space.lock();
             (state.unindexed_segments(), self.shared.index.generation())
         };
-        let Some((gap, segments)) = unindexed else {
+        let Some((gap, segments)) = unindexed_segments else {
             return Ok(());
         };
-        self.shared.rebuild_progress.begin(segments.len());
+        self.shared.rebuild_progress.start(segments.len());
         tracing::info!(
             segments = segments.len(),
             "rebuilding the index from segments"
         );
-        let (mut remaining_gap, mut unreadable) = (Some(gap), 0);
+        let (mut remaining_gap, mut unreadable_segments) = (Some(gap), 0);
         for header in &segments {
             let Some(gap) = remaining_gap else { break };
             let mut outcome = SegmentOutcome {
@@ -72,20 +72,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 has_unreadable: true,
             };
             for attempts_left in (0..ATTEMPTS_MAX).rev() {
-                outcome = self.read_segment((gap, generation), header, attempts_left == 0)?;
+                outcome = self.backfill_segment((gap, generation), header, attempts_left == 0)?;
                 if !outcome.has_unreadable {
                     break;
                 }
                 pause(&self.shared, RETRY_INTERVAL);
             }
             remaining_gap = outcome.remaining_gap;
-            unreadable += usize::from(outcome.has_unreadable);
-            if unreadable > UNREADABLE_MAX {
+            unreadable_segments += usize::from(outcome.has_unreadable);
+            if unreadable_segments > UNREADABLE_SEGMENTS_MAX {
                 // Unreadable records would be treated as dead, and overwritten.
                 self.shared
                     .health
                     .poison("rebuilding the index", &"too many segments are unreadable");
-                return Err(ShardError::TargetOut);
+                return Err(ShardError::DiskOut);
             }
             self.shared.rebuild_progress.record_segment_scanned();
         }
@@ -105,7 +105,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// Scans a segment. A partly unreadable one stays in the gap, unless this is the last attempt.
-    fn read_segment(
+    fn backfill_segment(
         &mut self,
         (gap, generation): (Gap, u64),
         header: &SegmentHeader,
@@ -118,45 +118,48 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             pending_tombstones,
             ..
         } = self;
-        let opened = shared.disk.open(&file_name(header.number));
-        let opened = opened.and_then(|file| Ok((shared.disk.length(&file)?, file)));
-        let (length, file) = opened.map_err(|error| {
+        let open_result = shared.disk.open(&file_name(header.number));
+        let open_result = open_result.and_then(|file| Ok((shared.disk.length(&file)?, file)));
+        let (length, file) = open_result.map_err(|error| {
             if is_out_of_descriptors(&error) {
                 return ShardError::Overloaded;
             }
             shared.health.poison("rebuilding the index", &error);
-            ShardError::TargetOut
+            ShardError::DiskOut
         })?;
-        let mut scan = SegmentScanner::new(engine, &file, length, *header, FIRST_RECORD, false);
+        let mut scanner =
+            SegmentScanner::new(engine, &file, length, *header, FIRST_RECORD_OFFSET, false);
         let mut throttle = Throttle::new(shared);
         loop {
             // Records past the gap's end were written later, and may not be durable yet.
-            let is_in_gap = |found: &ScannedRecord| header.order < gap.to || found.offset < gap.end;
-            let (mut found, mut shards, mut is_at_end) = (Vec::new(), 0, false);
-            while shards < BATCH_SHARDS {
+            let is_in_gap = |record: &ScannedRecord| {
+                header.order < gap.last_order || record.offset < gap.end_offset
+            };
+            let (mut records, mut shard_count, mut is_at_end) = (Vec::new(), 0, false);
+            while shard_count < BATCH_SHARDS {
                 shared
                     .rebuild_progress
-                    .step()
-                    .map_err(|_| ShardError::TargetOut)?;
-                let Some(record) = scan.next_record().filter(is_in_gap) else {
+                    .record_step()
+                    .map_err(|_| ShardError::DiskOut)?;
+                let Some(record) = scanner.next_record().filter(is_in_gap) else {
                     is_at_end = true;
                     break;
                 };
-                for key in keys(&record) {
+                for key in record_keys(&record) {
                     // Warm the cache, so that the appender's own lookup does not wait for the disk.
                     shared
                         .index
                         .get(&key)
                         .map_err(|error| shared.handle_index_error(&error))?;
-                    shards += 1;
+                    shard_count += 1;
                 }
-                found.push(record);
+                records.push(record);
                 throttle.yield_if_busy(shared);
             }
-            let has_unreadable = scan.has_unreadable();
+            let has_unreadable = scanner.has_unreadable();
             let is_done = is_at_end && (is_last_attempt || !has_unreadable);
             let remaining_gap = if is_done {
-                gap.after(header.order)
+                gap.remaining_after(header.order)
             } else {
                 Some(gap)
             };
@@ -165,15 +168,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 generation,
                 remaining_gap,
                 segment: header.number,
-                records: found,
+                records,
             };
-            let superseded = submit(queue, Some(batch))?;
+            let tombstones = submit(queue, Some(batch))?;
             pending_tombstones.extend(
-                superseded
+                tombstones
                     .into_iter()
                     .take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
             );
-            while shared.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT {
+            while shared.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT {
                 pause(shared, RETRY_INTERVAL);
                 submit(queue, None)?;
             }
@@ -198,14 +201,14 @@ struct SegmentOutcome {
 /// Yields the disk to foreground requests.
 struct Throttle {
     started: Instant,
-    requests: u64,
+    requests_at_start: u64,
 }
 
 impl Throttle {
     fn new<D: Disk>(shared: &Shared<D>) -> Self {
         Self {
             started: Instant::now(),
-            requests: shared.health.requests.load(Ordering::Relaxed),
+            requests_at_start: shared.health.request_count.load(Ordering::Relaxed),
         }
     }
 
@@ -213,7 +216,7 @@ impl Throttle {
     fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
         let elapsed = self.started.elapsed();
         if elapsed >= TIME_SLICE {
-            if shared.health.requests.load(Ordering::Relaxed) != self.requests {
+            if shared.health.request_count.load(Ordering::Relaxed) != self.requests_at_start {
                 pause(shared, (elapsed * IDLE_FACTOR).min(IDLE_MAX));
             }
             *self = Self::new(shared);
@@ -222,7 +225,7 @@ impl Throttle {
 }
 
 /// Returns the shard keys that a record refers to.
-fn keys(record: &ScannedRecord) -> Vec<ShardKey> {
+fn record_keys(record: &ScannedRecord) -> Vec<ShardKey> {
     match &record.entry {
         Entry::Shard(shard) => vec![ShardKey::from(shard)],
         Entry::Tombstones(entries) => entries.iter().map(|entry| entry.key).collect(),
@@ -239,12 +242,12 @@ fn submit<M: RecordMemory>(
     queue
         .push_background(AppendJob::Backfill(batch, sender))
         .map_err(|_| ShardError::Overloaded)?;
-    receiver.recv().map_err(|_| ShardError::TargetOut)?
+    receiver.recv().map_err(|_| ShardError::DiskOut)?
 }
 
-fn pause<D: Disk>(shared: &Shared<D>, time: Duration) {
+fn pause<D: Disk>(shared: &Shared<D>, duration: Duration) {
     let mut state = shared.space.lock();
-    if !state.stopping {
-        shared.space.compactor_wakeup.wait_for(&mut state, time);
+    if !state.is_stopping {
+        shared.space.compactor_wakeup.wait_for(&mut state, duration);
     }
 }

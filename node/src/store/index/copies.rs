@@ -36,11 +36,11 @@ impl Index {
         limit: usize,
     ) -> Result<Page, fjall::Error> {
         loop {
-            let checkpoints = self.checkpoints();
+            let checkpoint_count = self.checkpoint_count();
             let page = self.page_between_checkpoints(after, limit)?;
             // Retry if a checkpoint moved rows from memory to fjall during the read, since both
             // lookups may have missed them. Checkpoints happen only every few thousand rows.
-            if self.checkpoints() == checkpoints {
+            if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }
         }
@@ -51,48 +51,49 @@ impl Index {
         after: Option<ShardKey>,
         limit: usize,
     ) -> Result<Page, fjall::Error> {
-        let written = self.written_rows(after, limit)?;
-        let mut next = written
+        let written_rows = self.written_rows(after, limit)?;
+        let mut next_cursor = written_rows
             .last()
             .map(|(key, _)| *key)
-            .filter(|_| written.len() == limit);
-        let decoded = written
+            .filter(|_| written_rows.len() == limit);
+        let decoded_rows = written_rows
             .into_iter()
             .filter_map(|(key, value)| Some((key, IndexRow::from_bytes(&value)?)));
-        let mut rows: BTreeMap<ShardKey, IndexRow> = decoded.collect();
-        let is_before = |key: &ShardKey, end: Option<ShardKey>| end.is_none_or(|end| *key <= end);
-        let mut unwritten = Vec::new();
+        let mut rows: BTreeMap<ShardKey, IndexRow> = decoded_rows.collect();
+        let is_at_or_before =
+            |key: &ShardKey, end: Option<ShardKey>| end.is_none_or(|end| *key <= end);
+        let mut unwritten_rows = Vec::new();
         self.for_each_unwritten_row(&mut |key, row| {
-            if Some(*key) > after && is_before(key, next) {
-                unwritten.push((*key, *row));
+            if Some(*key) > after && is_at_or_before(key, next_cursor) {
+                unwritten_rows.push((*key, *row));
             }
         });
         // There may be far more unwritten rows than fit in a page, so sort only those that can be
         // in it.
-        if unwritten.len() > limit {
-            let mut keys: Vec<ShardKey> = unwritten.iter().map(|(key, _)| *key).collect();
-            next = Some(*keys.select_nth_unstable(limit).1);
-            rows.retain(|key, _| is_before(key, next));
-            unwritten.retain(|(key, _)| is_before(key, next));
+        if unwritten_rows.len() > limit {
+            let mut keys: Vec<ShardKey> = unwritten_rows.iter().map(|(key, _)| *key).collect();
+            next_cursor = Some(*keys.select_nth_unstable(limit).1);
+            rows.retain(|key, _| is_at_or_before(key, next_cursor));
+            unwritten_rows.retain(|(key, _)| is_at_or_before(key, next_cursor));
         }
-        for (key, row) in unwritten {
+        for (key, row) in unwritten_rows {
             match row {
                 Some(row) => rows.insert(key, row),
                 None => rows.remove(&key),
             };
         }
         if rows.len() > limit {
-            next = rows.keys().nth(limit.saturating_sub(1)).copied();
+            next_cursor = rows.keys().nth(limit.saturating_sub(1)).copied();
         }
-        let copy = |(key, row): (ShardKey, IndexRow)| StoredCopy {
+        let to_stored_copy = |(key, row): (ShardKey, IndexRow)| StoredCopy {
             key,
             payload_bytes: row.payload_bytes,
             record_bytes: record_bytes(row.payload_bytes as usize) as u64,
             sequence: row.sequence,
         };
         Ok(Page {
-            copies: rows.into_iter().take(limit).map(copy).collect(),
-            next,
+            copies: rows.into_iter().take(limit).map(to_stored_copy).collect(),
+            next: next_cursor,
         })
     }
 }
@@ -124,29 +125,30 @@ mod tests {
             sequence: 1,
         });
         let checkpoint = || {
-            let frozen = index
+            let frozen_rows = index
                 .freeze(Position::default(), CheckpointMeta::default)
                 .unwrap();
-            index.write(&frozen).unwrap();
+            index.write(&frozen_rows).unwrap();
         };
         // Enough rows that listing them takes longer than checkpointing one.
         index.apply((1000..15_000).map(|counter| (key(counter), row)));
         checkpoint();
         for counter in 0..20 {
             index.apply([(key(counter), row)]);
-            let started = AtomicBool::new(false);
+            let has_started = AtomicBool::new(false);
             std::thread::scope(|scope| {
-                let page = scope.spawn(|| {
-                    started.store(true, Ordering::Release);
+                let page_reader = scope.spawn(|| {
+                    has_started.store(true, Ordering::Release);
                     index.page(None, 1 << 20).unwrap()
                 });
-                while !started.load(Ordering::Acquire) {
+                while !has_started.load(Ordering::Acquire) {
                     std::thread::yield_now();
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
                 checkpoint();
                 assert!(
-                    page.join()
+                    page_reader
+                        .join()
                         .unwrap()
                         .copies
                         .iter()

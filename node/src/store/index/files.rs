@@ -24,43 +24,43 @@ const OPEN_FILES_MAX: usize = 64;
 /// queue.
 const WORKERS: usize = 2;
 
-const CHECKPOINT: &str = "checkpoint";
+const CHECKPOINT_KEY: &str = "checkpoint";
 /// Key prefix for segment summaries, followed by the segment number.
-const SEGMENT: &str = "segment";
+const SEGMENT_KEY_PREFIX: &str = "segment";
 
 /// The open database. Dropping it waits for fjall's threads.
 pub(super) struct IndexFiles(Option<OpenDatabase>);
 
 struct OpenDatabase {
     database: Database,
-    rows: Keyspace,
-    meta: Keyspace,
+    rows_keyspace: Keyspace,
+    meta_keyspace: Keyspace,
 }
 
 impl OpenDatabase {
     /// Returns the number of live records at the last checkpoint.
     fn live_records(&self) -> Result<u64, fjall::Error> {
-        let mut records = 0;
-        for entry in self.meta.prefix(SEGMENT) {
-            records += SegmentSummary::from_bytes(0, &entry.value()?)
-                .map_or(0, |summary| summary.live.records);
+        let mut record_count = 0;
+        for entry in self.meta_keyspace.prefix(SEGMENT_KEY_PREFIX) {
+            record_count += SegmentSummary::from_bytes(0, &entry.value()?)
+                .map_or(0, |summary| summary.live_stats.records);
         }
-        Ok(records)
+        Ok(record_count)
     }
 }
 
 /// Runs a fjall operation, converting a panic into an error.
-fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
-    let result = catch_unwind(AssertUnwindSafe(work));
+fn catch_panic<T>(operation: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
+    let result = catch_unwind(AssertUnwindSafe(operation));
     result.unwrap_or_else(|_| Err(io::Error::other("panicked while accessing the index").into()))
 }
 
 impl Drop for IndexFiles {
     fn drop(&mut self) {
         // A corrupt database may panic again on drop.
-        let open = self.0.take();
+        let db = self.0.take();
         let _ = catch_panic(|| {
-            drop(open);
+            drop(db);
             Ok(())
         });
     }
@@ -87,8 +87,8 @@ impl IndexFiles {
             sync_keyspaces(dir)?;
             Ok(Self(Some(OpenDatabase {
                 database,
-                rows,
-                meta,
+                rows_keyspace: rows,
+                meta_keyspace: meta,
             })))
         })
     }
@@ -102,28 +102,33 @@ impl IndexFiles {
 
     pub(super) fn checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
         Ok(self
-            .load_value(CHECKPOINT)?
+            .load_value(CHECKPOINT_KEY)?
             .and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
     /// Returns whether the rows match the last checkpoint. For a checkpoint from an earlier
     /// version, this only detects the loss of all rows.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
-        let checkpoint = self.load_value(CHECKPOINT)?;
-        self.with_database(|open| match checkpoint {
-            None => Ok(open.rows.is_empty()?),
+        let checkpoint = self.load_value(CHECKPOINT_KEY)?;
+        self.with_database(|db| match checkpoint {
+            None => Ok(db.rows_keyspace.is_empty()?),
             // Written by a later version.
             Some(checkpoint) if Checkpoint::from_bytes(&checkpoint).is_none() => Ok(false),
-            Some(checkpoint) if is_mirrored(&checkpoint) => Ok(open
-                .rows
-                .get(CHECKPOINT)?
-                .is_some_and(|mark| *mark == *checkpoint)),
-            Some(_) => Ok(!open.rows.is_empty()? || open.live_records()? == 0),
+            Some(checkpoint) if is_mirrored(&checkpoint) => Ok(db
+                .rows_keyspace
+                .get(CHECKPOINT_KEY)?
+                .is_some_and(|mirrored_checkpoint| *mirrored_checkpoint == *checkpoint)),
+            Some(_) => Ok(!db.rows_keyspace.is_empty()? || db.live_records()? == 0),
         })
     }
 
     pub(super) fn row(&self, key: &ShardKey) -> Result<Option<Vec<u8>>, fjall::Error> {
-        self.with_database(|open| Ok(open.rows.get(key.to_bytes())?.map(|value| value.to_vec())))
+        self.with_database(|db| {
+            Ok(db
+                .rows_keyspace
+                .get(key.to_bytes())?
+                .map(|value| value.to_vec()))
+        })
     }
 
     /// Returns up to `limit` encoded rows with keys greater than `after`.
@@ -136,9 +141,9 @@ impl IndexFiles {
         if after.is_some() {
             start.push(0);
         }
-        self.with_database(|open| {
+        self.with_database(|db| {
             let mut rows = Vec::new();
-            for row in open.rows.range(start..) {
+            for row in db.rows_keyspace.range(start..) {
                 let (key, value) = row.into_inner()?;
                 // Skip the checkpoint row.
                 if let Some(key) = ShardKey::from_bytes(&key) {
@@ -154,8 +159,8 @@ impl IndexFiles {
 
     /// Reads every row, to detect corruption.
     pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
-        self.with_database(|open| {
-            [&open.rows, &open.meta]
+        self.with_database(|db| {
+            [&db.rows_keyspace, &db.meta_keyspace]
                 .into_iter()
                 .flat_map(Keyspace::iter)
                 .try_for_each(|row| row.into_inner().map(drop))
@@ -164,57 +169,58 @@ impl IndexFiles {
 
     pub(super) fn write(
         &self,
-        target_generation: u64,
-        frozen: &FrozenRows,
+        disk_generation: u64,
+        frozen_rows: &FrozenRows,
     ) -> Result<(), fjall::Error> {
-        self.with_database(|open| {
-            let mut batch = open
-                .database
-                .batch()
-                .durability(Some(PersistMode::SyncData));
-            for (key, row) in frozen.rows.iter() {
+        self.with_database(|db| {
+            let mut batch = db.database.batch().durability(Some(PersistMode::SyncData));
+            for (key, row) in frozen_rows.rows.iter() {
                 match row {
-                    Some(row) => batch.insert(&open.rows, key.to_bytes(), row.to_bytes()),
-                    None => batch.remove(&open.rows, key.to_bytes()),
+                    Some(row) => batch.insert(&db.rows_keyspace, key.to_bytes(), row.to_bytes()),
+                    None => batch.remove(&db.rows_keyspace, key.to_bytes()),
                 }
             }
-            for summary in &frozen.meta.segments {
-                batch.insert(&open.meta, segment_key(summary.segment), summary.to_bytes());
+            for summary in &frozen_rows.meta.segments {
+                batch.insert(
+                    &db.meta_keyspace,
+                    segment_key(summary.segment),
+                    summary.to_bytes(),
+                );
             }
             let (position, generations_below, gap) = (
-                frozen.position,
-                frozen.meta.generations_below,
-                frozen.meta.gap,
+                frozen_rows.position,
+                frozen_rows.meta.generations_below,
+                frozen_rows.meta.gap,
             );
             let checkpoint = Checkpoint {
-                target_generation,
+                disk_generation,
                 position,
                 generations_below,
                 gap,
             }
             .to_bytes();
-            batch.insert(&open.rows, CHECKPOINT, checkpoint.clone());
-            batch.insert(&open.meta, CHECKPOINT, checkpoint);
+            batch.insert(&db.rows_keyspace, CHECKPOINT_KEY, checkpoint.clone());
+            batch.insert(&db.meta_keyspace, CHECKPOINT_KEY, checkpoint);
             batch.commit()
         })
     }
 
     pub(super) fn load_value(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
-        self.with_database(|open| Ok(open.meta.get(name)?.map(|value| value.to_vec())))
+        self.with_database(|db| Ok(db.meta_keyspace.get(name)?.map(|value| value.to_vec())))
     }
 
     pub(super) fn save_value(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
-        self.with_database(|open| open.meta.insert(name, value))
+        self.with_database(|db| db.meta_keyspace.insert(name, value))
     }
 
     /// Returns the latest checkpointed summary of each segment.
     pub(super) fn segment_summaries(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
-        self.with_database(|open| {
+        self.with_database(|db| {
             let mut segment_summaries = BTreeMap::new();
-            for entry in open.meta.prefix(SEGMENT) {
+            for entry in db.meta_keyspace.prefix(SEGMENT_KEY_PREFIX) {
                 let (key, value) = entry.into_inner()?;
                 let number = key
-                    .strip_prefix(SEGMENT.as_bytes())
+                    .strip_prefix(SEGMENT_KEY_PREFIX.as_bytes())
                     .and_then(|number| number.try_into().ok());
                 let summary = number
                     .map(u32::from_be_bytes)
@@ -226,10 +232,12 @@ impl IndexFiles {
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |open| open.rows.disk_space())
+        self.0
+            .as_ref()
+            .map_or(0, |db| db.rows_keyspace.disk_space())
     }
 }
 
 fn segment_key(number: u32) -> Vec<u8> {
-    [SEGMENT.as_bytes(), &number.to_be_bytes()].concat()
+    [SEGMENT_KEY_PREFIX.as_bytes(), &number.to_be_bytes()].concat()
 }

@@ -40,23 +40,23 @@ pub(in crate::store) struct Position {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Gap {
     /// Order of the first unindexed generation.
-    pub(in crate::store) from: u64,
+    pub(in crate::store) first_order: u64,
     /// Order of the last unindexed generation.
-    pub(in crate::store) to: u64,
+    pub(in crate::store) last_order: u64,
     /// End of the gap in the last segment. Later records were written after the rebuild started.
-    pub(in crate::store) end: u32,
+    pub(in crate::store) end_offset: u32,
 }
 
 impl Gap {
     /// Returns whether the generation with this order may have unindexed records.
     pub(in crate::store) fn contains(&self, order: u64) -> bool {
-        (self.from..=self.to).contains(&order)
+        (self.first_order..=self.last_order).contains(&order)
     }
 
     /// Returns the gap that remains once all generations up to `order` are scanned.
-    pub(in crate::store) fn after(self, order: u64) -> Option<Self> {
-        (order < self.to).then(|| Self {
-            from: order + 1,
+    pub(in crate::store) fn remaining_after(self, order: u64) -> Option<Self> {
+        (order < self.last_order).then(|| Self {
+            first_order: order + 1,
             ..self
         })
     }
@@ -73,7 +73,7 @@ pub(in crate::store) struct LiveStats {
 /// The log position that fjall's rows cover, and the disk they belong to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
-    pub(in crate::store) target_generation: u64,
+    pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: Position,
     /// The summaries include the headers of all generations with a lower order. `None` while an
     /// earlier version may still open the disk.
@@ -86,7 +86,7 @@ pub(in crate::store) struct Checkpoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::store) struct SegmentSummary {
     pub(in crate::store) segment: u32,
-    pub(in crate::store) live: LiveStats,
+    pub(in crate::store) live_stats: LiveStats,
     pub(in crate::store) header: Option<SegmentHeader>,
     pub(in crate::store) tombstoned_generations: Vec<u64>,
 }
@@ -113,7 +113,7 @@ impl IndexRow {
     }
 
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut fields = versioned(bytes)?;
+        let mut fields = strip_version(bytes)?;
         Some(Self {
             segment: u32::from_le_bytes(fields.take()?),
             offset: u32::from_le_bytes(fields.take()?),
@@ -123,7 +123,7 @@ impl IndexRow {
     }
 }
 
-fn versioned(bytes: &[u8]) -> Option<Fields<'_>> {
+fn strip_version(bytes: &[u8]) -> Option<Fields<'_>> {
     let (version, body) = bytes.split_first()?;
     (*version == VERSION).then_some(Fields(body))
 }
@@ -139,7 +139,7 @@ pub(in crate::store) fn is_mirrored(checkpoint: &[u8]) -> bool {
 impl Checkpoint {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
         let Self {
-            target_generation,
+            disk_generation,
             position,
             generations_below,
             gap,
@@ -149,7 +149,7 @@ impl Checkpoint {
             (None, Some(_)) => VERSION_WITH_HEADERS,
             (None, None) => VERSION,
         }];
-        out.extend_from_slice(&target_generation.to_le_bytes());
+        out.extend_from_slice(&disk_generation.to_le_bytes());
         out.extend_from_slice(&position.order.to_le_bytes());
         out.extend_from_slice(&position.offset.to_le_bytes());
         out.extend_from_slice(&position.next_sequence.to_le_bytes());
@@ -160,9 +160,13 @@ impl Checkpoint {
                     .iter()
                     .flat_map(|order| order.to_le_bytes()),
             ),
-            Some(Gap { from, to, end }) => {
+            Some(Gap {
+                first_order,
+                last_order,
+                end_offset: end,
+            }) => {
                 // No generation has order 0.
-                for order in [generations_below.unwrap_or(0), from, to] {
+                for order in [generations_below.unwrap_or(0), first_order, last_order] {
                     out.extend_from_slice(&order.to_le_bytes());
                 }
                 out.extend_from_slice(&end.to_le_bytes());
@@ -174,7 +178,7 @@ impl Checkpoint {
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
         let mut fields = Fields(body);
-        let target_generation = u64::from_le_bytes(fields.take()?);
+        let disk_generation = u64::from_le_bytes(fields.take()?);
         let order = u64::from_le_bytes(fields.take()?);
         let offset = u32::from_le_bytes(fields.take()?);
         let position = Position {
@@ -192,23 +196,23 @@ impl Checkpoint {
                 fields.take::<1>()?;
                 let generations_below =
                     Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
-                let (from, to) = (
+                let (first_order, last_order) = (
                     u64::from_le_bytes(fields.take()?),
                     u64::from_le_bytes(fields.take()?),
                 );
                 (
                     generations_below,
                     Some(Gap {
-                        from,
-                        to,
-                        end: u32::from_le_bytes(fields.take()?),
+                        first_order,
+                        last_order,
+                        end_offset: u32::from_le_bytes(fields.take()?),
                     }),
                 )
             }
             _ => return None,
         };
         Some(Self {
-            target_generation,
+            disk_generation,
             position,
             generations_below,
             gap,
@@ -222,7 +226,7 @@ impl SegmentSummary {
             order,
             records,
             bytes,
-        } = self.live;
+        } = self.live_stats;
         let mut out = match &self.header {
             Some(header) => [&[VERSION_WITH_HEADERS][..], &header.to_bytes()].concat(),
             None => [&[VERSION][..], &order.to_le_bytes()].concat(),
@@ -244,17 +248,17 @@ impl SegmentSummary {
             }
             _ => return None,
         };
-        let mut number = || fields.take().map(u64::from_le_bytes);
-        let live = LiveStats {
+        let mut next_u64 = || fields.take().map(u64::from_le_bytes);
+        let live_stats = LiveStats {
             order,
-            records: number()?,
-            bytes: number()?,
+            records: next_u64()?,
+            bytes: next_u64()?,
         };
         Some(Self {
             segment,
-            live,
+            live_stats,
             header,
-            tombstoned_generations: std::iter::from_fn(number).collect(),
+            tombstoned_generations: std::iter::from_fn(next_u64).collect(),
         })
     }
 }
@@ -271,9 +275,9 @@ mod tests {
             next_sequence: 77,
         };
         let gap = Gap {
-            from: 3,
-            to: 8,
-            end: 12_288,
+            first_order: 3,
+            last_order: 8,
+            end_offset: 12_288,
         };
         for (generations_below, gap) in [
             (None, None),
@@ -282,7 +286,7 @@ mod tests {
             (Some(10), Some(gap)),
         ] {
             let checkpoint = Checkpoint {
-                target_generation: 5,
+                disk_generation: 5,
                 position,
                 generations_below,
                 gap,
@@ -291,7 +295,8 @@ mod tests {
             assert_eq!(Checkpoint::from_bytes(&bytes), Some(checkpoint));
             if gap.is_some() {
                 assert!(
-                    (0..bytes.len()).all(|part| Checkpoint::from_bytes(&bytes[..part]).is_none())
+                    (0..bytes.len())
+                        .all(|prefix_len| Checkpoint::from_bytes(&bytes[..prefix_len]).is_none())
                 );
             }
         }
@@ -300,12 +305,18 @@ mod tests {
     #[test]
     fn gap_ends_with_its_last_segment() {
         let gap = Gap {
-            from: 3,
-            to: 5,
-            end: 4096,
+            first_order: 3,
+            last_order: 5,
+            end_offset: 4096,
         };
         assert!(!gap.contains(2) && gap.contains(3) && gap.contains(5) && !gap.contains(6));
-        assert_eq!(gap.after(3), Some(Gap { from: 4, ..gap }));
-        assert_eq!(gap.after(5), None);
+        assert_eq!(
+            gap.remaining_after(3),
+            Some(Gap {
+                first_order: 4,
+                ..gap
+            })
+        );
+        assert_eq!(gap.remaining_after(5), None);
     }
 }

@@ -52,7 +52,7 @@ pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
 /// Maximum number of shards tracked as damaged. Tracking keeps a repaired copy from being mistaken
 /// for a duplicate.
-const DAMAGED_MAX: usize = 64 << 10;
+const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 
 /// Maximum number of discarded indexes whose files could not be removed.
 const DAMAGED_INDEXES_MAX: u32 = 8;
@@ -64,11 +64,11 @@ pub(super) const REBUILD_MESSAGE: &str = "the index is damaged or missing; rebui
 pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
 
 #[derive(Default)]
-struct Layers {
-    recent: Rows,
-    frozen: Option<Arc<Rows>>,
+struct MemoryLayers {
+    recent_rows: Rows,
+    frozen_rows: Option<Arc<Rows>>,
     /// Number of checkpoints written.
-    checkpoints: u64,
+    checkpoint_count: u64,
     /// The log position up to which rows are known to be written.
     checkpointed_position: Option<Position>,
 }
@@ -88,10 +88,10 @@ pub(super) struct Index {
     is_broken: AtomicBool,
     /// See [`Index::generation`].
     generation: AtomicU64,
-    target_generation: u64,
-    layers: RwLock<Layers>,
+    disk_generation: u64,
+    layers: RwLock<MemoryLayers>,
     /// Shards with a damaged or missing copy, and whether a stripe may still reference each.
-    damaged: Mutex<HashMap<ShardKey, bool>>,
+    damaged_shards: Mutex<HashMap<ShardKey, bool>>,
 }
 
 /// Why an existing index cannot be used.
@@ -109,11 +109,11 @@ impl Index {
     /// may find that the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
-        target_generation: u64,
+        disk_generation: u64,
     ) -> Result<Result<Self, RebuildReason>, fjall::Error> {
-        let opened = Self::open_once(dir, target_generation)
-            .and_then(|index| Ok((index.matches_target()?, index)));
-        match opened {
+        let result = Self::open_unchecked(dir, disk_generation)
+            .and_then(|index| Ok((index.matches_disk()?, index)));
+        match result {
             Ok((true, index)) => Ok(Ok(index)),
             Ok((false, _)) => Ok(Err(RebuildReason::Mismatch)),
             Err(error) if is_out_of_descriptors(&error) => Err(error),
@@ -122,27 +122,27 @@ impl Index {
     }
 
     /// Creates an empty index, discarding any existing one.
-    pub(super) fn create(dir: &Path, target_generation: u64) -> Result<Self, fjall::Error> {
+    pub(super) fn create(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
         discard(dir)?;
-        Self::open_once(dir, target_generation)
+        Self::open_unchecked(dir, disk_generation)
     }
 
     /// Replaces this index with an empty one.
     pub(super) fn recreate(self) -> Result<Self, fjall::Error> {
         self.close();
-        Self::create(&self.dir, self.target_generation)
+        Self::create(&self.dir, self.disk_generation)
     }
 
-    fn open_once(dir: &Path, target_generation: u64) -> Result<Self, fjall::Error> {
+    fn open_unchecked(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
         let files = IndexFiles::open(dir)?;
         let checkpoint = files.checkpoint()?;
-        let written = checkpoint.map(|checkpoint| checkpoint.position);
+        let checkpointed_position = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
-        let layers = RwLock::new(Layers {
-            checkpointed_position: written,
-            ..Layers::default()
+        let layers = RwLock::new(MemoryLayers {
+            checkpointed_position,
+            ..MemoryLayers::default()
         });
-        let (files, is_broken, damaged) = (
+        let (files, is_broken, damaged_shards) = (
             RwLock::new(Some(files)),
             AtomicBool::new(false),
             Mutex::default(),
@@ -153,20 +153,20 @@ impl Index {
             files,
             is_broken,
             generation,
-            target_generation,
+            disk_generation,
             layers,
-            damaged,
+            damaged_shards,
         })
     }
 
     /// While the files are being reopened or rebuilt, fails with EMFILE, which callers treat as
     /// transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
-        let closed = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
+        let closed_error = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
-            return Err(closed());
+            return Err(closed_error());
         }
-        RwLockReadGuard::try_map(self.files.read(), Option::as_ref).map_err(|_| closed())
+        RwLockReadGuard::try_map(self.files.read(), Option::as_ref).map_err(|_| closed_error())
     }
 
     /// Reopens and reads the files, and checks that earlier checkpoints are still present. This is
@@ -193,14 +193,14 @@ impl Index {
     /// Closes the files, leaving only the in-memory rows available.
     pub(super) fn close(&self) {
         // Drop outside the lock, since that waits for fjall's threads.
-        let old = self.files.write().take();
-        drop(old);
+        let old_files = self.files.write().take();
+        drop(old_files);
     }
 
     /// Removes corrupt files, since the next start might not detect the corruption.
     pub(super) fn discard_if_broken(&self) -> io::Result<()> {
-        let old = self.files.write().take_if(|_| self.is_broken());
-        match old.map(drop) {
+        let old_files = self.files.write().take_if(|_| self.is_broken());
+        match old_files.map(drop) {
             Some(()) => discard(&self.dir),
             None => Ok(()),
         }
@@ -235,40 +235,42 @@ impl Index {
     }
 
     /// Marks the index as incomplete until a checkpoint without a gap is written.
-    pub(super) fn begin_gap(&self) {
+    pub(super) fn start_gap(&self) {
         self.generation
             .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
     }
 
     /// Takes over the files and rows of `rebuilt_index`. Keeps the damage marks of both indexes.
-    pub(super) fn replace_with(&self, rebuilt: Self) {
+    pub(super) fn replace_with(&self, rebuilt_index: Self) {
         let mut layers = self.layers.write();
-        let checkpoints = layers.checkpoints + 1;
-        *layers = Layers {
-            checkpoints,
-            ..rebuilt.layers.into_inner()
+        let checkpoint_count = layers.checkpoint_count + 1;
+        *layers = MemoryLayers {
+            checkpoint_count,
+            ..rebuilt_index.layers.into_inner()
         };
-        *self.files.write() = rebuilt.files.into_inner();
-        self.damaged.lock().extend(rebuilt.damaged.into_inner());
+        *self.files.write() = rebuilt_index.files.into_inner();
+        self.damaged_shards
+            .lock()
+            .extend(rebuilt_index.damaged_shards.into_inner());
         self.is_broken.store(false, Ordering::Release);
     }
 
-    fn matches_target(&self) -> Result<bool, fjall::Error> {
+    fn matches_disk(&self) -> Result<bool, fjall::Error> {
         let files = self.files()?;
-        let is_ours = files
+        let is_same_disk = files
             .checkpoint()?
-            .is_none_or(|checkpoint| checkpoint.target_generation == self.target_generation);
-        Ok(is_ours && files.is_complete()?)
+            .is_none_or(|checkpoint| checkpoint.disk_generation == self.disk_generation);
+        Ok(is_same_disk && files.is_complete()?)
     }
 
     /// Returns the copy's location, if it is indexed.
     pub(super) fn get(&self, key: &ShardKey) -> Result<Option<IndexRow>, fjall::Error> {
         {
             let layers = self.layers.read();
-            if let Some(row) = layers.recent.get(key) {
+            if let Some(row) = layers.recent_rows.get(key) {
                 return Ok(*row);
             }
-            if let Some(row) = layers.frozen.as_ref().and_then(|rows| rows.get(key)) {
+            if let Some(row) = layers.frozen_rows.as_ref().and_then(|rows| rows.get(key)) {
                 return Ok(*row);
             }
         }
@@ -279,8 +281,8 @@ impl Index {
     }
 
     /// Returns the number of checkpoints written since the index was opened.
-    pub(super) fn checkpoints(&self) -> u64 {
-        self.layers.read().checkpoints
+    pub(super) fn checkpoint_count(&self) -> u64 {
+        self.layers.read().checkpoint_count
     }
 
     /// Returns up to `limit` checkpointed rows with keys greater than `after`, in key order.
@@ -298,20 +300,20 @@ impl Index {
         visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
     ) {
         let layers = self.layers.read();
-        let frozen = layers.frozen.iter().flat_map(|rows| rows.iter());
-        frozen
-            .chain(&layers.recent)
+        let frozen_rows = layers.frozen_rows.iter().flat_map(|rows| rows.iter());
+        frozen_rows
+            .chain(&layers.recent_rows)
             .for_each(|(key, row)| visit(key, row));
     }
 
     /// Records new locations; `None` removes a row.
     pub(super) fn apply(&self, rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>) {
-        self.layers.write().recent.extend(rows);
+        self.layers.write().recent_rows.extend(rows);
     }
 
     /// Returns the number of new in-memory rows, excluding frozen ones.
-    pub(super) fn recent_rows(&self) -> usize {
-        self.layers.read().recent.len()
+    pub(super) fn recent_row_count(&self) -> usize {
+        self.layers.read().recent_rows.len()
     }
 
     /// Freezes the new rows. Returns `None` while earlier frozen rows are still being written.
@@ -321,11 +323,11 @@ impl Index {
         make_meta: impl FnOnce() -> CheckpointMeta,
     ) -> Option<FrozenRows> {
         let mut layers = self.layers.write();
-        if layers.frozen.is_some() {
+        if layers.frozen_rows.is_some() {
             return None;
         }
-        let rows = Arc::new(std::mem::take(&mut layers.recent));
-        layers.frozen = Some(Arc::clone(&rows));
+        let rows = Arc::new(std::mem::take(&mut layers.recent_rows));
+        layers.frozen_rows = Some(Arc::clone(&rows));
         Some(FrozenRows {
             rows,
             position,
@@ -335,14 +337,14 @@ impl Index {
 
     /// Writes frozen rows durably. After an error, the rows stay in memory and the files must be
     /// reopened.
-    pub(super) fn write(&self, frozen: &FrozenRows) -> Result<(), fjall::Error> {
-        self.files()?.write(self.target_generation, frozen)?;
+    pub(super) fn write(&self, frozen_rows: &FrozenRows) -> Result<(), fjall::Error> {
+        self.files()?.write(self.disk_generation, frozen_rows)?;
         let mut layers = self.layers.write();
-        layers.frozen = None;
-        layers.checkpoints += 1;
-        layers.checkpointed_position = Some(frozen.position);
+        layers.frozen_rows = None;
+        layers.checkpoint_count += 1;
+        layers.checkpointed_position = Some(frozen_rows.position);
         drop(layers);
-        if frozen.meta.gap.is_none() && self.is_partial() {
+        if frozen_rows.meta.gap.is_none() && self.is_partial() {
             self.generation.fetch_add(1, Ordering::AcqRel);
         }
         Ok(())
@@ -375,26 +377,26 @@ impl Index {
     /// Marks a copy as damaged or missing, so that a new store of the shard is not treated as a
     /// duplicate.
     pub(super) fn mark_damaged(&self, key: ShardKey) {
-        let mut damaged = self.damaged.lock();
-        if damaged.len() < DAMAGED_MAX || damaged.contains_key(&key) {
-            damaged.insert(key, true);
+        let mut damaged_shards = self.damaged_shards.lock();
+        if damaged_shards.len() < DAMAGED_SHARDS_MAX || damaged_shards.contains_key(&key) {
+            damaged_shards.insert(key, true);
         }
     }
 
     /// Records that no stripe references the shard, so it needs no repair. A damaged copy keeps its
     /// mark while it is present.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
-        let mut damaged = self.damaged.lock();
-        match damaged.get_mut(key) {
+        let mut damaged_shards = self.damaged_shards.lock();
+        match damaged_shards.get_mut(key) {
             Some(is_referenced) if is_present => *is_referenced = false,
-            _ => drop(damaged.remove(key)),
+            _ => drop(damaged_shards.remove(key)),
         }
     }
 
     /// Returns the referenced shards whose copies are damaged or missing, and have not been stored
     /// again.
-    pub(super) fn damaged(&self) -> Vec<ShardKey> {
-        self.damaged
+    pub(super) fn damaged_keys(&self) -> Vec<ShardKey> {
+        self.damaged_shards
             .lock()
             .iter()
             .filter(|(_, is_referenced)| **is_referenced)
@@ -404,29 +406,29 @@ impl Index {
 
     /// Returns whether the copy was found damaged, and has not been stored again.
     pub(super) fn is_marked_damaged(&self, key: &ShardKey) -> bool {
-        self.damaged.lock().contains_key(key)
+        self.damaged_shards.lock().contains_key(key)
     }
 
     /// Clears the copy's mark, and returns whether it may be damaged: it was marked, or the set of
     /// marks is full.
     pub(super) fn take_damaged(&self, key: &ShardKey) -> bool {
-        let mut damaged = self.damaged.lock();
-        let are_all_known = damaged.len() < DAMAGED_MAX;
-        damaged.remove(key).is_some() || !are_all_known
+        let mut damaged_shards = self.damaged_shards.lock();
+        let has_tracked_all = damaged_shards.len() < DAMAGED_SHARDS_MAX;
+        damaged_shards.remove(key).is_some() || !has_tracked_all
     }
 }
 
 /// Removes an index. It is renamed first, so that a remaining user cannot write into its successor.
 /// Files that cannot be removed stay under the new name, and are retried on the next call.
 fn discard(dir: &Path) -> io::Result<()> {
-    let names = (1..=DAMAGED_INDEXES_MAX).map(|number| {
+    let discard_paths = (1..=DAMAGED_INDEXES_MAX).map(|number| {
         let mut name = dir.as_os_str().to_owned();
         name.push(format!(".damaged-{number}"));
         PathBuf::from(name)
     });
     let mut free_path = None;
-    for discard_path in names {
-        match remove(&discard_path) {
+    for discard_path in discard_paths {
+        match remove_dir_if_exists(&discard_path) {
             Ok(()) => free_path = free_path.or(Some(discard_path)),
             Err(error) => {
                 tracing::warn!(
@@ -443,7 +445,7 @@ fn discard(dir: &Path) -> io::Result<()> {
     let discard_path = free_path
         .ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
     fs::rename(dir, &discard_path)?;
-    if let Err(error) = remove(&discard_path) {
+    if let Err(error) = remove_dir_if_exists(&discard_path) {
         tracing::info!(
             folder = %discard_path.display(),
             %error,
@@ -454,10 +456,10 @@ fn discard(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes a directory if it exists.
-fn remove(dir: &Path) -> io::Result<()> {
+fn remove_dir_if_exists(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        result => result,
     }
 }
 
@@ -469,12 +471,12 @@ mod tests {
     fn new_gap_changes_index_generation() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
-        let complete = index.generation();
-        assert!(index.was_complete_since(complete));
-        index.begin_gap();
-        let first = index.generation();
-        index.begin_gap();
-        assert!(index.is_partial() && index.generation() != first);
+        let complete_generation = index.generation();
+        assert!(index.was_complete_since(complete_generation));
+        index.start_gap();
+        let first_gap_generation = index.generation();
+        index.start_gap();
+        assert!(index.is_partial() && index.generation() != first_gap_generation);
         index
             .write(
                 &index
@@ -482,6 +484,6 @@ mod tests {
                     .unwrap(),
             )
             .unwrap();
-        assert!(!index.is_partial() && !index.was_complete_since(complete));
+        assert!(!index.is_partial() && !index.was_complete_since(complete_generation));
     }
 }

@@ -11,18 +11,18 @@ const SHORT_BYTES_MAX: u32 = 256 << 10;
 pub(in crate::store) struct Lanes<M> {
     /// Long ranges, whole copies and all background jobs. Its thread leaves disk capacity for the
     /// short lane.
-    pub(in crate::store) long: Arc<Queue<Job<M>>>,
+    pub(in crate::store) long_lane: Arc<Queue<Job<M>>>,
     /// Short foreground fetches.
-    pub(in crate::store) short: Arc<Queue<Job<M>>>,
+    pub(in crate::store) short_lane: Arc<Queue<Job<M>>>,
 }
 
 impl<M> Lanes<M> {
     /// Creates lanes with `capacity` jobs each.
     pub(in crate::store) fn new(capacity: usize) -> Self {
-        let short = Arc::new(Queue::new(capacity));
+        let short_lane = Arc::new(Queue::new(capacity));
         Self {
-            long: Arc::new(Queue::sibling(&short)),
-            short,
+            long_lane: Arc::new(Queue::with_sibling(&short_lane)),
+            short_lane,
         }
     }
 
@@ -35,25 +35,28 @@ impl<M> Lanes<M> {
         let is_short =
             matches!(&job, Job::Fetch { request: range, .. } if range.bytes <= SHORT_BYTES_MAX);
         match (is_background, is_short) {
-            (true, _) => self.long.push_background(job),
-            (false, true) => self.short.push(job),
-            (false, false) => self.long.push(job),
+            (true, _) => self.long_lane.push_background(job),
+            (false, true) => self.short_lane.push(job),
+            (false, false) => self.long_lane.push(job),
         }
     }
 
     pub(in crate::store) fn len(&self) -> usize {
-        self.long.len() + self.short.len()
+        self.long_lane.len() + self.short_lane.len()
     }
 
     /// Rejects further jobs. Queued jobs are still executed.
     pub(in crate::store) fn close(&self) {
-        self.long.close();
-        self.short.close();
+        self.long_lane.close();
+        self.short_lane.close();
     }
 
     /// Removes all waiting jobs. Used when the reader threads are gone.
     pub(in crate::store) fn drain(&self) -> impl Iterator<Item = Job<M>> {
-        self.long.drain().into_iter().chain(self.short.drain())
+        self.long_lane
+            .drain()
+            .into_iter()
+            .chain(self.short_lane.drain())
     }
 }
 
@@ -85,7 +88,7 @@ mod tests {
             };
             let job = Job::Fetch {
                 request: range,
-                unverified: false,
+                skip_verification: false,
                 memory: Vec::new(),
                 callback: Box::new(|_| {}),
             };
@@ -96,7 +99,7 @@ mod tests {
         assert!(push(SHORT_BYTES_MAX, false) && push(1, true));
         assert!(lanes.push(Job::Verify(key, Box::new(|_| {})), true).is_ok());
         assert_eq!(
-            (lanes.long.len(), lanes.short.len(), lanes.len()),
+            (lanes.long_lane.len(), lanes.short_lane.len(), lanes.len()),
             (4, 1, 5)
         );
         lanes.close();

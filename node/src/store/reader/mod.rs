@@ -29,7 +29,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_erasure::{crc64, verify_blocks};
-use tenfour_types::TargetId;
+use tenfour_types::DiskId;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes, record_bytes};
@@ -54,7 +54,7 @@ pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
 }
 
 /// Blocks of a shard, verified unless the fetch set `skip_verification`.
-pub struct Fetched<M> {
+pub struct FetchedBlocks<M> {
     /// The caller's buffer.
     pub memory: M,
     /// Position of the requested bytes in `memory`.
@@ -64,7 +64,7 @@ pub struct Fetched<M> {
 }
 
 /// Called once, on a storage thread, so it must only forward the outcome.
-pub type FetchCallback<M> = Box<dyn FnOnce(Result<Fetched<M>, (M, ShardError)>) + Send>;
+pub type FetchCallback<M> = Box<dyn FnOnce(Result<FetchedBlocks<M>, (M, ShardError)>) + Send>;
 /// Like [`FetchCallback`], for the verification of a whole copy.
 pub type VerifyCallback = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
 
@@ -81,7 +81,7 @@ pub(super) enum Job<M> {
     Fetch {
         request: FetchRange,
         /// The caller verifies the blocks.
-        unverified: bool,
+        skip_verification: bool,
         memory: M,
         callback: FetchCallback<M>,
     },
@@ -103,14 +103,14 @@ pub(super) struct Reader<D: Disk, M> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
     pub(super) queue: Arc<Queue<Job<M>>>,
-    pub(super) target: TargetId,
-    pub(super) unreadable: ReadFailures,
+    pub(super) disk_id: DiskId,
+    pub(super) read_failures: ReadFailures,
 }
 
 /// A fetch in progress.
 struct PendingFetch<F, M> {
     request: FetchRange,
-    unverified: bool,
+    skip_verification: bool,
     memory: M,
     callback: FetchCallback<M>,
     row: IndexRow,
@@ -131,8 +131,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         loop {
             let limit = self.batch_size();
             if !pending_verifications.is_empty() {
-                self.queue.try_take(&mut jobs, limit);
-            } else if !self.queue.take(&mut jobs, limit) {
+                self.queue.try_take_batch(&mut jobs, limit);
+            } else if !self.queue.take_batch(&mut jobs, limit) {
                 return;
             }
             let mut fetches = Vec::new();
@@ -140,11 +140,13 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 match job {
                     Job::Fetch {
                         request,
-                        unverified,
+                        skip_verification,
                         memory,
                         callback,
-                    } => match self.plan(request, &memory) {
-                        Ok(plan) => fetches.push(plan.into_pending(unverified, memory, callback)),
+                    } => match self.plan_fetch(request, &memory) {
+                        Ok(plan) => {
+                            fetches.push(plan.into_pending(skip_verification, memory, callback));
+                        }
                         Err(error) => callback(Err((memory, error))),
                     },
                     Job::Verify(_, callback) if pending_verifications.len() >= VERIFIES_MAX => {
@@ -153,9 +155,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                     Job::Verify(key, callback) => pending_verifications.push_back((key, callback)),
                 }
             }
-            self.read(&mut fetches);
+            self.read_batch(&mut fetches);
             for fetch in fetches {
-                self.finish(fetch);
+                self.finish_fetch(fetch);
             }
             // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for
             // at most one.
@@ -176,9 +178,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 
     /// Locates the copy and plans the reads.
-    fn plan(&self, request: FetchRange, memory: &M) -> Result<ReadPlan<D::File>, ShardError> {
+    fn plan_fetch(&self, request: FetchRange, memory: &M) -> Result<ReadPlan<D::File>, ShardError> {
         let row = self.shared.locate(&request.key)?;
-        let (file, generation) = self.open(row.segment)?;
+        let (file, generation) = self.open_segment(row.segment)?;
         let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Malformed)?;
         if plan.memory_bytes() > memory.len() {
             return Err(ShardError::Malformed);
@@ -186,7 +188,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         Ok(plan)
     }
 
-    fn open(&self, segment: u32) -> Result<(Arc<D::File>, u64), ShardError> {
+    fn open_segment(&self, segment: u32) -> Result<(Arc<D::File>, u64), ShardError> {
         self.shared
             .open_segment(segment)
             .map_err(|error| match error.kind() {
@@ -196,26 +198,26 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             })
     }
 
-    fn read(&mut self, fetches: &mut [PendingFetch<D::File, M>]) {
+    fn read_batch(&mut self, fetches: &mut [PendingFetch<D::File, M>]) {
         let mut reads = Vec::with_capacity(2 * fetches.len());
         for fetch in fetches.iter_mut() {
             let offset = u64::from(fetch.row.offset);
-            let (first, rest) = fetch
+            let (first_buffer, rest) = fetch
                 .memory
                 .split_at_mut_checked(fetch.first_read_bytes)
                 .unwrap_or_default();
             reads.push(Read {
                 file: &*fetch.file,
                 offset,
-                buffer: first,
+                buffer: first_buffer,
                 result: Ok(()),
             });
             if let Some((offset, range)) = &fetch.second_read {
-                let into = rest.get_mut(..range.len()).unwrap_or_default();
+                let second_buffer = rest.get_mut(..range.len()).unwrap_or_default();
                 reads.push(Read {
                     file: &*fetch.file,
                     offset: *offset,
-                    buffer: into,
+                    buffer: second_buffer,
                     result: Ok(()),
                 });
             }
@@ -224,21 +226,24 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             return;
         }
         let timing = &self.shared.health.timing;
-        timing.reads.run(|| self.engine.read(&mut reads));
+        timing.reads.time(|| self.engine.read(&mut reads));
         let mut results = reads
             .into_iter()
             .map(|read| timing.count_errors(read.result))
             .collect::<Vec<_>>()
             .into_iter();
         for fetch in fetches {
-            let count = if fetch.second_read.is_some() { 2 } else { 1 };
-            fetch.result = results.by_ref().take(count).fold(Ok(()), io::Result::and);
+            let read_count = if fetch.second_read.is_some() { 2 } else { 1 };
+            fetch.result = results
+                .by_ref()
+                .take(read_count)
+                .fold(Ok(()), io::Result::and);
         }
     }
 
-    fn finish(&mut self, fetch: PendingFetch<D::File, M>) {
-        match self.check(&fetch) {
-            Ok(table) => (fetch.callback)(Ok(Fetched {
+    fn finish_fetch(&mut self, fetch: PendingFetch<D::File, M>) {
+        match self.verify_fetch(&fetch) {
+            Ok(table) => (fetch.callback)(Ok(FetchedBlocks {
                 memory: fetch.memory,
                 range: fetch.range,
                 table,
@@ -247,7 +252,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
                     tracing::warn!(
-                        target_id = %self.target,
+                        target_id = %self.disk_id,
                         key = ?fetch.request.key,
                         row = ?fetch.row,
                         %error,
@@ -257,30 +262,35 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 }
                 (fetch.callback)(Err((fetch.memory, error)));
             }
-            Err(_) => match self.plan(fetch.request, &fetch.memory) {
-                Ok(plan) => {
-                    let mut retry =
-                        [plan.into_pending(fetch.unverified, fetch.memory, fetch.callback)];
-                    self.read(&mut retry);
-                    let [retry] = retry;
-                    match self.check(&retry) {
-                        Ok(table) => {
-                            (retry.callback)(Ok(Fetched {
-                                memory: retry.memory,
-                                range: retry.range,
-                                table,
-                            }));
+            Err(_) => {
+                match self.plan_fetch(fetch.request, &fetch.memory) {
+                    Ok(plan) => {
+                        let mut retry = [plan.into_pending(
+                            fetch.skip_verification,
+                            fetch.memory,
+                            fetch.callback,
+                        )];
+                        self.read_batch(&mut retry);
+                        let [retry] = retry;
+                        match self.verify_fetch(&retry) {
+                            Ok(table) => {
+                                (retry.callback)(Ok(FetchedBlocks {
+                                    memory: retry.memory,
+                                    range: retry.range,
+                                    table,
+                                }));
+                            }
+                            Err(error) => (retry.callback)(Err((retry.memory, error))),
                         }
-                        Err(error) => (retry.callback)(Err((retry.memory, error))),
                     }
+                    Err(error) => (fetch.callback)(Err((fetch.memory, error))),
                 }
-                Err(error) => (fetch.callback)(Err((fetch.memory, error))),
-            },
+            }
         }
     }
 
     /// Verifies the data read for a fetch.
-    fn check(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardTable, ShardError> {
+    fn verify_fetch(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardTable, ShardError> {
         let PendingFetch {
             memory,
             request,
@@ -289,9 +299,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             range,
             ..
         } = fetch;
-        read_result(&fetch.result)?;
-        let table = check_header(memory, request, row, *generation, self.target)?;
-        if !fetch.unverified || self.shared.index.is_marked_damaged(&request.key) {
+        map_read_error(&fetch.result)?;
+        let table = check_header(memory, request, row, *generation, self.disk_id)?;
+        if !fetch.skip_verification || self.shared.index.is_marked_damaged(&request.key) {
             check_blocks(memory, request, range, &table)?;
         } else if !self.shared.is_current_generation(row.segment, *generation) {
             // The segment was recycled, so the data after the header may belong to other records.
@@ -302,9 +312,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     /// Reads and verifies a whole record, retrying once if it moved meanwhile.
     fn verify(&mut self, key: &ShardKey, scratch: &mut AlignedBuffer) -> Result<(), ShardError> {
-        let before = self.shared.locate(key);
+        let initial_location = self.shared.locate(key);
         match self.verify_once(key, scratch) {
-            Err(_) if self.shared.locate(key) != before => self.verify_once(key, scratch),
+            Err(_) if self.shared.locate(key) != initial_location => self.verify_once(key, scratch),
             result => result,
         }
     }
@@ -316,7 +326,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         scratch: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         if self.shared.health.is_poisoned() {
-            return Err(ShardError::TargetOut);
+            return Err(ShardError::DiskOut);
         }
         let location = self.shared.locate(key);
         let mut result = self.read_record(key, location, scratch);
@@ -335,7 +345,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             {
                 self.shared.index.mark_damaged(*key);
                 if let (Ok(row), ShardError::Disk) = (location, error)
-                    && self.unreadable.record_and_check(&row, Instant::now())
+                    && self.read_failures.record_failure(&row, Instant::now())
                 {
                     self.shared
                         .health
@@ -354,27 +364,27 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         scratch: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         let row = location?;
-        let (file, generation) = self.open(row.segment)?;
+        let (file, generation) = self.open_segment(row.segment)?;
         let request = FetchRange {
             key: *key,
             offset: 0,
             bytes: row.payload_bytes,
         };
         let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Damaged)?;
-        let into = scratch
+        let buffer = scratch
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
         let (timing, engine) = (&self.shared.health.timing, &mut self.engine);
-        let read = timing
+        let result = timing
             .reads
-            .run(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), into));
-        read_result(&timing.count_errors(read))?;
+            .time(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), buffer));
+        map_read_error(&timing.count_errors(result))?;
         let table = check_header(
             scratch,
             &plan.request,
             &plan.row,
             plan.generation,
-            self.target,
+            self.disk_id,
         )?;
         check_blocks(scratch, &plan.request, &plan.range, &table)
     }
@@ -394,21 +404,21 @@ struct ReadPlan<F> {
 impl<F> ReadPlan<F> {
     /// Returns `None` if the range is not verifiable: empty, out of bounds or not block-aligned.
     fn new(request: FetchRange, row: IndexRow, file: Arc<F>, generation: u64) -> Option<Self> {
-        let (offset, bytes, payload) = (
+        let (offset, bytes, payload_bytes) = (
             request.offset as usize,
             request.bytes as usize,
             row.payload_bytes as usize,
         );
         let end = offset.checked_add(bytes)?;
-        let whole_blocks = offset.is_multiple_of(CRC_BLOCK_BYTES)
-            && (end.is_multiple_of(CRC_BLOCK_BYTES) || end == payload);
-        if bytes == 0 || end > payload || !whole_blocks {
+        let is_block_aligned = offset.is_multiple_of(CRC_BLOCK_BYTES)
+            && (end.is_multiple_of(CRC_BLOCK_BYTES) || end == payload_bytes);
+        if bytes == 0 || end > payload_bytes || !is_block_aligned {
             return None;
         }
-        let start = header_bytes(payload) + offset;
+        let start = header_bytes(payload_bytes) + offset;
         let disk_end = (start + bytes)
             .next_multiple_of(BLOCK_BYTES)
-            .min(record_bytes(payload));
+            .min(record_bytes(payload_bytes));
         let disk_start = start / BLOCK_BYTES * BLOCK_BYTES;
         if disk_start <= BLOCK_BYTES {
             let (range, second_read, first_read_bytes) = (start..start + bytes, None, disk_end);
@@ -422,7 +432,7 @@ impl<F> ReadPlan<F> {
                 first_read_bytes,
             });
         }
-        let into = BLOCK_BYTES + start - disk_start;
+        let buffer_offset = BLOCK_BYTES + start - disk_start;
         let second_read = Some((
             u64::from(row.offset) + disk_start as u64,
             BLOCK_BYTES..BLOCK_BYTES + disk_end - disk_start,
@@ -432,7 +442,7 @@ impl<F> ReadPlan<F> {
             row,
             file,
             generation,
-            range: into..into + bytes,
+            range: buffer_offset..buffer_offset + bytes,
             second_read,
             first_read_bytes: BLOCK_BYTES,
         })
@@ -446,7 +456,7 @@ impl<F> ReadPlan<F> {
 
     fn into_pending<M>(
         self,
-        unverified: bool,
+        skip_verification: bool,
         memory: M,
         callback: FetchCallback<M>,
     ) -> PendingFetch<F, M> {
@@ -462,7 +472,7 @@ impl<F> ReadPlan<F> {
         let result = Ok(());
         PendingFetch {
             request,
-            unverified,
+            skip_verification,
             memory,
             callback,
             row,
@@ -476,7 +486,7 @@ impl<F> ReadPlan<F> {
     }
 }
 
-fn read_result(result: &io::Result<()>) -> Result<(), ShardError> {
+fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
     match result {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(ShardError::Damaged),
@@ -493,20 +503,20 @@ fn check_header(
     request: &FetchRange,
     row: &IndexRow,
     generation: u64,
-    target: TargetId,
+    disk_id: DiskId,
 ) -> Result<ShardTable, ShardError> {
-    let damaged = ShardError::Damaged;
-    let stamp = Stamp::read(memory, crc64).map_err(|_| damaged)?;
-    let header = ShardHeader::read(memory, crc64).map_err(|_| damaged)?;
+    let damaged_error = ShardError::Damaged;
+    let stamp = Stamp::read(memory, crc64).map_err(|_| damaged_error)?;
+    let header = ShardHeader::read(memory, crc64).map_err(|_| damaged_error)?;
     let is_expected = stamp.segment == generation
         && stamp.sequence == row.sequence
         && ShardKey::from(&header) == request.key
         && header.payload_bytes == row.payload_bytes
-        && header.target == target;
+        && header.disk == disk_id;
     if !is_expected {
-        return Err(damaged);
+        return Err(damaged_error);
     }
-    let block_sums = header.read_table(memory).map_err(|_| damaged)?;
+    let block_sums = header.read_table(memory).map_err(|_| damaged_error)?;
     Ok(ShardTable {
         payload_bytes: header.payload_bytes,
         block_sums,
@@ -521,8 +531,8 @@ fn check_blocks(
     table: &ShardTable,
 ) -> Result<(), ShardError> {
     let bytes = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
-    let first = request.offset as usize / CRC_BLOCK_BYTES;
-    let is_intact = verify_blocks(bytes, first, &table.block_sums).is_ok();
+    let first_block = request.offset as usize / CRC_BLOCK_BYTES;
+    let is_intact = verify_blocks(bytes, first_block, &table.block_sums).is_ok();
     if is_intact || is_planted(Bug::DigestIgnored) {
         Ok(())
     } else {

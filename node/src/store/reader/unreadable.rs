@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the disk out of
 /// service.
-const COPIES_MAX: usize = 8;
+const UNREADABLE_COPIES_MAX: usize = 8;
 const WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// Segment, offset and detection time of each unreadable copy.
@@ -18,7 +18,7 @@ pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 
 impl ReadFailures {
     /// Records an unreadable copy, and returns whether to take the disk out of service.
-    pub(in crate::store) fn record_and_check(&mut self, copy: &IndexRow, now: Instant) -> bool {
+    pub(in crate::store) fn record_failure(&mut self, copy: &IndexRow, now: Instant) -> bool {
         self.0
             .retain(|(.., detected_at)| now.saturating_duration_since(*detected_at) < WINDOW);
         if self
@@ -28,7 +28,7 @@ impl ReadFailures {
         {
             self.0.push((copy.segment, copy.offset, now));
         }
-        self.0.len() > COPIES_MAX
+        self.0.len() > UNREADABLE_COPIES_MAX
     }
 }
 
@@ -45,12 +45,14 @@ mod tests {
             payload_bytes: 1,
             sequence: 1,
         };
-        let mut unreadable = ReadFailures::default();
-        assert!((0..100).all(|_| !unreadable.record_and_check(&row_at(0), started)));
-        assert!((1..8).all(|offset| !unreadable.record_and_check(&row_at(offset), started + hour)));
-        assert!(unreadable.record_and_check(&row_at(8), started + 2 * hour));
+        let mut read_failures = ReadFailures::default();
+        assert!((0..100).all(|_| !read_failures.record_failure(&row_at(0), started)));
         assert!(
-            !unreadable.record_and_check(&row_at(9), started + 25 * hour),
+            (1..8).all(|offset| !read_failures.record_failure(&row_at(offset), started + hour))
+        );
+        assert!(read_failures.record_failure(&row_at(8), started + 2 * hour));
+        assert!(
+            !read_failures.record_failure(&row_at(9), started + 25 * hour),
             "the earlier failures have expired"
         );
     }

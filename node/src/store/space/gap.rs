@@ -24,45 +24,45 @@ impl<F> State<F> {
     /// Returns an upper bound on the disk space for the missing rows, assuming that all records
     /// have the minimum size.
     pub(in crate::store) fn unindexed_rows_bytes(&self, segment_bytes: u64) -> u64 {
-        let unindexed = self
+        let unindexed_count = self
             .segments
             .values()
             .filter(|segment| self.is_unindexed(segment.header.order))
             .count();
-        unindexed as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
+        unindexed_count as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
     }
 
     /// Resets the accounting for a new, empty index: everything written so far becomes the gap.
     pub(in crate::store) fn mark_all_unindexed(&mut self) {
-        self.gap = match &self.active {
+        self.gap = match &self.active_head {
             Some(_) => {
-                let end = self.position();
+                let log_end = self.position();
                 Some(Gap {
-                    from: 0,
-                    to: end.order,
-                    end: end.offset,
+                    first_order: 0,
+                    last_order: log_end.order,
+                    end_offset: log_end.offset,
                 })
             }
             None => {
                 let headers = self.segments.values().map(|segment| segment.header);
-                let newest = headers
+                let newest_order = headers
                     .filter(|header| !self.is_head(header.number))
                     .map(|header| header.order)
                     .max();
-                newest.map(|to| Gap {
-                    from: 0,
-                    to,
-                    end: u32::MAX,
+                newest_order.map(|last_order| Gap {
+                    first_order: 0,
+                    last_order,
+                    end_offset: u32::MAX,
                 })
             }
         };
         self.segments
             .values_mut()
             .for_each(|segment| *segment = Segment::new(segment.header));
-        self.totals = (0, 0);
+        self.live_totals = (0, 0);
         self.dead_segments = self.segments.keys().copied().collect();
-        self.dirty = self.segments.keys().copied().collect();
-        (self.checkpoint, self.is_checkpoint_blocked) = (None, false);
+        self.dirty_segments = self.segments.keys().copied().collect();
+        (self.pending_checkpoint, self.is_checkpoint_blocked) = (None, false);
         (self.checkpointed_order, self.checkpointed_gap) = (0, None);
     }
 
@@ -82,7 +82,7 @@ impl<F> State<F> {
 mod tests {
     use super::*;
     use crate::store::index::IndexRow;
-    use crate::store::segment::FIRST_RECORD;
+    use crate::store::segment::FIRST_RECORD_OFFSET;
     use crate::store::space::WriteHead;
     use std::collections::BTreeMap;
     use std::sync::Arc;
@@ -92,55 +92,58 @@ mod tests {
         let mut state = State::<()>::new(BTreeMap::new(), 0);
         for number in 0..6 {
             let order = u64::from(number) + 1;
-            let (min_sequence, target_generation, segment_bytes) = (0, 0, 8 << 20);
+            let (min_sequence, disk_generation, segment_bytes) = (0, 0, 8 << 20);
             state.start_generation(SegmentHeader {
                 generation_id: order,
                 order,
                 min_sequence,
-                target_generation,
+                disk_generation,
                 segment_bytes,
                 number,
             });
         }
-        let (end, limit) = (FIRST_RECORD + 4096, 8 << 20);
+        let (end, limit) = (FIRST_RECORD_OFFSET + 4096, 8 << 20);
         // The last segment is preallocated.
-        state.active = Some(WriteHead {
-            number: 4,
+        state.active_head = Some(WriteHead {
+            segment_number: 4,
             file: Arc::new(()),
-            end,
-            zeroed: limit,
-            limit,
+            end_offset: end,
+            zeroed_end: limit,
+            limit_offset: limit,
         });
         state.checkpointed_order = 5;
-        assert_eq!(state.recyclable(), [0, 1, 2, 3, 5]);
+        assert_eq!(state.recyclable_segments(), [0, 1, 2, 3, 5]);
         let copy = IndexRow {
             segment: 1,
-            offset: FIRST_RECORD,
+            offset: FIRST_RECORD_OFFSET,
             payload_bytes: 64,
             sequence: 1,
         };
-        state.account(&copy, true);
+        state.update_live_stats(&copy, true);
         state.mark_all_unindexed();
-        assert_eq!((state.totals, state.recyclable()), ((0, 0), vec![5]));
+        assert_eq!(
+            (state.live_totals, state.recyclable_segments()),
+            ((0, 0), vec![5])
+        );
         let (gap, unindexed_segments) = state.unindexed_segments().unwrap();
         assert_eq!(
             (gap, unindexed_segments.len()),
             (
                 Gap {
-                    from: 0,
-                    to: 5,
-                    end
+                    first_order: 0,
+                    last_order: 5,
+                    end_offset: end
                 },
                 5
             )
         );
         // The checkpointed gap decides, not the scan's progress.
         state.checkpointed_order = 5;
-        state.checkpointed_gap = gap.after(1);
-        state.gap = gap.after(4);
-        assert_eq!(state.recyclable(), [0, 5]);
+        state.checkpointed_gap = gap.remaining_after(1);
+        state.gap = gap.remaining_after(4);
+        assert_eq!(state.recyclable_segments(), [0, 5]);
         state.gap = None;
         state.checkpointed_gap = None;
-        assert_eq!(state.recyclable(), [0, 1, 2, 3, 5]);
+        assert_eq!(state.recyclable_segments(), [0, 1, 2, 3, 5]);
     }
 }

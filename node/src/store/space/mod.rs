@@ -12,7 +12,7 @@ mod victims;
 
 pub(super) use state::{Segment, State, WriteHead};
 
-use crate::config::MOVED_BYTES_PER_SECOND_DEFAULT;
+use crate::config::COMPACTION_BYTES_PER_SECOND_DEFAULT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use state::Placement;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(super) struct Space<F> {
 /// The purpose of an allocation. Tombstones and compaction may use a reserve that shards may not;
 /// otherwise a full disk could never be emptied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Purpose {
+pub(super) enum AllocationPurpose {
     Shard,
     Tombstone,
     Move,
@@ -51,7 +51,7 @@ pub(super) enum Purpose {
 /// The result of an allocation.
 pub(super) enum Allocation<F> {
     Allocated {
-        number: u32,
+        segment_number: u32,
         generation: u64,
         offset: u32,
         file: Arc<F>,
@@ -72,13 +72,13 @@ impl<F> Space<F> {
             compactor_wakeup: Condvar::new(),
             segment_bytes,
             capacity_bytes,
-            compaction_rate: AtomicU64::new(MOVED_BYTES_PER_SECOND_DEFAULT),
+            compaction_rate: AtomicU64::new(COMPACTION_BYTES_PER_SECOND_DEFAULT),
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
         // Let tombstones continue in the active segment, which would otherwise never be sealed and
         // compacted.
-        space.lock().free = space.reserved_segments(Purpose::Tombstone);
+        space.lock().free_segment_count = space.reserved_segments(AllocationPurpose::Tombstone);
         space
     }
 
@@ -92,35 +92,37 @@ impl<F> Space<F> {
     }
 
     /// Allocates `bytes` for a record.
-    pub(super) fn allocate(&self, bytes: u32, purpose: Purpose) -> Allocation<F> {
+    pub(super) fn allocate(&self, bytes: u32, purpose: AllocationPurpose) -> Allocation<F> {
         let mut state = self.lock();
         match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
-            Placement::Here => {}
-            Placement::Next => return Allocation::NextSegment,
+            Placement::ActiveSegment => {}
+            Placement::NextSegment => return Allocation::NextSegment,
             Placement::Full => return Allocation::Full,
-            placement @ (Placement::Later | Placement::Spare) => {
-                state.needs_spare |= matches!(placement, Placement::Spare);
+            placement @ (Placement::NotReady | Placement::SpareSegment) => {
+                state.needs_spare |= matches!(placement, Placement::SpareSegment);
                 self.maintenance_wakeup.notify_one();
                 return Allocation::Pending;
             }
         }
-        let runs_low = state.runs_low(bytes);
+        let needs_maintenance = state.needs_maintenance(bytes);
         let State {
-            active, segments, ..
+            active_head: active,
+            segments,
+            ..
         } = &mut *state;
         let Some(head) = active else {
             return Allocation::Pending;
         };
-        let (number, offset, file) = (head.number, head.end, Arc::clone(&head.file));
-        head.end += bytes;
-        if runs_low {
+        let (number, offset, file) = (head.segment_number, head.end_offset, Arc::clone(&head.file));
+        head.end_offset += bytes;
+        if needs_maintenance {
             self.maintenance_wakeup.notify_one();
         }
         let generation = segments
             .get(&number)
             .map_or(0, |segment| segment.header.generation_id);
         Allocation::Allocated {
-            number,
+            segment_number: number,
             generation,
             offset,
             file,
@@ -128,13 +130,13 @@ impl<F> Space<F> {
     }
 
     /// Waits until [`Space::allocate`] no longer returns `Pending`.
-    pub(super) fn wait(&self, bytes: u32, purpose: Purpose) {
+    pub(super) fn wait_for_space(&self, bytes: u32, purpose: AllocationPurpose) {
         let mut state = self.lock();
-        while !state.stopping {
+        while !state.is_stopping {
             match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
-                Placement::Later => {}
-                Placement::Spare => state.needs_spare = true,
-                Placement::Here | Placement::Next | Placement::Full => return,
+                Placement::NotReady => {}
+                Placement::SpareSegment => state.needs_spare = true,
+                Placement::ActiveSegment | Placement::NextSegment | Placement::Full => return,
             }
             self.maintenance_wakeup.notify_one();
             self.space_ready.wait(&mut state);
@@ -144,20 +146,20 @@ impl<F> Space<F> {
     /// Makes the next segment the active one.
     pub(super) fn roll_segment(&self) {
         let mut state = self.lock();
-        if let Some(next) = state.next.take() {
-            state.active = Some(next);
+        if let Some(next_head) = state.next_head.take() {
+            state.active_head = Some(next_head);
             self.maintenance_wakeup.notify_one();
             self.compactor_wakeup.notify_one();
         }
     }
 
     /// Returns a segment's open file, if it is cached.
-    pub(super) fn file(&self, number: u32) -> Option<Arc<F>> {
-        self.lock().files.get(&number).cloned()
+    pub(super) fn cached_file(&self, number: u32) -> Option<Arc<F>> {
+        self.lock().open_files.get(&number).cloned()
     }
 
     /// Returns the disk's live shard count and bytes.
-    pub(super) fn totals(&self) -> (u64, u64) {
-        self.lock().totals
+    pub(super) fn live_totals(&self) -> (u64, u64) {
+        self.lock().live_totals
     }
 }

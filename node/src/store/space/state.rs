@@ -1,11 +1,11 @@
 //! Lock-protected bookkeeping of a disk's segments.
 
-use super::Purpose;
+use super::AllocationPurpose;
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::{
     CheckpointMeta, FrozenRows, Gap, IndexRow, LiveStats, Position, SegmentSummary,
 };
-use crate::store::segment::{FIRST_RECORD, SegmentHeader};
+use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
@@ -31,29 +31,29 @@ pub(in crate::store) struct State<F> {
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
     /// Live records and live bytes over all segments.
-    pub(super) totals: (u64, u64),
-    pub(in crate::store) active: Option<WriteHead<F>>,
-    pub(in crate::store) next: Option<WriteHead<F>>,
+    pub(super) live_totals: (u64, u64),
+    pub(in crate::store) active_head: Option<WriteHead<F>>,
+    pub(in crate::store) next_head: Option<WriteHead<F>>,
     /// No segment is available for shards.
     pub(in crate::store) is_full: bool,
     /// No segment is available for moved records or tombstones either.
     pub(in crate::store) is_completely_full: bool,
     /// Number of free segments as of the last allocation, raised if more have been found since.
-    pub(in crate::store) free: u64,
+    pub(in crate::store) free_segment_count: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
-    pub(in crate::store) files_left: u64,
+    pub(in crate::store) creatable_files: u64,
     /// Disk usage of the index when it was last complete; a rebuild needs as much again. `None` if
     /// it has been incomplete since startup.
     pub(in crate::store) full_index_bytes: Option<u64>,
     /// Tombstones or moved records can only be placed in the spare segment reserved for them.
     pub(in crate::store) needs_spare: bool,
-    pub(in crate::store) stopping: bool,
+    pub(in crate::store) is_stopping: bool,
     /// An append is in progress. Initially true, because torn records found by recovery are erased
     /// first.
     pub(in crate::store) is_appending: bool,
     /// The index is being rebuilt from the segments, so nothing may be appended.
     pub(in crate::store) is_rebuilding: bool,
-    pub(in crate::store) checkpoint: Option<FrozenRows>,
+    pub(in crate::store) pending_checkpoint: Option<FrozenRows>,
     /// The checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
     /// Order of the last checkpoint's segment. All records in earlier segments are durably indexed,
@@ -68,10 +68,10 @@ pub(in crate::store) struct State<F> {
     /// Order of the next generation, including while its segment is being prepared.
     pub(in crate::store) next_order: u64,
     /// Segments that have changed since the last checkpoint.
-    pub(in crate::store) dirty: BTreeSet<u32>,
+    pub(in crate::store) dirty_segments: BTreeSet<u32>,
     /// Whether checkpoints include the segment headers.
-    pub(in crate::store) checkpoints_headers: bool,
-    pub(super) files: HashMap<u32, Arc<F>>,
+    pub(in crate::store) includes_headers_in_checkpoints: bool,
+    pub(super) open_files: HashMap<u32, Arc<F>>,
     pub(super) open_order: VecDeque<u32>,
 }
 
@@ -79,7 +79,7 @@ pub(in crate::store) struct State<F> {
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Segment {
     pub(in crate::store) header: SegmentHeader,
-    pub(in crate::store) live: LiveStats,
+    pub(in crate::store) live_stats: LiveStats,
     /// Segment generations that the tombstones in this segment refer to.
     pub(in crate::store) tombstoned_generations: HashSet<u64>,
 }
@@ -92,7 +92,7 @@ impl Segment {
         };
         Self {
             header,
-            live,
+            live_stats: live,
             tombstoned_generations: HashSet::new(),
         }
     }
@@ -100,37 +100,39 @@ impl Segment {
 
 /// The active segment, or the next one.
 pub(in crate::store) struct WriteHead<F> {
-    pub(in crate::store) number: u32,
+    pub(in crate::store) segment_number: u32,
     pub(in crate::store) file: Arc<F>,
     /// Offset of the next record.
-    pub(in crate::store) end: u32,
+    pub(in crate::store) end_offset: u32,
     /// Offset up to which the file has been zeroed and flushed.
-    pub(in crate::store) zeroed: u32,
+    pub(in crate::store) zeroed_end: u32,
     /// End of the usable space. Less than the segment length if the disk ran out of space.
-    pub(in crate::store) limit: u32,
+    pub(in crate::store) limit_offset: u32,
 }
 
 impl<F> WriteHead<F> {
     /// Bytes reserved for tombstones while there is no next segment.
-    pub(super) fn reserve(&self) -> u32 {
-        self.limit / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
+    pub(super) fn tombstone_reserve_bytes(&self) -> u32 {
+        self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
     /// Whether the next segment should be prepared once `bytes` more are placed. Triggers before
     /// any writer has to stop at the reserve.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
-        let remaining = self.limit.saturating_sub(self.end.saturating_add(bytes));
-        remaining < ZERO_AHEAD_BYTES_MAX.max(self.reserve() + MOVE_BATCH_BYTES_MAX)
+        let remaining = self
+            .limit_offset
+            .saturating_sub(self.end_offset.saturating_add(bytes));
+        remaining < ZERO_AHEAD_BYTES_MAX.max(self.tombstone_reserve_bytes() + MOVE_BATCH_BYTES_MAX)
     }
 }
 
 /// Where a record can be placed.
 pub(super) enum Placement {
-    Here,
-    Next,
-    Later,
+    ActiveSegment,
+    NextSegment,
+    NotReady,
     /// In a new segment, which may be the reserved spare.
-    Spare,
+    SpareSegment,
     Full,
 }
 
@@ -141,7 +143,7 @@ impl<F> State<F> {
             .map(|segment| segment.header.order + 1)
             .max()
             .unwrap_or(1);
-        let is_dead = |(_, segment): &(&u32, &Segment)| segment.live.records == 0;
+        let is_dead = |(_, segment): &(&u32, &Segment)| segment.live_stats.records == 0;
         Self {
             generations: segments
                 .values()
@@ -152,80 +154,96 @@ impl<F> State<F> {
                 .filter(is_dead)
                 .map(|(number, _)| *number)
                 .collect(),
-            dirty: segments.keys().copied().collect(),
-            checkpoints_headers: false,
-            totals: segments.values().fold((0, 0), |totals, segment| {
+            dirty_segments: segments.keys().copied().collect(),
+            includes_headers_in_checkpoints: false,
+            live_totals: segments.values().fold((0, 0), |totals, segment| {
                 (
-                    totals.0 + segment.live.records,
-                    totals.1 + segment.live.bytes,
+                    totals.0 + segment.live_stats.records,
+                    totals.1 + segment.live_stats.bytes,
                 )
             }),
             segments,
-            active: None,
-            next: None,
+            active_head: None,
+            next_head: None,
             is_full: false,
             is_completely_full: false,
-            free: 0,
-            files_left: u64::MAX,
+            free_segment_count: 0,
+            creatable_files: u64::MAX,
             full_index_bytes: None,
             needs_spare: false,
-            stopping: false,
+            is_stopping: false,
             is_appending: true,
             is_rebuilding: false,
-            checkpoint: None,
+            pending_checkpoint: None,
             is_checkpoint_blocked: false,
             checkpointed_order: 0,
             gap: None,
             checkpointed_gap: None,
             next_sequence,
             next_order,
-            files: HashMap::new(),
+            open_files: HashMap::new(),
             open_order: VecDeque::new(),
         }
     }
 
-    pub(super) fn placement(&self, bytes: u32, purpose: Purpose, reserved: u64) -> Placement {
-        let fits = |head: &WriteHead<F>, reserve: u32| {
-            head.end.saturating_add(bytes) <= head.limit.saturating_sub(reserve)
+    pub(super) fn placement(
+        &self,
+        bytes: u32,
+        purpose: AllocationPurpose,
+        reserved_segments: u64,
+    ) -> Placement {
+        let fits = |head: &WriteHead<F>, reserve_bytes: u32| {
+            head.end_offset.saturating_add(bytes) <= head.limit_offset.saturating_sub(reserve_bytes)
         };
         let placement_in = |head: &WriteHead<F>| {
-            if head.end.saturating_add(bytes) <= head.zeroed {
-                Placement::Here
+            if head.end_offset.saturating_add(bytes) <= head.zeroed_end {
+                Placement::ActiveSegment
             } else {
-                Placement::Later
+                Placement::NotReady
             }
         };
-        let is_tombstone = matches!(purpose, Purpose::Tombstone | Purpose::MovedTombstone);
+        let is_tombstone = matches!(
+            purpose,
+            AllocationPurpose::Tombstone | AllocationPurpose::MovedTombstone
+        );
         // The next segment is still unused, so it counts as free.
-        let is_below_reserve = self.free + u64::from(self.next.is_some()) < reserved;
-        match (&self.active, &self.next) {
+        let is_below_reserve =
+            self.free_segment_count + u64::from(self.next_head.is_some()) < reserved_segments;
+        match (&self.active_head, &self.next_head) {
             (Some(_), _) if is_below_reserve => Placement::Full,
             (Some(head), Some(_)) if fits(head, 0) => placement_in(head),
-            (_, Some(_)) if purpose == Purpose::Shard && self.free < reserved => Placement::Full,
+            (_, Some(_))
+                if purpose == AllocationPurpose::Shard
+                    && self.free_segment_count < reserved_segments =>
+            {
+                Placement::Full
+            }
             // Switch even for a tombstone that may not use the next segment, because only a sealed
             // segment can be compacted.
-            (_, Some(_)) => Placement::Next,
+            (_, Some(_)) => Placement::NextSegment,
             (Some(head), None) if is_tombstone && fits(head, 0) => placement_in(head),
-            (Some(head), None) if fits(head, head.reserve()) => placement_in(head),
-            (_, None) if purpose != Purpose::Shard && !self.is_completely_full => Placement::Spare,
+            (Some(head), None) if fits(head, head.tombstone_reserve_bytes()) => placement_in(head),
+            (_, None) if purpose != AllocationPurpose::Shard && !self.is_completely_full => {
+                Placement::SpareSegment
+            }
             (_, None) if self.is_full => Placement::Full,
-            (_, None) => Placement::Later,
+            (_, None) => Placement::NotReady,
         }
     }
 
     /// Returns how many bytes to zero ahead. If a new disk zeroed as much as a busy one, it would
     /// delay its first writer, and the writers of other disks on the same device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
-        let Some(head) = &self.active else {
+        let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
         };
-        let filled = self
+        let filled_segments = self
             .segments
             .len()
-            .saturating_sub(1 + usize::from(self.next.is_some()));
-        let used_bytes = head.end.saturating_add(
-            head.limit
-                .saturating_mul(u32::try_from(filled).unwrap_or(u32::MAX)),
+            .saturating_sub(1 + usize::from(self.next_head.is_some()));
+        let used_bytes = head.end_offset.saturating_add(
+            head.limit_offset
+                .saturating_mul(u32::try_from(filled_segments).unwrap_or(u32::MAX)),
         );
         used_bytes
             .clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX)
@@ -233,22 +251,22 @@ impl<F> State<F> {
     }
 
     /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
-    pub(super) fn runs_low(&self, bytes: u32) -> bool {
-        let (no_next, full) = (self.next.is_none(), self.is_full);
-        self.active.as_ref().is_none_or(|head| {
-            let end = head.end.saturating_add(bytes);
-            let needs_zeroing = head.zeroed.saturating_sub(end) < self.zero_ahead_bytes()
-                && head.zeroed < head.limit;
-            needs_zeroing || (no_next && !full && head.needs_next_segment(bytes))
+    pub(super) fn needs_maintenance(&self, bytes: u32) -> bool {
+        let (has_no_next, is_full) = (self.next_head.is_none(), self.is_full);
+        self.active_head.as_ref().is_none_or(|head| {
+            let end = head.end_offset.saturating_add(bytes);
+            let needs_zeroing = head.zeroed_end.saturating_sub(end) < self.zero_ahead_bytes()
+                && head.zeroed_end < head.limit_offset;
+            needs_zeroing || (has_no_next && !is_full && head.needs_next_segment(bytes))
         })
     }
 
     /// Whether a dead segment needs only a checkpoint before it can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
-        let current = self.position().order;
+        let current_order = self.position().order;
         let needs_checkpoint = |segment: &Segment| {
             let order = segment.header.order;
-            (self.checkpointed_order..current).contains(&order) && !self.is_unindexed(order)
+            (self.checkpointed_order..current_order).contains(&order) && !self.is_unindexed(order)
         };
         !self.is_checkpoint_blocked
             && self
@@ -264,28 +282,28 @@ impl<F> State<F> {
         let previous = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous {
             self.generations.remove(&previous.header.generation_id);
-            self.totals = (
-                self.totals.0 - previous.live.records,
-                self.totals.1 - previous.live.bytes,
+            self.live_totals = (
+                self.live_totals.0 - previous.live_stats.records,
+                self.live_totals.1 - previous.live_stats.bytes,
             );
         }
         self.generations.insert(header.generation_id);
         self.dead_segments.insert(header.number);
-        self.dirty.insert(header.number);
+        self.dirty_segments.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
         previous.is_some()
     }
 
     /// Includes the segment headers in all future checkpoints.
     pub(in crate::store) fn enable_header_checkpoints(&mut self) {
-        if !self.checkpoints_headers {
-            self.checkpoints_headers = true;
-            self.dirty = self.segments.keys().copied().collect();
+        if !self.includes_headers_in_checkpoints {
+            self.includes_headers_in_checkpoints = true;
+            self.dirty_segments = self.segments.keys().copied().collect();
         }
     }
 
     /// Returns the header of the newest generation.
-    pub(in crate::store) fn newest(&self) -> Option<SegmentHeader> {
+    pub(in crate::store) fn newest_header(&self) -> Option<SegmentHeader> {
         self.segments
             .values()
             .map(|segment| segment.header)
@@ -300,7 +318,7 @@ impl<F> State<F> {
     ) {
         if let Some(segment) = self.segments.get_mut(&number) {
             segment.tombstoned_generations.extend(generations);
-            self.dirty.insert(number);
+            self.dirty_segments.insert(number);
         }
     }
 
@@ -312,41 +330,41 @@ impl<F> State<F> {
             segment.filter(|segment| segment.header.generation_id == header.generation_id)
         {
             segment.tombstoned_generations.clear();
-            self.dirty.insert(header.number);
+            self.dirty_segments.insert(header.number);
         }
     }
 
     pub(in crate::store) fn cache_file(&mut self, number: u32, file: Arc<F>) {
-        if self.files.insert(number, file).is_none() {
+        if self.open_files.insert(number, file).is_none() {
             self.open_order.push_back(number);
         }
         while self.open_order.len() > OPEN_FILES_MAX {
             if let Some(oldest) = self.open_order.pop_front() {
-                self.files.remove(&oldest);
+                self.open_files.remove(&oldest);
             }
         }
     }
 
     /// Adds a copy to the live counts, or subtracts it. Ignores copies from an earlier generation
     /// of their segment, which an old index may still list.
-    pub(in crate::store) fn account(&mut self, copy: &IndexRow, is_added: bool) {
+    pub(in crate::store) fn update_live_stats(&mut self, copy: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(copy.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&copy.segment);
         if let Some(segment) =
             segment.filter(|segment| copy.sequence >= segment.header.min_sequence)
         {
-            self.dirty.insert(copy.segment);
-            let live = &mut segment.live;
+            self.dirty_segments.insert(copy.segment);
+            let live = &mut segment.live_stats;
             if is_added {
                 live.records += 1;
                 live.bytes += record_bytes;
-                self.totals = (self.totals.0 + 1, self.totals.1 + record_bytes);
+                self.live_totals = (self.live_totals.0 + 1, self.live_totals.1 + record_bytes);
                 self.dead_segments.remove(&copy.segment);
             } else {
                 let (records, bytes) = (live.records.min(1), live.bytes.min(record_bytes));
                 live.records -= records;
                 live.bytes -= bytes;
-                self.totals = (self.totals.0 - records, self.totals.1 - bytes);
+                self.live_totals = (self.live_totals.0 - records, self.live_totals.1 - bytes);
                 if live.records == 0 {
                     self.dead_segments.insert(copy.segment);
                     self.clear_full();
@@ -363,11 +381,13 @@ impl<F> State<F> {
     /// Returns the summaries of the segments that changed since the last checkpoint. References to
     /// ended generations are omitted.
     pub(in crate::store) fn checkpoint_meta(&mut self) -> CheckpointMeta {
-        let dirty = std::mem::take(&mut self.dirty);
-        let summary = |segment: &Segment| SegmentSummary {
+        let dirty_segments = std::mem::take(&mut self.dirty_segments);
+        let summarise = |segment: &Segment| SegmentSummary {
             segment: segment.header.number,
-            live: segment.live,
-            header: self.checkpoints_headers.then_some(segment.header),
+            live_stats: segment.live_stats,
+            header: self
+                .includes_headers_in_checkpoints
+                .then_some(segment.header),
             tombstoned_generations: segment
                 .tombstoned_generations
                 .intersection(&self.generations)
@@ -375,48 +395,50 @@ impl<F> State<F> {
                 .collect(),
         };
         CheckpointMeta {
-            segments: dirty
+            segments: dirty_segments
                 .iter()
                 .filter_map(|number| self.segments.get(number))
-                .map(summary)
+                .map(summarise)
                 .collect(),
-            generations_below: self.checkpoints_headers.then_some(self.next_order),
+            generations_below: self
+                .includes_headers_in_checkpoints
+                .then_some(self.next_order),
             gap: self.gap,
         }
     }
 
     /// Returns the current end of the log.
     pub(in crate::store) fn position(&self) -> Position {
-        let head = self.active.as_ref();
+        let head = self.active_head.as_ref();
         let order = head
-            .and_then(|head| self.segments.get(&head.number))
+            .and_then(|head| self.segments.get(&head.segment_number))
             .map_or(0, |segment| segment.header.order);
         Position {
             order,
-            offset: head.map_or(FIRST_RECORD, |head| head.end),
+            offset: head.map_or(FIRST_RECORD_OFFSET, |head| head.end_offset),
             next_sequence: self.next_sequence,
         }
     }
 
     /// Whether this is the active or the next segment.
     pub(in crate::store) fn is_head(&self, number: u32) -> bool {
-        [&self.active, &self.next]
+        [&self.active_head, &self.next_head]
             .into_iter()
             .flatten()
-            .any(|head| head.number == number)
+            .any(|head| head.segment_number == number)
     }
 
     /// Returns the segments that can be recycled: they have no live records, their tombstones refer
     /// to no other existing generation, and the checkpoint covers all their records (or an earlier
     /// run prepared them and never used them). Unindexed segments are excluded, because they only
     /// appear to be dead.
-    pub(in crate::store) fn recyclable(&self) -> Vec<u32> {
-        let current = self.position().order;
+    pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
+        let current_order = self.position().order;
         let is_free = |segment: &Segment| {
             !self.is_head(segment.header.number)
                 && !self.is_unindexed(segment.header.order)
                 && (segment.header.order < self.checkpointed_order
-                    || segment.header.order > current)
+                    || segment.header.order > current_order)
                 && segment.tombstoned_generations.iter().all(|generation| {
                     *generation == segment.header.generation_id
                         || !self.generations.contains(generation)
@@ -441,35 +463,37 @@ mod tests {
             generation_id: generation,
             order: generation,
             min_sequence: 0,
-            target_generation: 0,
+            disk_generation: 0,
             segment_bytes: 8 << 20,
             number,
         };
         let copy = |segment, payload_bytes| IndexRow {
             segment,
-            offset: FIRST_RECORD,
+            offset: FIRST_RECORD_OFFSET,
             payload_bytes,
             sequence: 1,
         };
         state.start_generation(header(1, 1));
         state.start_generation(header(2, 2));
         let copies = [copy(1, 5_000), copy(2, 70_000), copy(2, 1)];
-        copies.iter().for_each(|copy| state.account(copy, true));
-        state.account(&copies[1], false);
+        copies
+            .iter()
+            .for_each(|copy| state.update_live_stats(copy, true));
+        state.update_live_stats(&copies[1], false);
         let bytes = [5_000, 1]
             .map(|bytes| record_bytes(bytes) as u64)
             .iter()
             .sum();
         assert_eq!(
             (
-                state.totals,
-                State::<()>::new(state.segments.clone(), 0).totals
+                state.live_totals,
+                State::<()>::new(state.segments.clone(), 0).live_totals
             ),
             ((2, bytes), (2, bytes))
         );
         state.start_generation(header(2, 3));
         assert_eq!(
-            state.totals,
+            state.live_totals,
             (1, record_bytes(5_000) as u64),
             "records of an earlier generation no longer count"
         );
@@ -481,7 +505,7 @@ mod tests {
             generation_id: 100 + order,
             order,
             min_sequence: 0,
-            target_generation: 0,
+            disk_generation: 0,
             segment_bytes: 8 << 20,
             number,
         };
@@ -489,31 +513,34 @@ mod tests {
         for number in 0..1000 {
             state.start_generation(header(number, u64::from(number) + 1));
         }
-        let summaries = |state: &mut State<()>| -> Vec<u32> {
+        let checkpointed_segments = |state: &mut State<()>| -> Vec<u32> {
             state
                 .checkpoint_meta()
                 .segments
                 .iter()
-                .map(|summaries| summaries.segment)
+                .map(|summary| summary.segment)
                 .collect()
         };
         assert_eq!(
-            (summaries(&mut state).len(), summaries(&mut state)),
+            (
+                checkpointed_segments(&mut state).len(),
+                checkpointed_segments(&mut state)
+            ),
             (1000, vec![])
         );
         let copy = IndexRow {
             segment: 5,
-            offset: FIRST_RECORD,
+            offset: FIRST_RECORD_OFFSET,
             payload_bytes: 64,
             sequence: 1,
         };
-        state.account(&copy, true);
+        state.update_live_stats(&copy, true);
         state.add_tombstone_refs(7, [105].into_iter());
         state.start_generation(header(9, 1001));
-        assert_eq!(summaries(&mut state), [5, 7, 9]);
-        state.account(&copy, false);
+        assert_eq!(checkpointed_segments(&mut state), [5, 7, 9]);
+        state.update_live_stats(&copy, false);
         state.clear_tombstone_refs(&header(7, 8));
-        assert_eq!(summaries(&mut state), [5, 7]);
+        assert_eq!(checkpointed_segments(&mut state), [5, 7]);
         state.enable_header_checkpoints();
         let CheckpointMeta {
             segments,
@@ -526,9 +553,9 @@ mod tests {
             "the index does not have the headers yet"
         );
         assert!(
-            segments.iter().all(
-                |summaries| summaries.header == Some(state.segments[&summaries.segment].header)
-            )
+            segments
+                .iter()
+                .all(|summary| summary.header == Some(state.segments[&summary.segment].header))
         );
     }
 
@@ -536,20 +563,24 @@ mod tests {
     fn waiter_triggers_next_segment_at_any_segment_size() {
         for limit in [1 << 20, 64 << 20, 512 << 20, 1 << 30] {
             let mut state = State::<()>::new(BTreeMap::new(), 0);
-            for end in (FIRST_RECORD..limit).step_by(64 << 10) {
+            for end in (FIRST_RECORD_OFFSET..limit).step_by(64 << 10) {
                 let head = WriteHead {
-                    number: 0,
+                    segment_number: 0,
                     file: Arc::new(()),
-                    end,
-                    zeroed: limit,
-                    limit,
+                    end_offset: end,
+                    zeroed_end: limit,
+                    limit_offset: limit,
                 };
                 let needs_next_segment = head.needs_next_segment(0);
-                state.active = Some(head);
-                for purpose in [Purpose::Shard, Purpose::Move, Purpose::Tombstone] {
+                state.active_head = Some(head);
+                for purpose in [
+                    AllocationPurpose::Shard,
+                    AllocationPurpose::Move,
+                    AllocationPurpose::Tombstone,
+                ] {
                     let is_placed = matches!(
                         state.placement(MOVE_BATCH_BYTES_MAX, purpose, 0),
-                        Placement::Here
+                        Placement::ActiveSegment
                     );
                     assert!(
                         is_placed || needs_next_segment,

@@ -9,7 +9,7 @@ use super::{Segment, Space, State};
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::LiveStats;
 use crate::store::record::TOMBSTONES_MAX;
-use crate::store::segment::{FIRST_RECORD, SegmentHeader};
+use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use std::sync::atomic::Ordering;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
@@ -22,7 +22,7 @@ impl<F> Space<F> {
     /// Bytes moved per flush, unless a single record is longer. Small relative to a segment, since
     /// a batch must fit into one.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
-        ((self.segment_bytes - FIRST_RECORD) / 32).min(MOVE_BATCH_BYTES_MAX)
+        ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
     /// Number of copies tombstoned per flush. Keeps a batch small relative to the tombstone
@@ -47,21 +47,21 @@ impl<F> State<F> {
     /// Returns the segments to compact, among those that `is_eligible` accepts by generation and
     /// live record count. At least half of a segment must be dead, or a sixteenth if the disk is
     /// nearly full.
-    pub(in crate::store) fn victims(
+    pub(in crate::store) fn select_victims(
         &self,
         space: &Space<F>,
         is_eligible: impl Fn(u64, u64) -> bool,
     ) -> Vec<SegmentHeader> {
-        let usable = u64::from(space.segment_bytes - FIRST_RECORD);
+        let usable_bytes = u64::from(space.segment_bytes - FIRST_RECORD_OFFSET);
         let live_bytes_max = if self.is_nearly_full(space) {
-            usable / 16 * 15
+            usable_bytes / 16 * 15
         } else {
-            usable / 2
+            usable_bytes / 2
         };
         let is_candidate = |segment: &&Segment| {
             let Segment {
                 header,
-                live,
+                live_stats: live,
                 tombstoned_generations,
             } = segment;
             live.bytes <= live_bytes_max
@@ -69,13 +69,15 @@ impl<F> State<F> {
                 && is_eligible(header.generation_id, live.records)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
-        candidates.sort_unstable_by_key(|segment| segment.live.bytes);
-        let (mut live_bytes, mut longest, mut victim_count) =
+        candidates.sort_unstable_by_key(|segment| segment.live_stats.bytes);
+        let (mut live_bytes, mut max_record_bytes, mut victim_count) =
             (0, u64::from(space.move_batch_bytes()), 0);
         for (index, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
-            live_bytes += segment.live.bytes;
-            longest = longest.max(longest_record(segment.live));
-            if live_bytes == 0 || live_bytes + (index + 1) * longest <= index * usable {
+            live_bytes += segment.live_stats.bytes;
+            max_record_bytes = max_record_bytes.max(max_record_size(segment.live_stats));
+            if live_bytes == 0
+                || live_bytes + (index + 1) * max_record_bytes <= index * usable_bytes
+            {
                 victim_count = index as usize + 1;
             }
         }
@@ -88,28 +90,29 @@ impl<F> State<F> {
 
     /// Returns the dead bytes in sealed segments that cannot be recycled yet.
     fn dead_bytes(&self, space: &Space<F>) -> u64 {
-        let usable = u64::from(space.segment_bytes - FIRST_RECORD);
+        let usable_bytes = u64::from(space.segment_bytes - FIRST_RECORD_OFFSET);
         self.sealed_segments()
-            .map(|segment| usable.saturating_sub(segment.live.bytes))
+            .map(|segment| usable_bytes.saturating_sub(segment.live_stats.bytes))
             .sum()
     }
 
     /// Returns the full segments that cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
-        let (current, free) = (self.position().order, self.recyclable());
+        let (current_order, recyclable_segments) =
+            (self.position().order, self.recyclable_segments());
         self.segments
             .values()
             .filter(move |Segment { header, .. }| {
                 !self.is_head(header.number)
-                    && header.order < current
-                    && free.binary_search(&header.number).is_err()
+                    && header.order < current_order
+                    && recyclable_segments.binary_search(&header.number).is_err()
             })
     }
 }
 
 /// Upper bound on the size of a segment's longest record, given that every other takes at least one
 /// block.
-fn longest_record(live: LiveStats) -> u64 {
+fn max_record_size(live: LiveStats) -> u64 {
     let other_records_bytes = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
     live.bytes
         .saturating_sub(other_records_bytes)
@@ -119,30 +122,30 @@ fn longest_record(live: LiveStats) -> u64 {
 #[cfg(test)]
 mod tests {
     use crate::disk::{Disk, FaultyDisk};
-    use crate::store::open::{Recovered, recover};
+    use crate::store::open::{RecoveredState, recover};
     use crate::store::progress::Progress;
     use crate::store::shared::{Health, Shared};
-    use crate::store::view::TargetView;
+    use crate::store::view::StoreView;
     use crate::store::{Superblock, superblock};
     use std::sync::Arc;
     use std::sync::mpsc::channel;
     use std::time::Duration;
-    use tenfour_types::{ClusterId, NodeId, TargetId};
+    use tenfour_types::{ClusterId, DiskId, NodeId};
 
     #[test]
     fn dead_bytes_does_not_take_the_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let (disk, target) = (FaultyDisk::new(dir.path()), TargetId(1));
+        let (disk, disk_id) = (FaultyDisk::new(dir.path()), DiskId(1));
         let (cluster, node) = (ClusterId([1; 16]), NodeId(1));
         let superblock = Superblock {
             cluster,
-            target,
+            disk_id,
             node,
             generation: 1,
             segment_bytes: 1 << 20,
         };
         let superblock_file = superblock::create(&disk, superblock).unwrap();
-        let Recovered { index, space, .. } = recover(
+        let RecoveredState { index, space, .. } = recover(
             &disk,
             &superblock,
             4 << 20,
@@ -150,7 +153,7 @@ mod tests {
             usize::MAX,
         )
         .unwrap();
-        let health = Arc::new(Health::new(target, disk.dir(), Arc::new(|_| {})));
+        let health = Arc::new(Health::new(disk_id, disk.dir(), Arc::new(|_| {})));
         let shared = Arc::new(Shared {
             disk,
             superblock_file,

@@ -7,46 +7,42 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_node::Collector;
 use tenfour_types::StripeId;
 
-type Copies = BTreeSet<(TargetId, ShardKey)>;
+type Copies = BTreeSet<(DiskId, ShardKey)>;
 
 impl Cluster {
-    fn collectors(&self) -> Vec<Collector> {
+    fn start_collectors(&self) -> Vec<Collector> {
         self.nodes
             .values()
-            .map(|running| running.node.collect(self.metadata.clone()))
+            .map(|running_node| running_node.node.start_gc(self.metadata.clone()))
             .collect()
     }
 
     /// All copies on all disks.
-    fn copies(&self) -> Copies {
+    fn stored_copies(&self) -> Copies {
         let mut stored_copies = Copies::new();
         for status in self
             .nodes
             .values()
-            .flat_map(|running| running.node.targets())
+            .flat_map(|running_node| running_node.node.disk_statuses())
         {
-            let node = self.metadata.map().node_of(status.target).unwrap();
-            let target = self.nodes[&node.0].node.target(status.target).unwrap();
-            let page = target.copies(None, 1 << 20).unwrap();
+            let node = self.metadata.map().node_of(status.disk).unwrap();
+            let store = self.nodes[&node.0].node.disk(status.disk).unwrap();
+            let page = store.copies(None, 1 << 20).unwrap();
             assert_eq!(page.next, None);
-            stored_copies.extend(
-                page.copies
-                    .into_iter()
-                    .map(|copy| (status.target, copy.key)),
-            );
+            stored_copies.extend(page.copies.into_iter().map(|copy| (status.disk, copy.key)));
         }
         stored_copies
     }
 
     /// Returns the copies that the stripe table references.
-    async fn referenced(&self) -> Copies {
+    async fn referenced_copies(&self) -> Copies {
         let map = self.metadata.refresh_map().await.unwrap();
         let copies_of = |row: StripeRow| {
             let map = Arc::clone(&map);
             ShardIndex::all().map(move |index| {
-                let target = row.override_for(index).or(map.home(&row, index)).unwrap();
+                let disk_id = row.override_for(index).or(map.home(&row, index)).unwrap();
                 (
-                    target,
+                    disk_id,
                     ShardKey {
                         stripe: row.id,
                         index,
@@ -55,13 +51,17 @@ impl Cluster {
                 )
             })
         };
-        self.rows().await.into_iter().flat_map(copies_of).collect()
+        self.stripe_rows()
+            .await
+            .into_iter()
+            .flat_map(copies_of)
+            .collect()
     }
 
     /// Waits until at most `max_stripes` rows remain in the stripe table.
-    async fn wait_for_release(&self, stripes: usize) {
+    async fn wait_for_stripe_count(&self, max_stripes: usize) {
         let started = Instant::now();
-        while self.rows().await.len() > stripes {
+        while self.stripe_rows().await.len() > max_stripes {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -71,37 +71,38 @@ impl Cluster {
     async fn wait_until_collected(&self) {
         let started = Instant::now();
         loop {
-            let before = self.metadata.refresh_map().await.unwrap();
-            let (stored_copies, referenced) = (self.copies(), self.referenced().await);
-            if stored_copies == referenced {
+            let map_before = self.metadata.refresh_map().await.unwrap();
+            let (stored_copies, referenced_copies) =
+                (self.stored_copies(), self.referenced_copies().await);
+            if stored_copies == referenced_copies {
                 return;
             }
             // A shard may not be at home yet while its slot is moving, and the balancer moves slots
             // in batches.
-            let is_repaired = before
+            let is_repaired = map_before
                 .groups
                 .iter()
                 .flat_map(|row| &row.slots)
                 .all(|slot| slot.sources.is_empty());
-            let lost: Vec<_> = referenced.difference(&stored_copies).collect();
-            let is_stable = is_repaired && self.metadata.map().epoch == before.epoch;
+            let lost_copies: Vec<_> = referenced_copies.difference(&stored_copies).collect();
+            let is_stable = is_repaired && self.metadata.map().epoch == map_before.epoch;
             assert!(
-                lost.is_empty() || !is_stable,
-                "referenced copies are missing: {lost:?}"
+                lost_copies.is_empty() || !is_stable,
+                "referenced copies are missing: {lost_copies:?}"
             );
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,
                 "unreferenced copies remain: {:?}",
-                stored_copies.difference(&referenced)
+                stored_copies.difference(&referenced_copies)
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    async fn delete(&self, number: u64) {
+    async fn delete_object(&self, number: u64) {
         let key = ObjectKey::new(&format!("object-{number}")).unwrap();
         let group = self.metadata.group_of(self.bucket.id, &key);
-        let command = self.lease.command();
+        let command = self.lease.allocate_command();
         let delete = IndexCommand::DeleteObject {
             bucket: self.bucket.id,
             key,
@@ -121,7 +122,7 @@ impl Cluster {
     }
 
     /// Stores a shard that no commit references.
-    async fn store_orphan(&mut self, stripe: StripeId, target: u32) {
+    async fn store_orphan(&mut self, stripe: StripeId, disk_id: u32) {
         let shard = payload(9, SHARD_BYTES_MIN);
         let (sums, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
         let digest = shard_digest(stripe, index, shard.len() as u32, &sums);
@@ -131,30 +132,30 @@ impl Cluster {
             index,
             payload_bytes,
             epoch,
-            target: TargetId(target),
+            disk: DiskId(disk_id),
             digest,
         };
-        self.store(&header, &sums, &shard, target).await;
+        self.store_shard(&header, &sums, &shard, disk_id).await;
     }
 }
 
-fn progress_of(collectors: &[Collector]) -> Vec<GcProgress> {
+fn gc_progress(collectors: &[Collector]) -> Vec<GcProgress> {
     collectors.iter().map(Collector::progress).collect()
 }
 
 /// Waits until every node has completed `extra_rounds` further rounds.
 async fn wait_for_rounds(collectors: &[Collector], extra_rounds: u64) {
-    let before = progress_of(collectors);
+    let initial_progress = gc_progress(collectors);
     let started = Instant::now();
-    while progress_of(collectors)
+    while gc_progress(collectors)
         .iter()
-        .zip(&before)
-        .any(|(current, before)| current.rounds < before.rounds + extra_rounds)
+        .zip(&initial_progress)
+        .any(|(current_progress, initial)| current_progress.rounds < initial.rounds + extra_rounds)
     {
         assert!(
             started.elapsed() < REPAIR_TIMEOUT,
             "{:?}",
-            progress_of(collectors)
+            gc_progress(collectors)
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -165,54 +166,62 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
-        let collectors = cluster.collectors();
+        let collectors = cluster.start_collectors();
         // Two orphans: a shard of an open stripe, which may still be committed, and a surplus copy
         // as left by a hedged write.
-        let open = cluster.lease.stripe(tenfour_types::MetaGroupId(1));
-        cluster.store_orphan(open.id(), 5).await;
-        let committed = cluster.rows().await[0].id;
+        let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
+        cluster.store_orphan(open_stripe.id(), 5).await;
+        let committed_stripe = cluster.stripe_rows().await[0].id;
         let home = cluster
             .metadata
             .map()
-            .home(&cluster.rows().await[0], ShardIndex::new(3).unwrap())
+            .home(&cluster.stripe_rows().await[0], ShardIndex::new(3).unwrap())
             .unwrap();
-        cluster.store_orphan(committed, home.0 % 14 + 1).await;
+        cluster
+            .store_orphan(committed_stripe, home.0 % 14 + 1)
+            .await;
         for number in 0..5 {
-            cluster.put(number, 4032).await;
-            cluster.delete(number + 10).await;
+            cluster.put_object(number, 4032).await;
+            cluster.delete_object(number + 10).await;
         }
         cluster.lease.publish().await.unwrap();
         wait_for_rounds(&collectors, 2).await;
-        let is_open = |(_, key): &(TargetId, ShardKey)| key.stripe == open.id();
+        let is_open = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
         assert_eq!(
-            cluster.copies().iter().filter(|copy| is_open(copy)).count(),
+            cluster
+                .stored_copies()
+                .iter()
+                .filter(|copy| is_open(copy))
+                .count(),
             1
         );
         assert_eq!(
-            progress_of(&collectors)
+            gc_progress(&collectors)
                 .iter()
-                .map(|progress| progress.copies_open)
+                .map(|progress| progress.copies_undecided)
                 .sum::<u64>(),
             1
         );
-        drop(open);
-        cluster.wait_for_release(15).await;
+        drop(open_stripe);
+        cluster.wait_for_stripe_count(15).await;
         cluster.lease.publish().await.unwrap();
         cluster.wait_until_collected().await;
-        assert_eq!(cluster.rows().await.len(), 15);
+        assert_eq!(cluster.stripe_rows().await.len(), 15);
         // The counter is updated shortly after the deletion, within the same round.
         wait_for_rounds(&collectors, 1).await;
-        let tombstoned: u64 = progress_of(&collectors)
+        let tombstoned_count: u64 = gc_progress(&collectors)
             .iter()
-            .map(|progress| progress.copies_buried)
+            .map(|progress| progress.copies_tombstoned)
             .sum();
-        assert_eq!(tombstoned, 10 * 14 + 2);
+        assert_eq!(tombstoned_count, 10 * 14 + 2);
 
         // A late record arrives long after its lease has ended.
-        let ended_lease = cluster.metadata.lease("gone").await.unwrap();
-        let stripe = ended_lease.stripe(tenfour_types::MetaGroupId(2)).id();
+        let ended_lease = cluster.metadata.acquire_lease("gone").await.unwrap();
+        let stripe = ended_lease
+            .allocate_stripe(tenfour_types::MetaGroupId(2))
+            .id();
         ended_lease.end().await.unwrap();
         cluster.store_orphan(stripe, 7).await;
         cluster.wait_until_collected().await;
@@ -225,21 +234,21 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
 fn shards_moved_home_leave_no_copies_and_lose_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        let collectors = cluster.collectors();
+        let collectors = cluster.start_collectors();
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
         let repairs: Vec<_> = cluster
             .nodes
             .values()
-            .map(|running| running.node.repair(cluster.metadata.clone()))
+            .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         for number in 0..5 {
-            cluster.delete(number).await;
+            cluster.delete_object(number).await;
         }
-        cluster.wait_for_release(15).await;
+        cluster.wait_for_stripe_count(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
         // A moved slot's old copies are collected once it is repaired elsewhere, so none are left
@@ -249,7 +258,12 @@ fn shards_moved_home_leave_no_copies_and_lose_nothing() {
                 node: NodeId(7),
                 state,
             };
-            cluster.metadata.cluster(move_slots).await.unwrap().unwrap();
+            cluster
+                .metadata
+                .cluster_command(move_slots)
+                .await
+                .unwrap()
+                .unwrap();
             cluster.wait_until_repaired().await;
             cluster.wait_until_collected().await;
         }
@@ -262,9 +276,9 @@ fn shards_moved_home_leave_no_copies_and_lose_nothing() {
 fn unknown_metadata_state_deletes_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        let collectors = cluster.collectors();
+        let collectors = cluster.start_collectors();
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
         cluster.wait_until_collected().await;
         let mark = match cluster
@@ -278,32 +292,37 @@ fn unknown_metadata_state_deletes_nothing() {
         };
         // Simulate a metadata service that was wiped or restored: it has a different mark and does
         // not know some objects.
-        let set_mark = async |replaces: StateMark, mark| {
+        let set_mark = async |old_mark: StateMark, mark| {
             let command = ClusterCommand::SetStateMark {
-                replaces: Some(replaces.mark),
+                expected_mark: Some(old_mark.mark),
                 state_mark: mark,
             };
-            cluster.metadata.cluster(command).await.unwrap().unwrap();
+            cluster
+                .metadata
+                .cluster_command(command)
+                .await
+                .unwrap()
+                .unwrap();
         };
-        let other = StateMark {
+        let foreign_mark = StateMark {
             mark: 1,
             adopts_all: false,
         };
-        set_mark(mark, other).await;
-        let before = cluster.copies();
+        set_mark(mark, foreign_mark).await;
+        let copies_before = cluster.stored_copies();
         for number in 0..10 {
-            cluster.delete(number).await;
+            cluster.delete_object(number).await;
         }
-        cluster.wait_for_release(10).await;
-        while progress_of(&collectors)
+        cluster.wait_for_stripe_count(10).await;
+        while gc_progress(&collectors)
             .iter()
-            .any(|progress| progress.targets_barred == 0)
+            .any(|progress| progress.disks_suspended == 0)
         {
             wait_for_rounds(&collectors, 1).await;
         }
-        assert_eq!(cluster.copies(), before);
+        assert_eq!(cluster.stored_copies(), copies_before);
         set_mark(
-            other,
+            foreign_mark,
             StateMark {
                 mark: 2,
                 adopts_all: true,
@@ -311,7 +330,7 @@ fn unknown_metadata_state_deletes_nothing() {
         )
         .await;
         cluster.wait_until_collected().await;
-        assert_eq!(cluster.copies().len(), 10 * 14);
+        assert_eq!(cluster.stored_copies().len(), 10 * 14);
         drop(collectors);
         cluster.shut_down().await;
     });
@@ -321,35 +340,35 @@ fn unknown_metadata_state_deletes_nothing() {
 fn node_with_used_disks_rejects_reinitialised_metadata() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        let collectors = cluster.collectors();
+        let collectors = cluster.start_collectors();
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
         // Keep one handle throughout, as a running node does: it still caches the lost service's
         // map.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
-        let unknown_target = async || node.unknown_to_metadata(metadata).await.unwrap();
-        assert_eq!(unknown_target().await, None);
-        let listen = cluster.server.local_addr();
+        let unknown_disk = async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();
+        assert_eq!(unknown_disk().await, None);
+        let listen_address = cluster.server.local_addr();
         cluster.server.shutdown().await;
         let new_metadata;
         (cluster.server, new_metadata) =
-            start_metadata(&cluster.dir.path().join("anew"), listen).await;
-        assert_eq!(unknown_target().await, Some(TargetId(5)));
-        for (adopts_all, expected) in [(false, Some(TargetId(5))), (true, None)] {
-            let replaces = (adopts_all).then_some(1);
+            start_metadata(&cluster.dir.path().join("anew"), listen_address).await;
+        assert_eq!(unknown_disk().await, Some(DiskId(5)));
+        for (adopts_all, expected) in [(false, Some(DiskId(5))), (true, None)] {
+            let old_mark = (adopts_all).then_some(1);
             let mark = StateMark {
                 mark: 1 + u128::from(adopts_all),
                 adopts_all,
             };
             new_metadata
-                .cluster(ClusterCommand::SetStateMark {
-                    replaces,
+                .cluster_command(ClusterCommand::SetStateMark {
+                    expected_mark: old_mark,
                     state_mark: mark,
                 })
                 .await
                 .unwrap()
                 .unwrap();
-            assert_eq!(unknown_target().await, expected);
+            assert_eq!(unknown_disk().await, expected);
         }
         drop(new_metadata);
         cluster.shut_down().await;

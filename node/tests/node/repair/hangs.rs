@@ -4,35 +4,38 @@ use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_node::disk::{Faults, FaultyDisk};
-use tenfour_node::store::Verified;
-use tenfour_types::GroupId;
+use tenfour_node::store::VerifiedRecord;
+use tenfour_types::PlacementGroupId;
 
 /// Starts node 15 with two disks that can be made to hang.
-async fn start_on_two_disks(dir: &Path) -> (Node, [(TargetId, FaultyDisk); 2]) {
-    let targets = [15, 16].map(TargetId);
-    let dir_of = |id: TargetId| dir.join(format!("target-{}", id.0));
-    let disks = targets.map(|id| (id, FaultyDisk::new(&dir_of(id))));
-    let mut config = NodeConfig::new(CLUSTER, key(), NodeId(15));
+async fn start_on_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 2]) {
+    let disk_ids = [15, 16].map(DiskId);
+    let disk_dir = |id: DiskId| dir.join(format!("target-{}", id.0));
+    let disks = disk_ids.map(|id| (id, FaultyDisk::new(&disk_dir(id))));
+    let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(15));
     config.fabric = vec![Endpoint::Shm(dir.join("15.sock")).into()];
-    let configured = targets.map(|id| TargetConfig {
+    let disk_configs = disk_ids.map(|id| DiskConfig {
         id,
-        dir: dir_of(id),
+        dir: disk_dir(id),
         capacity_bytes: CAPACITY_BYTES,
-        create: true,
+        may_create: true,
     });
-    (config.targets, config.segment_bytes, config.staging_bytes) =
-        (configured.to_vec(), 8 << 20, 16 << 20);
-    config.collect.pause = Duration::from_millis(200);
-    let shared = disks.clone();
-    let disk_of = move |target: &TargetConfig| {
-        Ok(shared
+    (config.disks, config.segment_bytes, config.staging_bytes) =
+        (disk_configs.to_vec(), 8 << 20, 16 << 20);
+    config.gc.pause = Duration::from_millis(200);
+    let shared_disks = disks.clone();
+    let open_disk = move |disk_config: &DiskConfig| {
+        Ok(shared_disks
             .iter()
-            .find(|(id, _)| *id == target.id)
+            .find(|(id, _)| *id == disk_config.id)
             .unwrap()
             .1
             .clone())
     };
-    (Node::start_on(config, disk_of).await.unwrap(), disks)
+    (
+        Node::start_with_disks(config, open_disk).await.unwrap(),
+        disks,
+    )
 }
 
 #[test]
@@ -40,17 +43,18 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
         // Add a node with two disks, with automatic rebalancing paused.
         let (node, disks) = start_on_two_disks(cluster.dir.path()).await;
-        let targets = disks.each_ref().map(|(id, _)| *id);
-        let advertised = |at: &Endpoint| AdvertisedEndpoint::local(at.clone()).to_string();
+        let disk_ids = disks.each_ref().map(|(id, _)| *id);
+        let to_advertised =
+            |endpoint: &Endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string();
         let register = ClusterCommand::RegisterNode {
             node: NodeId(15),
-            endpoints: node.endpoints().iter().map(advertised).collect(),
+            endpoints: node.endpoints().iter().map(to_advertised).collect(),
             rack: "r".to_owned(),
-            targets: targets.map(|id| (id, 1)).to_vec(),
+            disks: disk_ids.map(|id| (id, 1)).to_vec(),
         };
         let rate = RebalanceRate {
             slots: Some(0),
@@ -60,7 +64,12 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             nodes: vec![NodeId(15)],
         };
         for command in [ClusterCommand::SetRebalanceRate { rate }, register, admit] {
-            cluster.metadata.cluster(command).await.unwrap().unwrap();
+            cluster
+                .metadata
+                .cluster_command(command)
+                .await
+                .unwrap()
+                .unwrap();
         }
         cluster.live_nodes.lock().unwrap().insert(15);
 
@@ -75,28 +84,31 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             cluster.metadata.refresh_map().await.unwrap(),
             ShardIndex::new(0).unwrap(),
         );
-        let moves = [0, 1]
-            .map(GroupId)
-            .into_iter()
-            .zip(targets)
-            .map(|(group, to)| {
-                let from = map.row(group).unwrap().slot(index).target;
+        let moves = [0, 1].map(PlacementGroupId).into_iter().zip(disk_ids).map(
+            |(group, destination_disk)| {
+                let source_disk = map.placement_group(group).unwrap().slot(index).disk;
                 SlotMove {
                     group,
                     index,
-                    from,
-                    to,
+                    from: source_disk,
+                    to: destination_disk,
                 }
-            });
+            },
+        );
         let moves = ClusterCommand::MoveSlots {
             epoch: map.epoch,
             moves: moves.collect(),
         };
-        cluster.metadata.cluster(moves).await.unwrap().unwrap();
-        let repair = node.repair(cluster.metadata.clone());
+        cluster
+            .metadata
+            .cluster_command(moves)
+            .await
+            .unwrap()
+            .unwrap();
+        let repair = node.start_repair(cluster.metadata.clone());
         let is_repaired = async |group| {
             let map = cluster.metadata.refresh_map().await.unwrap();
-            map.row(GroupId(group))
+            map.placement_group(PlacementGroupId(group))
                 .unwrap()
                 .slot(index)
                 .sources
@@ -127,17 +139,23 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
 fn hung_disk_does_not_block_gc_of_other_disks() {
     run(async |provider| {
         let dir = tempfile::tempdir().unwrap();
-        let listen = std::net::TcpListener::bind("127.0.0.1:0")
+        let listen_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
-        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen).await;
+        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen_address).await;
         let (node, disks) = start_on_two_disks(dir.path()).await;
-        let lease = metadata.lease("gone").await.unwrap();
-        let stripe = lease.stripe(metadata.index_groups()[0]).id();
+        let lease = metadata.acquire_lease("gone").await.unwrap();
+        let stripe = lease.allocate_stripe(metadata.index_groups()[0]).id();
         lease.end().await.unwrap();
-        let domain = Domain::open(DomainConfig::new(provider, "writer", key(), 16 << 20)).unwrap();
-        for (target, disk) in &disks {
+        let domain = Domain::open(DomainConfig::new(
+            provider,
+            "writer",
+            cluster_key(),
+            16 << 20,
+        ))
+        .unwrap();
+        for (disk_id, disk) in &disks {
             let (shard, index) = (payload(9, SHARD_BYTES_MIN), ShardIndex::new(3).unwrap());
             let (sums, payload_bytes, start) = (
                 block_sums(&shard),
@@ -153,7 +171,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
                 index,
                 payload_bytes,
                 epoch,
-                target: *target,
+                disk: *disk_id,
                 digest,
             };
             let mut memory = domain
@@ -163,9 +181,9 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
                 .unwrap();
             assert!(header.write(&sums, crc64, &mut memory[..start]));
             memory[start..start + shard.len()].copy_from_slice(&shard);
-            let record = Verified::verify(memory, start + shard.len());
+            let record = VerifiedRecord::verify(memory, start + shard.len());
             let record = record.unwrap_or_else(|(_, error)| panic!("{error}"));
-            node.target(*target)
+            node.disk(*disk_id)
                 .unwrap()
                 .store_async(record)
                 .await
@@ -176,19 +194,20 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             flush_delay: Duration::from_secs(100),
             ..Faults::default()
         });
-        let collector = node.collect(metadata.clone());
-        let copies = |at: usize| node.target(disks[at].0).unwrap().status().shards;
+        let collector = node.start_gc(metadata.clone());
+        let shard_count_at =
+            |position: usize| node.disk(disks[position].0).unwrap().status().shards;
         let started = Instant::now();
-        while copies(1) > 0 {
+        while shard_count_at(1) > 0 {
             assert!(
                 started.elapsed() < 2 * REPAIR_TIMEOUT,
                 "garbage collection is blocked by the hung disk"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(copies(0), 1);
+        assert_eq!(shard_count_at(0), 1);
         disks[0].1.set_faults(Faults::default());
-        while copies(0) > 0 {
+        while shard_count_at(0) > 0 {
             assert!(started.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -10,20 +10,22 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
         replace_disk(&mut cluster).await;
         assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION);
         let helper_repairs = cluster.nodes.iter().filter(|(number, _)| **number != 5);
         let helper_repairs: Vec<_> = helper_repairs
-            .map(|(_, running)| running.node.repair(cluster.metadata.clone()))
+            .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        let repair = cluster.nodes[&5].node.repair(cluster.metadata.clone());
+        let repair = cluster.nodes[&5]
+            .node
+            .start_repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
         let progress = repair.progress();
-        let read: u64 = helper_repairs
+        let helper_bytes_read: u64 = helper_repairs
             .iter()
-            .map(|other| other.progress().bytes_read)
+            .map(|helper_repair| helper_repair.progress().bytes_read)
             .sum();
         // A helper fetches nine shards, and holds the tenth itself.
         assert!(
@@ -31,14 +33,14 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
             "{progress:?}"
         );
         assert!(
-            read > 6 * progress.bytes_rebuilt,
-            "helpers read {read} bytes for {progress:?}"
+            helper_bytes_read > 6 * progress.bytes_rebuilt,
+            "helpers read {helper_bytes_read} bytes for {progress:?}"
         );
-        let helpers = helper_repairs
+        let helper_count = helper_repairs
             .iter()
-            .filter(|other| other.progress().bytes_read > 0)
+            .filter(|helper_repair| helper_repair.progress().bytes_read > 0)
             .count();
-        assert!(helpers > 3, "only {helpers} nodes took part");
+        assert!(helper_count > 3, "only {helper_count} nodes took part");
         drop((repair, helper_repairs));
         cluster.shut_down().await;
     });

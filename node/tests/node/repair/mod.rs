@@ -18,13 +18,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
-use tenfour_metadata_client::api::cluster::{ClusterDone, Heartbeat};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, Heartbeat};
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse, Precondition, User,
 };
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
 use tenfour_node::store::ShardKey;
-use tenfour_node::{Node, NodeConfig, ScrubConfig, TargetConfig};
+use tenfour_node::{DiskConfig, Node, NodeConfig, ScrubConfig};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{
     AdvertisedEndpoint, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint,
@@ -32,29 +32,29 @@ use tenfour_rdma::{
 };
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
-use tenfour_types::shard_service::{FromNode, Hello, ShardError, TargetStatus};
+use tenfour_types::shard_service::{DiskStatus, FromNode, Hello, ShardError};
 use tenfour_types::{
-    Body, BucketName, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, Override, ShardIndex,
-    StripeId, StripeRow, TargetId, Wire,
+    Body, BucketName, DiskId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, Override,
+    ShardIndex, StripeId, StripeRow, Wire,
 };
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Well above the heartbeat delays on a busy machine.
-const DOWN_AFTER: Duration = Duration::from_secs(4);
+const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 const ROOT: &str = "root";
 
 const CAPACITY_BYTES: u64 = 64 << 20;
 
-fn key() -> ClusterKey {
+fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([3; 32])
 }
 
 /// Starts an empty metadata service.
-async fn start_metadata(dir: &Path, listen: SocketAddr) -> (MetadataServer, Metadata) {
+async fn start_metadata(dir: &Path, listen_address: SocketAddr) -> (MetadataServer, Metadata) {
     let config = MetadataServerConfig {
-        node_down_after: DOWN_AFTER,
+        node_down_after: NODE_DOWN_TIMEOUT,
         node_out_after: None,
         bootstrap: true,
         root_user: Some(User {
@@ -67,15 +67,21 @@ async fn start_metadata(dir: &Path, listen: SocketAddr) -> (MetadataServer, Meta
         ..MetadataServerConfig::new(
             1,
             CLUSTER,
-            key(),
-            [(1, listen)].into(),
-            listen,
+            cluster_key(),
+            [(1, listen_address)].into(),
+            listen_address,
             dir.to_owned(),
         )
     };
     let server = MetadataServer::start(config).await.unwrap();
     loop {
-        match Metadata::connect(MetadataConfig::new(CLUSTER, key(), vec![listen])).await {
+        match Metadata::connect(MetadataConfig::new(
+            CLUSTER,
+            cluster_key(),
+            vec![listen_address],
+        ))
+        .await
+        {
             Ok(metadata) if !metadata.index_groups().is_empty() => return (server, metadata),
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
@@ -110,23 +116,34 @@ struct Cluster {
 impl Cluster {
     async fn start(provider: Provider) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let listen = std::net::TcpListener::bind("127.0.0.1:0")
+        let listen_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap();
-        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen).await;
+        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen_address).await;
         let name = BucketName::new("bucket").unwrap();
-        let create = ClusterCommand::CreateBucket {
+        let create_bucket = ClusterCommand::CreateBucket {
             name,
             owner: ROOT.to_owned(),
             created_ms: 1,
         };
-        let ClusterDone::Bucket(bucket) = metadata.cluster(create).await.unwrap().unwrap() else {
+        let ClusterSuccess::Bucket(bucket) = metadata
+            .cluster_command(create_bucket)
+            .await
+            .unwrap()
+            .unwrap()
+        else {
             panic!()
         };
         metadata.refresh_config().await.unwrap();
-        let lease = metadata.lease("test").await.unwrap();
-        let domain = Domain::open(DomainConfig::new(provider, "writer", key(), 64 << 20)).unwrap();
+        let lease = metadata.acquire_lease("test").await.unwrap();
+        let domain = Domain::open(DomainConfig::new(
+            provider,
+            "writer",
+            cluster_key(),
+            64 << 20,
+        ))
+        .unwrap();
         let (nodes, live_nodes) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
         let full_nodes = Arc::<Mutex<BTreeSet<u32>>>::default();
         let heartbeat_task = tokio::spawn(send_heartbeats(
@@ -152,83 +169,94 @@ impl Cluster {
         for number in 1..=14 {
             cluster.start_node(number, number).await;
         }
-        let groups = ClusterCommand::BuildGroups { count: Some(8) };
-        cluster.metadata.cluster(groups).await.unwrap().unwrap();
+        let build_groups = ClusterCommand::BuildGroups { count: Some(8) };
+        cluster
+            .metadata
+            .cluster_command(build_groups)
+            .await
+            .unwrap()
+            .unwrap();
         cluster.metadata.refresh_map().await.unwrap();
         cluster
     }
 
-    fn target_dir(&self, number: u32) -> std::path::PathBuf {
-        self.dir.path().join(format!("target-{number}"))
+    fn disk_dir(&self, node_number: u32) -> std::path::PathBuf {
+        self.dir.path().join(format!("target-{node_number}"))
     }
 
     /// Starts a node with one disk, and registers the node.
-    async fn start_node(&mut self, number: u32, target: u32) {
+    async fn start_node(&mut self, node_number: u32, disk: u32) {
         let map = self.metadata.refresh_map().await.unwrap();
-        let mut config = NodeConfig::new(CLUSTER, key(), NodeId(number));
+        let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_number));
         let endpoint = match self.provider {
-            Provider::Shm => Endpoint::Shm(self.dir.path().join(format!("{number}.sock"))),
+            Provider::Shm => Endpoint::Shm(self.dir.path().join(format!("{node_number}.sock"))),
             _ => "tcp:127.0.0.1:0".parse().unwrap(),
         };
         config.fabric = vec![endpoint.into()];
-        let dir = self.target_dir(number);
+        let dir = self.disk_dir(node_number);
         std::fs::create_dir_all(&dir).unwrap();
-        let (id, create) = (
-            TargetId(target),
-            !map.targets.contains_key(&TargetId(target)),
-        );
-        config.targets = vec![TargetConfig {
+        let (id, create) = (DiskId(disk), !map.disks.contains_key(&DiskId(disk)));
+        config.disks = vec![DiskConfig {
             id,
             dir,
             capacity_bytes: CAPACITY_BYTES,
-            create,
+            may_create: create,
         }];
         config.segment_bytes = 8 << 20;
         config.staging_bytes = 16 << 20;
-        config.collect.pause = Duration::from_millis(200);
+        config.gc.pause = Duration::from_millis(200);
         config.scrub = self.scrub;
         let node = Node::start(config).await.unwrap();
         let endpoints = node.endpoints().iter();
         let register = ClusterCommand::RegisterNode {
-            node: NodeId(number),
+            node: NodeId(node_number),
             endpoints: endpoints
-                .map(|at| AdvertisedEndpoint::local(at.clone()).to_string())
+                .map(|endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string())
                 .collect(),
             rack: "r".to_owned(),
-            targets: vec![(id, 1)],
+            disks: vec![(id, 1)],
         };
-        self.metadata.cluster(register).await.unwrap().unwrap();
+        self.metadata
+            .cluster_command(register)
+            .await
+            .unwrap()
+            .unwrap();
         let hello = Hello {
             cluster: CLUSTER,
-            node: NodeId(number),
+            node: NodeId(node_number),
             will_store: true,
         };
         let options = ConnectOptions {
             private_data: hello.to_bytes(),
-            deadline: Duration::from_secs(5),
+            timeout: Duration::from_secs(5),
         };
         let connection = self
             .domain
             .connect(&node.endpoints()[0], options)
             .await
             .unwrap();
-        let Some(FromNode::Slots { slots, .. }) = next(&connection).await else {
+        let Some(FromNode::Slots { slots, .. }) = next_message(&connection).await else {
             panic!()
         };
         self.nodes.insert(
-            number,
+            node_number,
             RunningNode {
                 node,
                 connection,
                 slots,
             },
         );
-        self.live_nodes.lock().unwrap().insert(number);
+        self.live_nodes.lock().unwrap().insert(node_number);
     }
 
-    async fn stop_node(&mut self, number: u32) {
-        self.live_nodes.lock().unwrap().remove(&number);
-        self.nodes.remove(&number).unwrap().node.shutdown().await;
+    async fn stop_node(&mut self, node_number: u32) {
+        self.live_nodes.lock().unwrap().remove(&node_number);
+        self.nodes
+            .remove(&node_number)
+            .unwrap()
+            .node
+            .shutdown()
+            .await;
     }
 
     /// Stops or resumes the nodes' heartbeats, and waits until the map reflects it.
@@ -261,31 +289,33 @@ impl Cluster {
     }
 
     /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's disk.
-    async fn put(&mut self, number: u64, shard_bytes: usize) {
-        self.put_modified(number, shard_bytes, |_| {}).await;
+    async fn put_object(&mut self, number: u64, shard_bytes: usize) {
+        self.put_modified_object(number, shard_bytes, |_| {}).await;
     }
 
     /// Like `put_object`, but applies `change` to the shards before their checksums are computed.
-    async fn put_modified(
+    async fn put_modified_object(
         &mut self,
         number: u64,
         shard_bytes: usize,
         change: impl FnOnce(&mut [Vec<u8>]),
     ) {
         let map = self.metadata.refresh_map().await.unwrap();
-        let name = ObjectKey::new(&format!("object-{number}")).unwrap();
-        let meta_group = self.metadata.group_of(self.bucket.id, &name);
-        let mut ticket = self.lease.stripe(meta_group);
-        let group = tenfour_types::GroupId((number % map.groups.len() as u64) as u32);
+        let object_key = ObjectKey::new(&format!("object-{number}")).unwrap();
+        let meta_group = self.metadata.group_of(self.bucket.id, &object_key);
+        let mut ticket = self.lease.allocate_stripe(meta_group);
+        let group = tenfour_types::PlacementGroupId((number % map.groups.len() as u64) as u32);
         let data: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
             .map(|shard| payload(number * 100 + shard, shard_bytes))
             .collect();
         let mut parity = vec![vec![0; shard_bytes]; PARITY_SHARDS];
-        let views: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
+        let data_slices: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
         let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
         let codec = tenfour_erasure::best();
-        let (data_views, parity_outputs) =
-            (views.as_slice().try_into().unwrap(), outputs.as_mut_slice());
+        let (data_views, parity_outputs) = (
+            data_slices.as_slice().try_into().unwrap(),
+            outputs.as_mut_slice(),
+        );
         codec
             .encode(data_views, parity_outputs.try_into().unwrap(), None)
             .unwrap();
@@ -305,27 +335,27 @@ impl Cluster {
             let digest = shard_digest(row.id, index, shard_bytes as u32, &sums);
             row.digests[index.get()] = digest;
             let home = map.home(&row, index).unwrap();
-            let target = if map.is_usable(home) {
+            let disk = if map.is_usable(home) {
                 home
             } else {
                 let neighbour = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
                 map.home(&row, neighbour).unwrap()
             };
-            if target != home {
-                row.overrides.push(Override { index, target });
+            if disk != home {
+                row.overrides.push(Override { index, disk });
             }
             let header = ShardHeader {
                 stripe: row.id,
                 index,
                 payload_bytes: shard_bytes as u32,
                 epoch: map.epoch,
-                target,
+                disk,
                 digest,
             };
-            self.store(&header, &sums, shard, map.node_of(target).unwrap().0)
+            self.store_shard(&header, &sums, shard, map.node_of(disk).unwrap().0)
                 .await;
         }
-        let command = self.lease.command();
+        let command = self.lease.allocate_command();
         let id = command.id();
         let size = row.data_bytes;
         let extent = Extent {
@@ -347,7 +377,7 @@ impl Cluster {
         };
         let put = IndexCommand::PutObject {
             bucket: self.bucket.id,
-            key: name,
+            key: object_key,
             precondition: Precondition::None,
             manifest,
             stripes: vec![row],
@@ -367,7 +397,7 @@ impl Cluster {
         ticket.mark_committed();
     }
 
-    async fn store(&mut self, header: &ShardHeader, sums: &[u64], shard: &[u8], node: u32) {
+    async fn store_shard(&mut self, header: &ShardHeader, sums: &[u64], shard: &[u8], node: u32) {
         let mut record = self
             .domain
             .pool()
@@ -378,26 +408,28 @@ impl Cluster {
         assert!(header.write(sums, crc64, &mut record[..start]));
         record[start..start + shard.len()].copy_from_slice(shard);
         let source = record.freeze().slice(0..start + shard.len()).unwrap();
-        let running = self.nodes.get_mut(&node).unwrap();
-        let destination = running.slots[0].sub(0, source.len() as u32).unwrap();
+        let running_node = self.nodes.get_mut(&node).unwrap();
+        let destination = running_node.slots[0]
+            .subrange(0, source.len() as u32)
+            .unwrap();
         drop(
-            running
+            running_node
                 .connection
                 .post_write(source, destination, Some(0))
                 .await
                 .unwrap(),
         );
-        match next(&running.connection).await {
+        match next_message(&running_node.connection).await {
             Some(FromNode::Stored {
                 result: Ok(()),
-                next,
+                next_grant: next,
                 ..
-            }) => running.slots[0] = next,
+            }) => running_node.slots[0] = next,
             other => panic!("{other:?}"),
         }
     }
 
-    async fn rows(&self) -> Vec<StripeRow> {
+    async fn stripe_rows(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {
             let query = IndexQuery::Stripes {
@@ -419,7 +451,7 @@ impl Cluster {
         let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
-            let rows = self.rows().await;
+            let rows = self.stripe_rows().await;
             // Check the slots too: redundancy also counts shards that are still on a slot's
             // previous disk.
             let is_repaired = map
@@ -428,12 +460,12 @@ impl Cluster {
                 .flat_map(|row| &row.slots)
                 .all(|slot| slot.sources.is_empty());
             if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
-                let missing = self.find_missing_shard(&map, &rows).await;
-                if missing.is_none() {
+                let missing_shard = self.find_missing_shard(&map, &rows).await;
+                if missing_shard.is_none() {
                     return;
                 }
                 let is_same_epoch = self.metadata.refresh_map().await.unwrap().epoch == map.epoch;
-                assert!(!is_same_epoch, "{missing:?}");
+                assert!(!is_same_epoch, "{missing_shard:?}");
             }
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,
@@ -451,17 +483,23 @@ impl Cluster {
         &self,
         map: &ClusterMap,
         rows: &[StripeRow],
-    ) -> Option<(StripeId, TargetId, ShardError)> {
+    ) -> Option<(StripeId, DiskId, ShardError)> {
         for row in rows {
             for index in ShardIndex::all() {
                 let home = map.home(row, index).unwrap();
-                let running = &self.nodes[&map.node_of(home).unwrap().0];
+                let running_node = &self.nodes[&map.node_of(home).unwrap().0];
                 let shard = ShardKey {
                     stripe: row.id,
                     index,
                     digest: row.digests[index.get()],
                 };
-                if let Err(error) = running.node.target(home).unwrap().verify_async(shard).await {
+                if let Err(error) = running_node
+                    .node
+                    .disk(home)
+                    .unwrap()
+                    .verify_async(shard)
+                    .await
+                {
                     return Some((row.id, home, error));
                 }
             }
@@ -493,19 +531,19 @@ async fn send_heartbeats(
             } else {
                 0
             };
-            let target = TargetStatus {
-                target: TargetId(node),
+            let disk_status = DiskStatus {
+                disk: DiskId(node),
                 healthy: true,
                 shards: 0,
                 used_bytes,
                 capacity_bytes: CAPACITY_BYTES,
                 flushes: 0,
             };
-            let (epoch, targets) = (metadata.map().epoch, vec![target]);
+            let (epoch, disk_statuses) = (metadata.map().epoch, vec![disk_status]);
             let heartbeat = Heartbeat {
                 node: NodeId(node),
                 epoch,
-                targets,
+                disks: disk_statuses,
                 ..Heartbeat::default()
             };
             // A lost heartbeat is harmless: another follows.
@@ -515,7 +553,7 @@ async fn send_heartbeats(
     }
 }
 
-async fn next(connection: &Connection) -> Option<FromNode> {
+async fn next_message(connection: &Connection) -> Option<FromNode> {
     match tokio::time::timeout(Duration::from_secs(10), connection.recv())
         .await
         .expect("timed out")

@@ -2,10 +2,10 @@
 //! others are rewritten.
 
 use super::*;
-use crate::damaged::{files, flip, flush};
+use crate::damaged::{flip_bytes, flush_memtables, list_files};
 use std::fs::File;
 use std::path::PathBuf;
-use tenfour_node::store::FIRST_RECORD;
+use tenfour_node::store::FIRST_RECORD_OFFSET;
 use tenfour_types::record::Stamp;
 
 struct Record {
@@ -19,16 +19,16 @@ impl Record {
     fn key(&self) -> ShardKey {
         ShardKey::from(&self.header)
     }
-    fn write(&self, at: usize, bytes: &[u8]) {
+    fn write(&self, offset: usize, bytes: &[u8]) {
         let file = File::options().write(true).open(&self.file).unwrap();
-        file.write_all_at(bytes, self.file_offset + at as u64)
+        file.write_all_at(bytes, self.file_offset + offset as u64)
             .unwrap();
     }
 }
 
 /// Returns the shard records in a disk's segment files, sorted by offset.
-fn records(dir: &Path) -> Vec<Record> {
-    let names = std::fs::read_dir(dir)
+fn read_records(dir: &Path) -> Vec<Record> {
+    let paths = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let is_segment = |path: &PathBuf| {
@@ -37,47 +37,51 @@ fn records(dir: &Path) -> Vec<Record> {
             .to_string_lossy()
             .starts_with("segment-")
     };
-    let mut found = Vec::new();
-    for file in names.filter(is_segment) {
+    let mut records = Vec::new();
+    for file in paths.filter(is_segment) {
         let segment = std::fs::read(&file).unwrap();
-        for (number, block) in segment.chunks(4096).enumerate() {
+        for (block_number, block) in segment.chunks(4096).enumerate() {
             if let (Ok(_), Ok(header)) =
                 (Stamp::read(block, crc64), ShardHeader::read(block, crc64))
             {
-                let (file, at, bytes) = (file.clone(), number as u64 * 4096, header.record_bytes());
-                found.push(Record {
+                let (file, file_offset, bytes) = (
+                    file.clone(),
+                    block_number as u64 * 4096,
+                    header.record_bytes(),
+                );
+                records.push(Record {
                     file,
-                    file_offset: at,
+                    file_offset,
                     header,
                     bytes,
                 });
             }
         }
     }
-    found.sort_by_key(|record| record.file_offset);
-    found
+    records.sort_by_key(|record| record.file_offset);
+    records
 }
 
 /// Damages shards on four nodes, differently on each, so that no stripe loses more than four.
 /// Returns the number damaged per node.
-async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
-    let records_of = |node: u32| records(&cluster.target_dir(node));
+async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
+    let records_on_node = |node: u32| read_records(&cluster.disk_dir(node));
     let mut damaged_per_node = BTreeMap::new();
 
-    let rotten: Vec<Record> = records_of(1).into_iter().step_by(3).collect();
-    for (bit, record) in rotten.iter().enumerate() {
-        let at = header_bytes(record.header.payload_bytes as usize) + bit;
-        let byte = std::fs::read(&record.file).unwrap()[record.file_offset as usize + at];
-        record.write(at, &[byte ^ (1 << (bit % 8))]);
+    let corrupt_records: Vec<Record> = records_on_node(1).into_iter().step_by(3).collect();
+    for (bit, record) in corrupt_records.iter().enumerate() {
+        let offset = header_bytes(record.header.payload_bytes as usize) + bit;
+        let byte = std::fs::read(&record.file).unwrap()[record.file_offset as usize + offset];
+        record.write(offset, &[byte ^ (1 << (bit % 8))]);
     }
-    damaged_per_node.insert(1, rotten.len() as u64);
+    damaged_per_node.insert(1, corrupt_records.len() as u64);
 
     // A misdirected write, and a lost write that leaves the old sector contents.
-    let node_records = records_of(2);
-    let misdirected = std::fs::read(&node_records[0].file).unwrap()
+    let node_records = records_on_node(2);
+    let misdirected_block = std::fs::read(&node_records[0].file).unwrap()
         [node_records[0].file_offset as usize..][..4096]
         .to_vec();
-    node_records[1].write(0, &misdirected);
+    node_records[1].write(0, &misdirected_block);
     let large_record = node_records
         .iter()
         .skip(2)
@@ -87,35 +91,35 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     damaged_per_node.insert(2, 2);
 
     // A torn write, and a missing shard that its stripe row still references.
-    let node_records = records_of(3);
-    let torn = node_records
+    let node_records = records_on_node(3);
+    let torn_record = node_records
         .iter()
         .find(|record| record.bytes > 8192)
         .unwrap();
-    torn.write(
-        torn.bytes / 8192 * 4096,
-        &vec![0; torn.bytes - torn.bytes / 8192 * 4096],
+    torn_record.write(
+        torn_record.bytes / 8192 * 4096,
+        &vec![0; torn_record.bytes - torn_record.bytes / 8192 * 4096],
     );
-    let lost = node_records
+    let lost_key = node_records
         .iter()
-        .find(|record| record.key() != torn.key())
+        .find(|record| record.key() != torn_record.key())
         .unwrap()
         .key();
     cluster.nodes[&3]
         .node
-        .target(TargetId(3))
+        .disk(DiskId(3))
         .unwrap()
-        .delete_async(vec![lost])
+        .delete_async(vec![lost_key])
         .await
         .unwrap();
     damaged_per_node.insert(3, 2);
 
-    let node_records = records_of(4);
+    let node_records = records_on_node(4);
     File::options()
         .write(true)
         .open(&node_records[0].file)
         .unwrap()
-        .set_len(FIRST_RECORD.into())
+        .set_len(FIRST_RECORD_OFFSET.into())
         .unwrap();
     damaged_per_node.insert(4, node_records.len() as u64);
     damaged_per_node
@@ -126,42 +130,40 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
-        let damaged_per_node = damage(&cluster).await;
+        let damaged_per_node = damage_shards(&cluster).await;
         assert!(
             damaged_per_node[&1] >= 6 && damaged_per_node[&4] == 20,
             "{damaged_per_node:?}"
         );
-        let start = |running: &RunningNode| {
+        let start_tasks = |running_node: &RunningNode| {
             let metadata = &cluster.metadata;
             (
-                running.node.repair(metadata.clone()),
-                running.node.scrub(metadata),
+                running_node.node.start_repair(metadata.clone()),
+                running_node.node.start_scrub(metadata),
             )
         };
-        let running: BTreeMap<u32, _> = cluster
+        let tasks: BTreeMap<u32, _> = cluster
             .nodes
             .iter()
-            .map(|(id, node)| (*id, start(node)))
+            .map(|(id, node)| (*id, start_tasks(node)))
             .collect();
-        running
-            .values()
-            .for_each(|(_, scrub)| scrub.request_cycle(1));
+        tasks.values().for_each(|(_, scrub)| scrub.request_cycle(1));
         let started = Instant::now();
-        let expected = |node: &u32| damaged_per_node.get(node).copied().unwrap_or(0);
-        while !running.iter().all(|(node, (repair, scrub))| {
-            let scrubbed = scrub.progress();
+        let expected_rebuilds = |node: &u32| damaged_per_node.get(node).copied().unwrap_or(0);
+        while !tasks.iter().all(|(node, (repair, scrub))| {
+            let progress = scrub.progress();
             // The counter is updated shortly after the shard is stored.
-            scrubbed.fulfilled == 1
-                && scrubbed.left == 0
-                && repair.progress().shards_rebuilt >= expected(node)
+            progress.completed_request == 1
+                && progress.pending_rebuilds == 0
+                && repair.progress().shards_rebuilt >= expected_rebuilds(node)
         }) {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        for (node, (repair, scrub)) in &running {
-            let (progress, expected) = (scrub.progress(), expected(node));
+        for (node, (repair, scrub)) in &tasks {
+            let (progress, expected) = (scrub.progress(), expected_rebuilds(node));
             assert_eq!(
                 progress.damaged + progress.missing,
                 expected,
@@ -175,7 +177,7 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
             assert_eq!(repair.progress().shards_rebuilt, expected, "node {node}");
         }
         cluster.wait_until_repaired().await;
-        drop(running);
+        drop(tasks);
         cluster.shut_down().await;
     });
 }
@@ -185,21 +187,21 @@ fn cycle_ends_when_writes_outpace_scrub() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
-        let bytes_per_second = cluster.nodes[&1].node.targets()[0].used_bytes;
+        let bytes_per_second = cluster.nodes[&1].node.disk_statuses()[0].used_bytes;
         cluster.scrub = ScrubConfig {
             cycle: None,
             bytes_per_second,
         };
         cluster.stop_node(1).await;
         cluster.start_node(1, 1).await;
-        let scrub = cluster.nodes[&1].node.scrub(&cluster.metadata);
+        let scrub = cluster.nodes[&1].node.start_scrub(&cluster.metadata);
         scrub.request_cycle(1);
         let started = Instant::now();
         let mut number = 100;
-        while scrub.progress().fulfilled < 1 {
-            cluster.put(number, 100_032).await;
+        while scrub.progress().completed_request < 1 {
+            cluster.put_object(number, 100_032).await;
             number += 1;
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT / 2,
@@ -208,7 +210,7 @@ fn cycle_ends_when_writes_outpace_scrub() {
             );
         }
         assert!(
-            scrub.progress().whole <= 20,
+            scrub.progress().intact <= 20,
             "the scrub read shards written during the cycle: {:?}",
             scrub.progress()
         );
@@ -222,40 +224,42 @@ fn index_rebuild_causes_no_false_missing_repair_or_gc() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
         cluster.stop_node(5).await;
-        let index = cluster.target_dir(5).join("index");
-        flush(&index, &["rows", "meta"]).unwrap();
+        let index_dir = cluster.disk_dir(5).join("index");
+        flush_memtables(&index_dir, &["rows", "meta"]).unwrap();
         cluster.start_node(5, 5).await;
-        for path in files(&index.join("keyspaces")) {
+        for path in list_files(&index_dir.join("keyspaces")) {
             let length = path.metadata().unwrap().len();
-            (0..length).step_by(64).for_each(|at| flip(&path, at));
+            (0..length)
+                .step_by(64)
+                .for_each(|offset| flip_bytes(&path, offset));
         }
-        let start = |running: &RunningNode| {
-            let (node, metadata) = (&running.node, &cluster.metadata);
+        let start_tasks = |running_node: &RunningNode| {
+            let (node, metadata) = (&running_node.node, &cluster.metadata);
             (
-                node.repair(metadata.clone()),
-                node.scrub(metadata),
-                node.collect(metadata.clone()),
+                node.start_repair(metadata.clone()),
+                node.start_scrub(metadata),
+                node.start_gc(metadata.clone()),
             )
         };
-        let running: BTreeMap<u32, _> = cluster
+        let tasks: BTreeMap<u32, _> = cluster
             .nodes
             .iter()
-            .map(|(id, node)| (*id, start(node)))
+            .map(|(id, node)| (*id, start_tasks(node)))
             .collect();
-        running
+        tasks
             .values()
             .for_each(|(_, scrub, _)| scrub.request_cycle(1));
         let started = Instant::now();
-        while !running.values().all(|(_, scrub, collector)| {
-            scrub.progress().fulfilled == 1 && collector.progress().rounds > 0
+        while !tasks.values().all(|(_, scrub, collector)| {
+            scrub.progress().completed_request == 1 && collector.progress().rounds > 0
         }) {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        for (node, (repair, scrub, collector)) in &running {
+        for (node, (repair, scrub, collector)) in &tasks {
             let progress = scrub.progress();
             assert_eq!(
                 (progress.damaged, progress.unreadable, progress.missing),
@@ -263,10 +267,10 @@ fn index_rebuild_causes_no_false_missing_repair_or_gc() {
                 "node {node}"
             );
             assert_eq!(repair.progress().shards_rebuilt, 0, "node {node}");
-            assert_eq!(collector.progress().copies_buried, 0, "node {node}");
+            assert_eq!(collector.progress().copies_tombstoned, 0, "node {node}");
         }
         cluster.wait_until_repaired().await;
-        drop(running);
+        drop(tasks);
         cluster.shut_down().await;
     });
 }

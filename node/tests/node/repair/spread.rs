@@ -8,11 +8,15 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 
 impl Cluster {
     async fn commit_cluster_command(&self, command: ClusterCommand) {
-        self.metadata.cluster(command).await.unwrap().unwrap();
+        self.metadata
+            .cluster_command(command)
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     /// Waits until this many nodes have reported full disks to the metadata service.
-    async fn wait_for_full_reports(&self, nodes: usize) {
+    async fn wait_for_full_reports(&self, node_count: usize) {
         let started = Instant::now();
         loop {
             let response = self
@@ -23,13 +27,13 @@ impl Cluster {
             let ClusterResponse::Status(status) = response else {
                 panic!("{response:?}")
             };
-            let targets = || status.targets.values().flatten();
-            if targets().filter(|target| target.used_bytes > 0).count() == nodes
-                && targets().count() == 16
+            let disk_statuses = || status.disks.values().flatten();
+            if disk_statuses().filter(|disk| disk.used_bytes > 0).count() == node_count
+                && disk_statuses().count() == 16
             {
                 return;
             }
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", status.targets);
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", status.disks);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -42,20 +46,20 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
         // The shards of the down nodes go to disks that already hold a shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in object_sizes() {
-            cluster.put(number, bytes).await;
+            cluster.put_object(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
         cluster.full_nodes.lock().unwrap().extend([3, 9]);
         let map = cluster.metadata.refresh_map().await.unwrap();
         let tolerances = |map: &ClusterMap, rows: &[StripeRow]| {
             rows.iter()
-                .map(|row| map.redundancy(row).survives)
+                .map(|row| map.redundancy(row).node_tolerance)
                 .collect::<BTreeSet<_>>()
         };
         assert!(
-            tolerances(&map, &cluster.rows().await)
+            tolerances(&map, &cluster.stripe_rows().await)
                 .iter()
-                .all(|nodes| *nodes < Some(4))
+                .all(|tolerance| *tolerance < Some(4))
         );
 
         // Add two nodes, with automatic rebalancing paused.
@@ -76,13 +80,16 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
             })
             .await;
         cluster.wait_for_full_reports(2).await;
-        let repairs =
-            [15, 16].map(|node| cluster.nodes[&node].node.repair(cluster.metadata.clone()));
+        let repairs = [15, 16].map(|node| {
+            cluster.nodes[&node]
+                .node
+                .start_repair(cluster.metadata.clone())
+        });
         let started = Instant::now();
         let rows = loop {
             let (map, rows) = (
                 cluster.metadata.refresh_map().await.unwrap(),
-                cluster.rows().await,
+                cluster.stripe_rows().await,
             );
             if tolerances(&map, &rows) == BTreeSet::from([Some(4)]) {
                 break rows;
@@ -95,18 +102,21 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         for row in &rows {
-            for entry in &row.overrides {
-                let index = entry.index;
+            for shard_override in &row.overrides {
+                let index = shard_override.index;
                 let shard = ShardKey {
                     stripe: row.id,
                     index,
                     digest: row.digests[index.get()],
                 };
-                let node = &cluster.nodes[&entry.target.0].node;
+                let node = &cluster.nodes[&shard_override.disk.0].node;
                 assert_eq!(
-                    node.target(entry.target).unwrap().verify_async(shard).await,
+                    node.disk(shard_override.disk)
+                        .unwrap()
+                        .verify_async(shard)
+                        .await,
                     Ok(()),
-                    "{entry:?}"
+                    "{shard_override:?}"
                 );
             }
         }
@@ -122,57 +132,73 @@ fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         cluster.set_heartbeats([3, 3], false).await;
-        cluster.put(0, 4032).await;
+        cluster.put_object(0, 4032).await;
         cluster.set_heartbeats([3, 3], true).await;
         let (row, map) = (
-            cluster.rows().await.remove(0),
+            cluster.stripe_rows().await.remove(0),
             cluster.metadata.refresh_map().await.unwrap(),
         );
-        let entry = row.overrides[0];
-        let others = [Some(entry.target), map.home(&row, entry.index)];
+        let shard_override = row.overrides[0];
+        let excluded_disks = [
+            Some(shard_override.disk),
+            map.home(&row, shard_override.index),
+        ];
         let index = ShardIndex::all()
-            .find(|index| !others.contains(&map.home(&row, *index)))
+            .find(|index| !excluded_disks.contains(&map.home(&row, *index)))
             .unwrap();
-        let from = map.home(&row, index).unwrap();
+        let source_disk = map.home(&row, index).unwrap();
         let slot_move = SlotMove {
             group: row.group,
             index,
-            from,
-            to: entry.target,
+            from: source_disk,
+            to: shard_override.disk,
         };
         let moves = ClusterCommand::MoveSlots {
             epoch: map.epoch,
             moves: vec![slot_move],
         };
-        cluster.metadata.cluster(moves).await.unwrap().unwrap();
+        cluster
+            .metadata
+            .cluster_command(moves)
+            .await
+            .unwrap()
+            .unwrap();
 
-        let (number, started) = (map.node_of(entry.target).unwrap().0, Instant::now());
-        let first = cluster.nodes[&number].node.repair(cluster.metadata.clone());
-        let target = cluster.nodes[&number].node.target(entry.target).unwrap();
+        let (node_number, started) = (map.node_of(shard_override.disk).unwrap().0, Instant::now());
+        let first_repair = cluster.nodes[&node_number]
+            .node
+            .start_repair(cluster.metadata.clone());
+        let store = cluster.nodes[&node_number]
+            .node
+            .disk(shard_override.disk)
+            .unwrap();
         let key = ShardKey {
             stripe: row.id,
             index,
             digest: row.digests[index.get()],
         };
-        while target.verify_async(key).await != Ok(()) {
+        while store.verify_async(key).await != Ok(()) {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
         assert_eq!(
-            map.row(row.group).unwrap().slot(index).sources,
-            [from],
+            map.placement_group(row.group).unwrap().slot(index).sources,
+            [source_disk],
             "three shards would be on one node"
         );
-        assert_eq!(map.redundancy(&row).survives, Some(3));
+        assert_eq!(map.redundancy(&row).node_tolerance, Some(3));
 
-        let others = cluster.nodes.iter().filter(|(other, _)| **other != number);
-        let others: Vec<_> = others
-            .map(|(_, running)| running.node.repair(cluster.metadata.clone()))
+        let other_nodes = cluster
+            .nodes
+            .iter()
+            .filter(|(other, _)| **other != node_number);
+        let other_repairs: Vec<_> = other_nodes
+            .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         cluster.wait_until_repaired().await;
-        drop((first, others, target));
+        drop((first_repair, other_repairs, store));
         cluster.shut_down().await;
     });
 }

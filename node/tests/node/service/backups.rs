@@ -33,7 +33,7 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
             index,
             payload_bytes,
             epoch: Epoch(1),
-            target: TARGET,
+            disk: DISK_ID,
             digest,
         };
         let start = header_bytes(shard_bytes);
@@ -51,21 +51,21 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
 fn backups_only_node_serves_restore_and_rejects_others() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        let part = GroupSnapshot {
+        let group_snapshot = GroupSnapshot {
             group: MetaGroupId(0),
             applied: 3,
             first_chunk: 1,
-            chunks: 1,
+            chunk_count: 1,
             bytes: 9,
         };
         let catalogue = Catalogue {
             cluster: CLUSTER,
             number: 7,
-            taken_ms: 1,
-            parts: vec![part],
+            created_ms: 1,
+            snapshots: vec![group_snapshot],
         };
         let mut client = cluster.client(provider).await;
-        let sealer = Sealer::new(&key(), CLUSTER);
+        let sealer = Sealer::new(&cluster_key(), CLUSTER);
         for (number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
             let stripe = chunk_stripe_id(7, number);
             store_stripe(&mut client, stripe, sealer.seal(stripe, &content).unwrap()).await;
@@ -75,12 +75,12 @@ fn backups_only_node_serves_restore_and_rejects_others() {
         for backups_only in [false, true] {
             cluster.config.backups_only = backups_only;
             cluster.restart().await;
-            let gateway = Hello {
+            let gateway_hello = Hello {
                 cluster: CLUSTER,
                 node: NODE,
                 will_store: true,
             };
-            let connect_result = Client::connect(cluster.node(), provider, &gateway).await;
+            let connect_result = Client::connect(cluster.node(), provider, &gateway_hello).await;
             assert_eq!(
                 matches!(connect_result, Err(ConnectError::Rejected)),
                 backups_only
@@ -93,31 +93,34 @@ fn backups_only_node_serves_restore_and_rejects_others() {
                     endpoints,
                 },
             );
-            let (disks, failed) = RecoveryDisks::from_nodes(CLUSTER, key(), &addresses)
+            let (disks, failures) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &addresses)
                 .await
                 .unwrap();
             assert_eq!(
-                (disks.count(), failed.len(), failed[0].0.as_str()),
+                (disks.disk_count(), failures.len(), failures[0].0.as_str()),
                 (1, 1, "away")
             );
             let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
-            let read = tokio::task::spawn_blocking(move || {
-                let backups = disks.backups();
+            let read_task = tokio::task::spawn_blocking(move || {
+                let backups = disks.list_backups();
                 assert_eq!((backups.len(), backups[0].number), (1, 7));
                 assert_eq!(backups[0].backup.as_ref().unwrap().catalogue, catalogue);
-                let mut state = Vec::new();
-                disks.snapshot(7, &part).read_to_end(&mut state).unwrap();
-                assert_eq!(state, b"the state");
-                let in_use = disks.used_ids();
-                assert_eq!((in_use.lease, in_use.backup), (LeaseId(5), 7));
-                assert_eq!(in_use.targets, [(NODE, TARGET)]);
+                let mut snapshot_bytes = Vec::new();
+                disks
+                    .snapshot_reader(7, &group_snapshot)
+                    .read_to_end(&mut snapshot_bytes)
+                    .unwrap();
+                assert_eq!(snapshot_bytes, b"the state");
+                let used_ids = disks.used_ids();
+                assert_eq!((used_ids.lease, used_ids.backup), (LeaseId(5), 7));
+                assert_eq!(used_ids.disks, [(NODE, DISK_ID)]);
                 assert_eq!(
                     disks.shards().count(),
                     1,
                     "backup shards must not be listed as object shards"
                 );
             });
-            read.await.unwrap();
+            read_task.await.unwrap();
         }
     });
 }

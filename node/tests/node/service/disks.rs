@@ -12,14 +12,14 @@ use tenfour_types::ClusterId;
 use tenfour_types::limits::SHARD_BYTES_MIN;
 
 #[test]
-fn poisoned_target_returns_error_and_is_reported() {
+fn poisoned_disk_returns_error_and_is_reported() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let config = config(&dir, Provider::Shm);
-        let shared = disk.clone();
-        let node = Node::start_on(config, move |_| Ok(shared.clone()))
+        let shared_disk = disk.clone();
+        let node = Node::start_with_disks(config, move |_| Ok(shared_disk.clone()))
             .await
             .unwrap();
         let mut client = Client::connect(
@@ -34,25 +34,28 @@ fn poisoned_target_returns_error_and_is_reported() {
         .await
         .unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        let mut poisoned = node.poisoned();
-        assert!(poisoned.borrow_and_update().is_empty());
+        let mut poisoned_disks = node.watch_poisoned_disks();
+        assert!(poisoned_disks.borrow_and_update().is_empty());
         // Wait for zeroing to finish, so that the flush that fails is the record's.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
             fail_flush_after: Some(0),
             ..Faults::default()
         });
-        assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
-        poisoned.changed().await.unwrap();
-        assert_eq!(*poisoned.borrow_and_update(), vec![TARGET]);
-        assert!(!node.targets()[0].healthy && node.poison_reason(TARGET).is_some());
-        assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
+        assert_eq!(client.store(2, 4096).await, Err(ShardError::DiskOut));
+        poisoned_disks.changed().await.unwrap();
+        assert_eq!(*poisoned_disks.borrow_and_update(), vec![DISK_ID]);
+        assert!(!node.disk_statuses()[0].healthy && node.poison_reason(DISK_ID).is_some());
+        assert_eq!(client.store(2, 4096).await, Err(ShardError::DiskOut));
         assert_eq!(
-            client.fetch_whole(1, 4096).await,
+            client.fetch_and_verify(1, 4096).await,
             Ok(()),
             "reads must still work"
         );
-        assert_eq!(client.fetch_whole(2, 4096).await, Err(ShardError::NotFound));
+        assert_eq!(
+            client.fetch_and_verify(2, 4096).await,
+            Err(ShardError::NotFound)
+        );
         node.shutdown().await;
     });
 }
@@ -63,8 +66,12 @@ fn full_disk_rejects_writes_and_serves_reads() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let shared = disk.clone();
-        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone()))
+        let shared_disk = disk.clone();
+        let node =
+            Node::start_with_disks(
+                config(&dir, Provider::Shm),
+                move |_| Ok(shared_disk.clone()),
+            )
             .await
             .unwrap();
         let hello = Hello {
@@ -75,21 +82,24 @@ fn full_disk_rejects_writes_and_serves_reads() {
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(0, SHARD_BYTES_MAX).await, Ok(()));
         disk.set_faults(Faults {
-            space_bytes: Some(0),
+            capacity_bytes: Some(0),
             ..Faults::default()
         });
-        let mut stored = 1;
-        while client.store(stored, SHARD_BYTES_MAX).await == Ok(()) {
-            stored += 1;
+        let mut stored_count = 1;
+        while client.store(stored_count, SHARD_BYTES_MAX).await == Ok(()) {
+            stored_count += 1;
         }
         assert_eq!(
-            client.store(stored, SHARD_BYTES_MAX).await,
-            Err(ShardError::TargetFull)
+            client.store(stored_count, SHARD_BYTES_MAX).await,
+            Err(ShardError::DiskFull)
         );
-        for number in 0..stored {
-            assert_eq!(client.fetch_whole(number, SHARD_BYTES_MAX).await, Ok(()));
+        for number in 0..stored_count {
+            assert_eq!(
+                client.fetch_and_verify(number, SHARD_BYTES_MAX).await,
+                Ok(())
+            );
         }
-        assert!(node.targets()[0].healthy);
+        assert!(node.disk_statuses()[0].healthy);
         node.shutdown().await;
     });
 }
@@ -100,23 +110,23 @@ fn slow_disk_does_not_block_other_disks() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        let slow = TargetConfig {
-            id: TargetId(8),
-            ..config.targets[0].clone()
+        let slow_config = DiskConfig {
+            id: DiskId(8),
+            ..config.disks[0].clone()
         };
-        config.targets.push(slow);
-        let disk = |name: &str| FaultyDisk::new(&dir.path().join(name));
-        let disks = [(TARGET, disk("fast")), (TargetId(8), disk("slow"))];
-        let shared = disks.clone();
-        let disk_of = move |target: &TargetConfig| {
-            Ok(shared
+        config.disks.push(slow_config);
+        let new_disk = |name: &str| FaultyDisk::new(&dir.path().join(name));
+        let disks = [(DISK_ID, new_disk("fast")), (DiskId(8), new_disk("slow"))];
+        let shared_disks = disks.clone();
+        let open_disk = move |disk_config: &DiskConfig| {
+            Ok(shared_disks
                 .iter()
-                .find(|(id, _)| *id == target.id)
+                .find(|(id, _)| *id == disk_config.id)
                 .unwrap()
                 .1
                 .clone())
         };
-        let node = Node::start_on(config, disk_of).await.unwrap();
+        let node = Node::start_with_disks(config, open_disk).await.unwrap();
         let hello = Hello {
             cluster: CLUSTER,
             node: NODE,
@@ -134,10 +144,10 @@ fn slow_disk_does_not_block_other_disks() {
             ..Faults::default()
         });
         client
-            .write(0, |buffer| write_record(buffer, 2, 4096, TargetId(8)).1)
+            .write(0, |buffer| write_record(buffer, 2, 4096, DiskId(8)).1)
             .await;
         client
-            .write(1, |buffer| write_record(buffer, 3, 4096, TARGET).1)
+            .write(1, |buffer| write_record(buffer, 3, 4096, DISK_ID).1)
             .await;
         assert_eq!(client.next_stored().await, Some((1, Ok(()))));
         assert_eq!(client.next_stored().await, Some((0, Ok(()))));
@@ -151,8 +161,12 @@ fn storage_thread_panic_does_not_hang_peer() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let shared = disk.clone();
-        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone()))
+        let shared_disk = disk.clone();
+        let node =
+            Node::start_with_disks(
+                config(&dir, Provider::Shm),
+                move |_| Ok(shared_disk.clone()),
+            )
             .await
             .unwrap();
         let hello = Hello {
@@ -164,34 +178,34 @@ fn storage_thread_panic_does_not_hang_peer() {
         assert_eq!(client.store(1, 4096).await, Ok(()));
         crate::support::wait_until_idle_for(&disk, Duration::from_millis(300));
         disk.set_faults(Faults {
-            panic_at: Some(DiskOp::Write),
+            panic_on: Some(DiskOp::Write),
             ..Faults::default()
         });
         client
-            .write(0, |buffer| write_record(buffer, 2, 4096, TARGET).1)
+            .write(0, |buffer| write_record(buffer, 2, 4096, DISK_ID).1)
             .await;
         assert_eq!(
             client.next_stored().await,
             None,
             "the connection must be closed"
         );
-        node.poisoned()
-            .wait_for(|poisoned| *poisoned == [TARGET])
+        node.watch_poisoned_disks()
+            .wait_for(|poisoned| *poisoned == [DISK_ID])
             .await
             .unwrap();
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
-        assert_eq!(client.store(3, 4096).await, Err(ShardError::TargetOut));
+        assert_eq!(client.store(3, 4096).await, Err(ShardError::DiskOut));
         node.shutdown().await;
     });
 }
 
 #[test]
-fn empty_directory_is_rejected_for_existing_target() {
+fn empty_directory_is_rejected_for_existing_disk() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        config.targets[0].create = false;
+        config.disks[0].may_create = false;
         let error = Node::start(config.clone()).await.err();
         assert!(
             error
@@ -201,7 +215,7 @@ fn empty_directory_is_rejected_for_existing_target() {
                 .contains("no superblock"),
             "{error:?}"
         );
-        config.targets[0].create = true;
+        config.disks[0].may_create = true;
         for _ in 0..2 {
             Node::start(config.clone()).await.unwrap().shutdown().await;
         }
@@ -224,79 +238,79 @@ fn empty_directory_is_rejected_for_existing_target() {
 }
 
 #[test]
-fn failed_target_does_not_block_others() {
+fn failed_disk_does_not_block_others() {
     run(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
-        let good = config.targets[0].clone();
-        let other = |id, name: &str, create| {
+        let good_disk = config.disks[0].clone();
+        let disk_config = |id, name: &str, create| {
             let dir = dir.path().join(name);
             std::fs::create_dir_all(&dir).unwrap();
-            TargetConfig {
-                id: TargetId(id),
+            DiskConfig {
+                id: DiskId(id),
                 dir,
-                create,
-                ..good.clone()
+                may_create: create,
+                ..good_disk.clone()
             }
         };
         // Create two more disks. Then wipe one, and configure the other's directory with the wrong
         // disk id.
-        config.targets = vec![
-            good.clone(),
-            other(20, "wiped", true),
-            other(21, "taken", true),
+        config.disks = vec![
+            good_disk.clone(),
+            disk_config(20, "wiped", true),
+            disk_config(21, "taken", true),
         ];
         Node::start(config.clone()).await.unwrap().shutdown().await;
         std::fs::remove_dir_all(dir.path().join("wiped")).unwrap();
-        let missing = TargetConfig {
+        let missing_disk = DiskConfig {
             dir: dir.path().join("gone"),
-            ..other(23, "unused", false)
+            ..disk_config(23, "unused", false)
         };
-        let [wiped, misplaced] =
-            [(20, "wiped"), (21, "empty")].map(|(id, name)| other(id, name, false));
-        config.targets = vec![
-            good.clone(),
-            wiped,
-            misplaced,
-            other(22, "taken", false),
-            missing,
+        let [wiped_disk, misplaced_disk] =
+            [(20, "wiped"), (21, "empty")].map(|(id, name)| disk_config(id, name, false));
+        config.disks = vec![
+            good_disk.clone(),
+            wiped_disk,
+            misplaced_disk,
+            disk_config(22, "taken", false),
+            missing_disk,
         ];
         config.missing_disk_timeout = Duration::ZERO;
         let node = Node::start(config.clone()).await.unwrap();
-        let mut lost = node
-            .poisoned()
-            .wait_for(|lost| lost.len() >= 2)
+        let mut lost_disks = node
+            .watch_poisoned_disks()
+            .wait_for(|lost_disks| lost_disks.len() >= 2)
             .await
             .unwrap()
             .clone();
-        lost.sort_unstable();
-        assert_eq!(lost, [TargetId(20), TargetId(23)]);
-        let unopened: Vec<_> = node
-            .unopened_targets()
+        lost_disks.sort_unstable();
+        assert_eq!(lost_disks, [DiskId(20), DiskId(23)]);
+        let unopened_disks: Vec<_> = node
+            .unopened_disks()
             .iter()
-            .map(|(target, _)| *target)
+            .map(|(disk_id, _)| *disk_id)
             .collect();
-        assert_eq!(unopened, [20, 21, 22, 23].map(TargetId));
+        assert_eq!(unopened_disks, [20, 21, 22, 23].map(DiskId));
         assert!(
-            node.unopened_targets()[0].1.contains("no superblock"),
+            node.unopened_disks()[0].1.contains("no superblock"),
             "{:?}",
-            node.unopened_targets()
+            node.unopened_disks()
         );
         assert!(
-            node.unopened_targets()[2].1.contains("21"),
+            node.unopened_disks()[2].1.contains("21"),
             "{:?}",
-            node.unopened_targets()
+            node.unopened_disks()
         );
-        assert_eq!(node.misplaced(), [TargetId(21)]);
-        let healthy = |status: &tenfour_types::shard_service::TargetStatus| status.healthy;
+        assert_eq!(node.misplaced_disks(), [DiskId(21)]);
+        let is_healthy = |status: &tenfour_types::shard_service::DiskStatus| status.healthy;
         assert_eq!(
-            node.targets()
+            node.disk_statuses()
                 .iter()
-                .filter(|status| healthy(status))
+                .filter(|status| is_healthy(status))
                 .count(),
             1
         );
-        assert_eq!(node.targets().len(), 5);
+        assert_eq!(node.disk_statuses().len(), 5);
         let hello = Hello {
             cluster: CLUSTER,
             node: NODE,
@@ -306,10 +320,10 @@ fn failed_target_does_not_block_others() {
         assert_eq!(client.store(1, SHARD_BYTES_MIN).await, Ok(()));
         drop(client);
         node.shutdown().await;
-        config.targets.remove(0);
+        config.disks.remove(0);
         assert!(matches!(
             Node::start(config).await,
-            Err(StartError::Target { .. })
+            Err(StartError::Disk { .. })
         ));
     });
 }
@@ -318,43 +332,43 @@ fn failed_target_does_not_block_others() {
 async fn unwritable_mount_point_counts_as_missing_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(&dir, Provider::Shm);
-    let bare = TargetConfig {
-        id: TargetId(20),
+    let unmounted_disk = DiskConfig {
+        id: DiskId(20),
         dir: dir.path().join("bare"),
-        create: false,
-        ..config.targets[0].clone()
+        may_create: false,
+        ..config.disks[0].clone()
     };
-    std::fs::create_dir(&bare.dir).unwrap();
-    config.targets.push(bare);
+    std::fs::create_dir(&unmounted_disk.dir).unwrap();
+    config.disks.push(unmounted_disk);
     config.missing_disk_timeout = Duration::ZERO;
-    let disk = |target: &TargetConfig| match target.id {
-        TargetId(20) => Err(std::io::ErrorKind::PermissionDenied.into()),
-        _ => RealDisk::open(&target.dir),
+    let open_disk = |disk_config: &DiskConfig| match disk_config.id {
+        DiskId(20) => Err(std::io::ErrorKind::PermissionDenied.into()),
+        _ => RealDisk::open(&disk_config.dir),
     };
-    let node = Node::start_on(config, disk).await.unwrap();
-    let lost = node
-        .poisoned()
-        .wait_for(|lost| !lost.is_empty())
+    let node = Node::start_with_disks(config, open_disk).await.unwrap();
+    let lost_disks = node
+        .watch_poisoned_disks()
+        .wait_for(|lost_disks| !lost_disks.is_empty())
         .await
         .unwrap()
         .clone();
-    assert_eq!(lost, [TargetId(20)]);
+    assert_eq!(lost_disks, [DiskId(20)]);
     node.shutdown().await;
 }
 
 #[test]
 fn slow_opening_disk_does_not_block_others() {
-    const SLOW: TargetId = TargetId(20);
+    const SLOW_DISK: DiskId = DiskId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        let slow = dir.path().join("slow");
-        std::fs::create_dir(&slow).unwrap();
-        config.targets.push(TargetConfig {
-            id: SLOW,
-            dir: slow,
-            ..config.targets[0].clone()
+        let slow_dir = dir.path().join("slow");
+        std::fs::create_dir(&slow_dir).unwrap();
+        config.disks.push(DiskConfig {
+            id: SLOW_DISK,
+            dir: slow_dir,
+            ..config.disks[0].clone()
         });
         config.map = Arc::new(ClusterMap {
             epoch: Epoch(7),
@@ -363,11 +377,11 @@ fn slow_opening_disk_does_not_block_others() {
         let (release_tx, release_rx) = mpsc::channel::<()>();
         let release_rx = Mutex::new(release_rx);
         let endpoint = config.fabric[0].endpoint.clone();
-        let start_task = tokio::spawn(Node::start_on(config, move |target| {
-            if target.id == SLOW {
+        let start_task = tokio::spawn(Node::start_with_disks(config, move |disk_config| {
+            if disk_config.id == SLOW_DISK {
                 release_rx.lock().unwrap().recv().unwrap();
             }
-            RealDisk::open(&target.dir)
+            RealDisk::open(&disk_config.dir)
         }));
         let (hello, started) = (
             Hello {
@@ -386,41 +400,42 @@ fn slow_opening_disk_does_not_block_others() {
         };
         assert_eq!(client.epoch, Epoch(7), "the map must already be known");
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        assert_eq!(client.fetch_whole(1, 4096).await, Ok(()));
+        assert_eq!(client.fetch_and_verify(1, 4096).await, Ok(()));
         let node = start_task.await.unwrap().unwrap();
-        let result = client.store_for(2, 4096, SLOW).await;
+        let result = client.store_on_disk(2, 4096, SLOW_DISK).await;
         assert_eq!(
             result,
             Err(ShardError::Overloaded),
             "a disk that is still opening returns a retryable error"
         );
-        let offline = node.offline_disks();
+        let offline_disks = node.offline_disks();
         assert_eq!(
-            offline
+            offline_disks
                 .iter()
-                .map(|disk| (disk.target, disk.is_late))
+                .map(|disk| (disk.disk, disk.is_opening))
                 .collect::<Vec<_>>(),
-            [(SLOW, true)]
+            [(SLOW_DISK, true)]
         );
         assert!(
-            offline[0].folder.ends_with("slow") && !node.is_opening(),
+            offline_disks[0].dir.ends_with("slow") && !node.is_opening(),
             "the node must be up with its other disk"
         );
         assert_eq!(
             (
-                node.poisoned().borrow().len(),
-                node.unopened_targets().len()
+                node.watch_poisoned_disks().borrow().len(),
+                node.unopened_disks().len()
             ),
             (0, 0)
         );
         release_tx.send(()).unwrap();
-        node.open_targets()
-            .wait_for(|targets| targets.contains_key(&SLOW))
+        node.watch_open_disks()
+            .wait_for(|open_disks| open_disks.contains_key(&SLOW_DISK))
             .await
             .unwrap();
-        assert_eq!(client.store_for(2, 4096, SLOW).await, Ok(()));
+        assert_eq!(client.store_on_disk(2, 4096, SLOW_DISK).await, Ok(()));
         assert!(
-            node.targets().iter().all(|target| target.healthy) && node.offline_disks().is_empty()
+            node.disk_statuses().iter().all(|status| status.healthy)
+                && node.offline_disks().is_empty()
         );
         drop(client);
         node.shutdown().await;
@@ -429,38 +444,38 @@ fn slow_opening_disk_does_not_block_others() {
 
 #[test]
 fn only_the_hung_disk_is_marked_lost() {
-    const HUNG: TargetId = TargetId(20);
+    const HUNG_DISK: DiskId = DiskId(20);
     run(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
-        config.targets.push(TargetConfig {
-            id: HUNG,
-            ..config.targets[0].clone()
+        config.disks.push(DiskConfig {
+            id: HUNG_DISK,
+            ..config.disks[0].clone()
         });
-        config.hung_after = Duration::from_millis(100);
+        config.hung_disk_timeout = Duration::from_millis(100);
         let (release_tx, release_rx) = mpsc::channel::<()>();
         let release_rx = Mutex::new(release_rx);
-        let disk = move |target: &TargetConfig| {
-            if target.id == HUNG {
+        let open_disk = move |disk_config: &DiskConfig| {
+            if disk_config.id == HUNG_DISK {
                 let _ = release_rx.lock().unwrap().recv();
                 return Err(std::io::ErrorKind::TimedOut.into());
             }
-            RealDisk::open(&target.dir)
+            RealDisk::open(&disk_config.dir)
         };
-        let node = Node::start_on(config, disk).await.unwrap();
-        node.poisoned()
-            .wait_for(|lost| lost.contains(&HUNG))
+        let node = Node::start_with_disks(config, open_disk).await.unwrap();
+        node.watch_poisoned_disks()
+            .wait_for(|lost_disks| lost_disks.contains(&HUNG_DISK))
             .await
             .unwrap();
         assert!(
-            node.targets()
+            node.disk_statuses()
                 .iter()
-                .any(|target| target.target == TARGET && target.healthy)
+                .any(|status| status.disk == DISK_ID && status.healthy)
         );
-        let offline = node.offline_disks();
+        let offline_disks = node.offline_disks();
         assert!(
-            matches!(&offline[..], [disk] if disk.target == HUNG && !disk.is_late),
-            "the disk must be reported for alerting: {offline:?}"
+            matches!(&offline_disks[..], [disk] if disk.disk == HUNG_DISK && !disk.is_opening),
+            "the disk must be reported for alerting: {offline_disks:?}"
         );
         drop(release_tx);
         node.shutdown().await;
@@ -472,33 +487,33 @@ fn late_mounted_disk_is_not_lost() {
     run(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
-        let [mounted, elsewhere] = ["late", "elsewhere"].map(|name| dir.path().join(name));
-        std::fs::create_dir(&mounted).unwrap();
-        config.targets.push(TargetConfig {
-            id: TargetId(20),
-            dir: mounted.clone(),
-            ..config.targets[0].clone()
+        let [mount_point, stash_dir] = ["late", "elsewhere"].map(|name| dir.path().join(name));
+        std::fs::create_dir(&mount_point).unwrap();
+        config.disks.push(DiskConfig {
+            id: DiskId(20),
+            dir: mount_point.clone(),
+            ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         config
-            .targets
+            .disks
             .iter_mut()
-            .for_each(|target| target.create = false);
-        std::fs::rename(&mounted, &elsewhere).unwrap();
-        std::fs::create_dir(&mounted).unwrap();
+            .for_each(|disk_config| disk_config.may_create = false);
+        std::fs::rename(&mount_point, &stash_dir).unwrap();
+        std::fs::create_dir(&mount_point).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
-        assert_eq!(node.unopened_targets().len(), 1);
+        assert_eq!(node.unopened_disks().len(), 1);
         // A mount hides the existing directory.
-        std::fs::remove_dir_all(&mounted).unwrap();
-        std::fs::rename(&elsewhere, &mounted).unwrap();
-        node.open_targets()
-            .wait_for(|targets| targets.contains_key(&TargetId(20)))
+        std::fs::remove_dir_all(&mount_point).unwrap();
+        std::fs::rename(&stash_dir, &mount_point).unwrap();
+        node.watch_open_disks()
+            .wait_for(|open_disks| open_disks.contains_key(&DiskId(20)))
             .await
             .unwrap();
-        assert_eq!(*node.poisoned().borrow(), []);
+        assert_eq!(*node.watch_poisoned_disks().borrow(), []);
         assert!(
-            node.unopened_targets().is_empty()
-                && node.targets().iter().all(|target| target.healthy)
+            node.unopened_disks().is_empty()
+                && node.disk_statuses().iter().all(|status| status.healthy)
         );
         node.shutdown().await;
     });
@@ -506,17 +521,17 @@ fn late_mounted_disk_is_not_lost() {
 
 #[test]
 fn locked_disk_is_served_once_released() {
-    const LOCKED: TargetId = TargetId(20);
+    const LOCKED_DISK: DiskId = DiskId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
         let locked_dir = dir.path().join("held");
         std::fs::create_dir(&locked_dir).unwrap();
-        config.targets.push(TargetConfig {
-            id: LOCKED,
+        config.disks.push(DiskConfig {
+            id: LOCKED_DISK,
             dir: locked_dir.clone(),
-            ..config.targets[0].clone()
+            ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         // Hold the lock, like a killed process that is stuck on another disk.
@@ -524,7 +539,7 @@ fn locked_disk_is_served_once_released() {
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
         let reason = loop {
-            match node.unopened_targets().pop() {
+            match node.unopened_disks().pop() {
                 Some((_, reason)) => break reason,
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
@@ -533,18 +548,18 @@ fn locked_disk_is_served_once_released() {
         // Long enough for the node to retry.
         tokio::time::sleep(Duration::from_secs(12)).await;
         assert_eq!(
-            node.unopened_targets().len(),
+            node.unopened_disks().len(),
             1,
             "the disk must be reported for alerting"
         );
         drop(superblock);
-        node.open_targets()
-            .wait_for(|targets| targets.contains_key(&LOCKED))
+        node.watch_open_disks()
+            .wait_for(|open_disks| open_disks.contains_key(&LOCKED_DISK))
             .await
             .unwrap();
         assert!(
-            node.unopened_targets().is_empty()
-                && node.targets().iter().all(|target| target.healthy)
+            node.unopened_disks().is_empty()
+                && node.disk_statuses().iter().all(|status| status.healthy)
         );
         node.shutdown().await;
     });
@@ -552,56 +567,56 @@ fn locked_disk_is_served_once_released() {
 
 #[test]
 fn read_only_disk_is_lost_unless_fixed_in_time() {
-    const READ_ONLY: TargetId = TargetId(20);
+    const READ_ONLY_DISK: DiskId = DiskId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
         let read_only_dir = dir.path().join("barred");
         std::fs::create_dir(&read_only_dir).unwrap();
-        config.targets.push(TargetConfig {
-            id: READ_ONLY,
+        config.disks.push(DiskConfig {
+            id: READ_ONLY_DISK,
             dir: read_only_dir,
-            ..config.targets[0].clone()
+            ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         config
-            .targets
+            .disks
             .iter_mut()
-            .for_each(|target| target.create = false);
+            .for_each(|disk_config| disk_config.may_create = false);
         let is_read_only = Arc::new(AtomicBool::new(true));
         let start = |config: NodeConfig| {
             let is_read_only = Arc::clone(&is_read_only);
-            Node::start_on(config, move |target| {
-                match target.id == READ_ONLY && is_read_only.load(Ordering::Relaxed) {
+            Node::start_with_disks(config, move |disk_config| {
+                match disk_config.id == READ_ONLY_DISK && is_read_only.load(Ordering::Relaxed) {
                     true => Err(std::io::ErrorKind::ReadOnlyFilesystem.into()),
-                    false => RealDisk::open(&target.dir),
+                    false => RealDisk::open(&disk_config.dir),
                 }
             })
         };
         let node = start(config.clone()).await.unwrap();
         assert_eq!(
             (
-                node.unopened_targets().len(),
-                node.poisoned().borrow().len()
+                node.unopened_disks().len(),
+                node.watch_poisoned_disks().borrow().len()
             ),
             (1, 0)
         );
         is_read_only.store(false, Ordering::Relaxed);
-        node.open_targets()
-            .wait_for(|targets| targets.contains_key(&READ_ONLY))
+        node.watch_open_disks()
+            .wait_for(|open_disks| open_disks.contains_key(&READ_ONLY_DISK))
             .await
             .unwrap();
-        assert_eq!(*node.poisoned().borrow(), []);
+        assert_eq!(*node.watch_poisoned_disks().borrow(), []);
         node.shutdown().await;
 
         is_read_only.store(true, Ordering::Relaxed);
         config.missing_disk_timeout = Duration::ZERO;
         let node = start(config).await.unwrap();
-        let mut poisoned = node.poisoned();
-        let lost = poisoned.wait_for(|lost| *lost == [READ_ONLY]);
+        let mut poisoned_disks = node.watch_poisoned_disks();
+        let wait_for_loss = poisoned_disks.wait_for(|lost_disks| *lost_disks == [READ_ONLY_DISK]);
         assert!(
-            tokio::time::timeout(Duration::from_secs(30), lost)
+            tokio::time::timeout(Duration::from_secs(30), wait_for_loss)
                 .await
                 .is_ok(),
             "the disk was not marked lost, so its shards would never be rebuilt"

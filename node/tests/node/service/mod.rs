@@ -5,10 +5,10 @@ mod disks;
 mod peers;
 mod shards;
 
-use crate::support::{CLUSTER, NODE, TARGET, header_for, payload, write_record};
+use crate::support::{CLUSTER, DISK_ID, NODE, header_for, payload, write_record};
 use bytes::Bytes;
 use std::time::Duration;
-use tenfour_node::{Node, NodeConfig, TargetConfig};
+use tenfour_node::{DiskConfig, Node, NodeConfig};
 use tenfour_rdma::{
     Buffer, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint,
     Provider, Received, Remote,
@@ -16,7 +16,7 @@ use tenfour_rdma::{
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader};
 use tenfour_types::shard_service::{FromNode, Hello, ShardError, ShardRef, ShardTable, ToNode};
-use tenfour_types::{Epoch, TargetId, Wire};
+use tenfour_types::{DiskId, Epoch, Wire};
 
 const GRANT_TTL: Duration = Duration::from_secs(30);
 
@@ -26,24 +26,24 @@ struct Cluster {
     _dir: tempfile::TempDir,
 }
 
-fn key() -> ClusterKey {
+fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([3; 32])
 }
 
 fn config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
-    let mut config = NodeConfig::new(CLUSTER, key(), NODE);
+    let mut config = NodeConfig::new(CLUSTER, cluster_key(), NODE);
     let endpoint = match provider {
         Provider::Shm => Endpoint::Shm(dir.path().join("fabric.sock")),
         _ => "tcp:127.0.0.1:0".parse().unwrap(),
     };
     config.fabric = vec![endpoint.into()];
-    let target = dir.path().join("target");
-    std::fs::create_dir_all(&target).unwrap();
-    config.targets = vec![TargetConfig {
-        id: TARGET,
-        dir: target,
+    let disk_dir = dir.path().join("target");
+    std::fs::create_dir_all(&disk_dir).unwrap();
+    config.disks = vec![DiskConfig {
+        id: DISK_ID,
+        dir: disk_dir,
         capacity_bytes: 256 << 20,
-        create: true,
+        may_create: true,
     }];
     config.segment_bytes = 16 << 20;
     config.staging_bytes = 40 << 20;
@@ -98,7 +98,7 @@ struct Client {
     connection: Connection,
     slots: Vec<Remote>,
     epoch: Epoch,
-    next_request: u32,
+    last_request_id: u32,
 }
 
 impl Client {
@@ -111,10 +111,16 @@ impl Client {
         provider: Provider,
         hello: &Hello,
     ) -> Result<Self, ConnectError> {
-        let domain = Domain::open(DomainConfig::new(provider, "client", key(), 64 << 20)).unwrap();
+        let domain = Domain::open(DomainConfig::new(
+            provider,
+            "client",
+            cluster_key(),
+            64 << 20,
+        ))
+        .unwrap();
         let options = ConnectOptions {
             private_data: hello.to_bytes(),
-            deadline: Duration::from_secs(5),
+            timeout: Duration::from_secs(5),
         };
         let connection = domain.connect(endpoint, options).await?;
         assert_eq!(
@@ -126,16 +132,16 @@ impl Client {
             connection,
             slots: Vec::new(),
             epoch: Epoch(0),
-            next_request: 0,
+            last_request_id: 0,
         };
-        let FromNode::Slots { slots, epoch } = client.next().await.unwrap() else {
+        let FromNode::Slots { slots, epoch } = client.next_message().await.unwrap() else {
             panic!("expected Slots as the first message")
         };
         (client.slots, client.epoch) = (slots, epoch);
         Ok(client)
     }
 
-    async fn next(&self) -> Option<FromNode> {
+    async fn next_message(&self) -> Option<FromNode> {
         let received = tokio::time::timeout(Duration::from_secs(10), self.connection.recv())
             .await
             .expect("timed out");
@@ -147,8 +153,8 @@ impl Client {
     }
 
     fn next_request_id(&mut self) -> u32 {
-        self.next_request += 1;
-        self.next_request
+        self.last_request_id += 1;
+        self.last_request_id
     }
 
     async fn send(&self, message: &ToNode) {
@@ -163,7 +169,9 @@ impl Client {
         let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
         let length = fill(&mut buffer);
         let source = buffer.freeze().slice(0..length).unwrap();
-        let destination = self.slots[usize::from(slot)].sub(0, length as u32).unwrap();
+        let destination = self.slots[usize::from(slot)]
+            .subrange(0, length as u32)
+            .unwrap();
         drop(
             self.connection
                 .post_write(source, destination, Some(u32::from(slot)))
@@ -174,10 +182,14 @@ impl Client {
 
     /// Returns the slot and result of the next `Stored` message, and records the slot's new grant.
     async fn next_stored(&mut self) -> Option<(u16, Result<(), ShardError>)> {
-        match self.next().await? {
-            FromNode::Stored { slot, result, next } => {
-                let old = std::mem::replace(&mut self.slots[usize::from(slot)], next);
-                assert_ne!(old.key, next.key, "a grant is never used twice");
+        match self.next_message().await? {
+            FromNode::Stored {
+                slot,
+                result,
+                next_grant: next,
+            } => {
+                let old_grant = std::mem::replace(&mut self.slots[usize::from(slot)], next);
+                assert_ne!(old_grant.key, next.key, "a grant is never used twice");
                 Some((slot, result))
             }
             other => panic!("expected Stored, found {other:?}"),
@@ -185,16 +197,16 @@ impl Client {
     }
 
     async fn store(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
-        self.store_for(number, bytes, TARGET).await
+        self.store_on_disk(number, bytes, DISK_ID).await
     }
 
-    async fn store_for(
+    async fn store_on_disk(
         &mut self,
         number: u64,
         bytes: usize,
-        target: TargetId,
+        disk_id: DiskId,
     ) -> Result<(), ShardError> {
-        self.write(0, |buffer| write_record(buffer, number, bytes, target).1)
+        self.write(0, |buffer| write_record(buffer, number, bytes, disk_id).1)
             .await;
         let (slot, result) = self.next_stored().await.unwrap();
         assert_eq!(slot, 0);
@@ -218,17 +230,17 @@ impl Client {
             shard,
             offset,
             bytes,
-            into: grant.remote(),
+            destination: grant.remote(),
         })
         .await;
-        match self.next().await.unwrap() {
+        match self.next_message().await.unwrap() {
             FromNode::Fetched {
-                request: echoed,
+                request: echoed_request,
                 result,
             } => {
-                assert_eq!(echoed, request);
-                let buffer_after_revoke = grant.seal().await;
-                result.map(|table| (buffer_after_revoke.to_vec(), table))
+                assert_eq!(echoed_request, request);
+                let sealed_grant = grant.seal().await;
+                result.map(|table| (sealed_grant.to_vec(), table))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -247,17 +259,17 @@ impl Client {
             .connection
             .grant_write(buffer, 0..bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, into) = (Epoch(epoch), bytes as u32, grant.remote());
+        let (epoch, bytes, destination) = (Epoch(epoch), bytes as u32, grant.remote());
         self.send(&ToNode::FetchAtEpoch {
             epoch,
             request,
             shard,
             offset: 0,
             bytes,
-            into,
+            destination,
         })
         .await;
-        match self.next().await.unwrap() {
+        match self.next_message().await.unwrap() {
             FromNode::Fetched { result, .. } => result.map(|_| ()),
             other => panic!("expected Fetched, found {other:?}"),
         }
@@ -275,27 +287,29 @@ impl Client {
             .connection
             .grant_write(buffer, 0..bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, into) = (self.epoch, bytes as u32, grant.remote());
+        let (epoch, bytes, destination) = (self.epoch, bytes as u32, grant.remote());
         self.send(&ToNode::FetchUnverified {
             epoch,
             request,
             shard,
             offset: 0,
             bytes,
-            into,
+            destination,
         })
         .await;
-        match self.next().await.unwrap() {
+        match self.next_message().await.unwrap() {
             FromNode::Fetched { result, .. } => {
-                let buffer_after_revoke = grant.seal().await;
-                result.map(|table| (buffer_after_revoke.to_vec(), table))
+                let sealed_grant = grant.seal().await;
+                result.map(|table| (sealed_grant.to_vec(), table))
             }
             other => panic!("expected Fetched, found {other:?}"),
         }
     }
 
-    async fn fetch_whole(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
-        let (data, table) = self.fetch(shard(number, bytes), 0, bytes as u32).await?;
+    async fn fetch_and_verify(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
+        let (data, table) = self
+            .fetch(shard_ref(number, bytes), 0, bytes as u32)
+            .await?;
         assert!(data == payload(number, bytes));
         assert_eq!(
             table.block_sums,
@@ -305,18 +319,18 @@ impl Client {
     }
 }
 
-fn shard(number: u64, bytes: usize) -> ShardRef {
+fn shard_ref(number: u64, bytes: usize) -> ShardRef {
     let ShardHeader {
         stripe,
         index,
-        target,
+        disk: target,
         digest,
         ..
-    } = header_for(number, &payload(number, bytes), TARGET);
+    } = header_for(number, &payload(number, bytes), DISK_ID);
     ShardRef {
         stripe,
         index,
-        target,
+        disk: target,
         digest,
     }
 }

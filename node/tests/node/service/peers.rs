@@ -5,32 +5,32 @@ use super::*;
 use std::sync::Arc;
 use tenfour_node::StartError;
 use tenfour_placement::{
-    ClusterMap, Node as Server, NodeState, PlacementGroup, Slot, Target, TargetState,
+    ClusterMap, Disk, DiskState, Node as Server, NodeState, PlacementGroup, Slot,
 };
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
 /// Returns a map in which this node has the test disk, which holds all slots of the only group
 /// except the first, held by `first_slot_disk`.
-fn map_at_epoch(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
+fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> Arc<ClusterMap> {
     let slot = |index| Slot {
-        target: if index == 0 { first } else { TARGET },
+        disk: if index == 0 { first_slot_disk } else { DISK_ID },
         sources: Vec::new(),
     };
-    let server = Server {
+    let node_info = Server {
         endpoints: Vec::new(),
         rack: "r".to_owned(),
-        state: node,
+        state: node_state,
     };
-    let target = Target {
+    let disk = Disk {
         node: NODE,
         weight: 1,
-        state: TargetState::Up,
+        state: DiskState::Up,
     };
     Arc::new(ClusterMap {
         epoch: Epoch(epoch),
-        nodes: [(NODE, server)].into(),
-        targets: [(TARGET, target)].into(),
+        nodes: [(NODE, node_info)].into(),
+        disks: [(DISK_ID, disk)].into(),
         groups: vec![PlacementGroup {
             slots: std::array::from_fn(slot),
         }],
@@ -45,28 +45,28 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
         let node = cluster.node();
         let bytes = SHARD_BYTES_MIN;
         // The test records carry epoch 1.
-        node.set_map(&map_at_epoch(1, TARGET, NodeState::Up));
+        node.set_map(&map_at_epoch(1, DISK_ID, NodeState::Up));
         assert_eq!(client.store(1, bytes).await, Ok(()));
-        node.set_map(&map_at_epoch(2, TARGET, NodeState::Up));
+        node.set_map(&map_at_epoch(2, DISK_ID, NodeState::Up));
         assert_eq!(client.store(2, bytes).await, Ok(()), "nothing has moved");
-        node.set_map(&map_at_epoch(3, TargetId(99), NodeState::Up));
+        node.set_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
         assert_eq!(client.store(3, bytes).await, Err(ShardError::StaleEpoch));
         assert_eq!(
-            client.fetch_at_epoch(2, shard(2, bytes), bytes).await,
+            client.fetch_at_epoch(2, shard_ref(2, bytes), bytes).await,
             Ok(()),
             "a present shard is served at any epoch"
         );
         assert_eq!(
-            client.fetch_at_epoch(2, shard(3, bytes), bytes).await,
+            client.fetch_at_epoch(2, shard_ref(3, bytes), bytes).await,
             Err(ShardError::StaleEpoch)
         );
         assert_eq!(
-            client.fetch_at_epoch(3, shard(3, bytes), bytes).await,
+            client.fetch_at_epoch(3, shard_ref(3, bytes), bytes).await,
             Err(ShardError::NotFound)
         );
         let unknown_disk_shard = ShardRef {
-            target: TargetId(98),
-            ..shard(2, bytes)
+            disk: DiskId(98),
+            ..shard_ref(2, bytes)
         };
         assert_eq!(
             client.fetch_at_epoch(2, unknown_disk_shard, bytes).await,
@@ -74,16 +74,16 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
         );
         assert_eq!(
             client.fetch_at_epoch(3, unknown_disk_shard, bytes).await,
-            Err(ShardError::UnknownTarget)
+            Err(ShardError::UnknownDisk)
         );
-        node.set_map(&map_at_epoch(4, TargetId(99), NodeState::Out));
+        node.set_map(&map_at_epoch(4, DiskId(99), NodeState::Out));
         assert_eq!(
-            client.fetch_at_epoch(4, shard(2, bytes), bytes).await,
-            Err(ShardError::TargetOut)
+            client.fetch_at_epoch(4, shard_ref(2, bytes), bytes).await,
+            Err(ShardError::DiskOut)
         );
         assert_eq!(
-            client.fetch_whole(2, bytes).await,
-            Err(ShardError::TargetOut)
+            client.fetch_and_verify(2, bytes).await,
+            Err(ShardError::DiskOut)
         );
     });
 }
@@ -92,10 +92,10 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
 fn protocol_violation_closes_only_that_connection() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        let mut good = cluster.client(provider).await;
+        let mut good_client = cluster.client(provider).await;
         for case in 0..4 {
-            let mut bad = cluster.client(provider).await;
-            let empty = bad
+            let mut bad_client = cluster.client(provider).await;
+            let empty_buffer = bad_client
                 .domain
                 .pool()
                 .lease(64)
@@ -106,30 +106,43 @@ fn protocol_violation_closes_only_that_connection() {
                 .unwrap();
             match case {
                 0 => drop(
-                    bad.connection
+                    bad_client
+                        .connection
                         .post_send(Bytes::from_static(b"\x01\xff\xff\xff"))
                         .await,
                 ),
                 1 => {
                     drop(
-                        bad.connection
-                            .post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(9999))
+                        bad_client
+                            .connection
+                            .post_write(
+                                empty_buffer,
+                                bad_client.slots[0].subrange(0, 0).unwrap(),
+                                Some(9999),
+                            )
                             .await,
                     );
                 }
                 2 => drop(
-                    bad.connection
-                        .post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(1 << 20))
+                    bad_client
+                        .connection
+                        .post_write(
+                            empty_buffer,
+                            bad_client.slots[0].subrange(0, 0).unwrap(),
+                            Some(1 << 20),
+                        )
                         .await,
                 ),
                 _ => {
-                    let shards = vec![shard(1, 64); 257];
-                    bad.send(&ToNode::Verify { request: 1, shards }).await;
+                    let shards = vec![shard_ref(1, 64); 257];
+                    bad_client
+                        .send(&ToNode::Verify { request: 1, shards })
+                        .await;
                 }
             }
-            assert_eq!(bad.next().await, None, "case {case}");
-            assert_eq!(good.store(case, 4096).await, Ok(()));
-            bad.slots.clear();
+            assert_eq!(bad_client.next_message().await, None, "case {case}");
+            assert_eq!(good_client.store(case, 4096).await, Ok(()));
+            bad_client.slots.clear();
         }
     });
 }
@@ -138,22 +151,28 @@ fn protocol_violation_closes_only_that_connection() {
 fn peers_of_another_cluster_or_for_another_node_are_rejected() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        let others =
+        let foreign_hellos =
             [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster, node)| Hello {
                 cluster,
                 node,
                 will_store: true,
             });
-        for hello in others {
+        for hello in foreign_hellos {
             let error = Client::connect(cluster.node(), provider, &hello)
                 .await
                 .err();
             assert!(matches!(error, Some(ConnectError::Rejected)), "{error:?}");
         }
-        let domain = Domain::open(DomainConfig::new(provider, "client", key(), 1 << 20)).unwrap();
+        let domain = Domain::open(DomainConfig::new(
+            provider,
+            "client",
+            cluster_key(),
+            1 << 20,
+        ))
+        .unwrap();
         let options = ConnectOptions {
             private_data: b"nonsense".to_vec(),
-            deadline: GRANT_TTL,
+            timeout: GRANT_TTL,
         };
         let error = domain
             .connect(&cluster.node().endpoints()[0], options)
@@ -185,7 +204,7 @@ fn disconnected_clients_leak_no_slots() {
             for slot in 0..round as u16 {
                 client
                     .write(slot, |buffer| {
-                        write_record(buffer, 100 * round + u64::from(slot), 40_000, TARGET).1
+                        write_record(buffer, 100 * round + u64::from(slot), 40_000, DISK_ID).1
                     })
                     .await;
             }
@@ -204,10 +223,10 @@ fn twenty_gateways_are_admitted_and_the_first_get_full_slots() {
         for _ in 0..20 {
             clients.push(cluster.client(provider).await);
         }
-        let slots: Vec<usize> = clients.iter().map(|client| client.slots.len()).collect();
+        let slot_count: Vec<usize> = clients.iter().map(|client| client.slots.len()).collect();
         assert!(
-            slots.starts_with(&[16, 16, 16]) && slots.iter().all(|slots| *slots > 0),
-            "{slots:?}"
+            slot_count.starts_with(&[16, 16, 16]) && slot_count.iter().all(|slots| *slots > 0),
+            "{slot_count:?}"
         );
         for (number, client) in (0..).zip(&mut clients) {
             assert_eq!(client.store(number, 4096).await, Ok(()));

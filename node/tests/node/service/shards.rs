@@ -4,11 +4,13 @@ use super::*;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use tenfour_node::store::{FIRST_RECORD, ShardKey, file_name};
+use tenfour_node::store::{FIRST_RECORD_OFFSET, ShardKey, file_name};
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use tenfour_types::record::{TABLE_OFFSET, header_bytes, record_bytes};
-use tenfour_types::{Digest, GroupId, LeaseId, MetaGroupId, ShardIndex, StripeId, StripeRow};
+use tenfour_types::{
+    Digest, LeaseId, MetaGroupId, PlacementGroupId, ShardIndex, StripeId, StripeRow,
+};
 
 /// A stripe whose shards are not stored anywhere.
 fn lost_stripe() -> StripeRow {
@@ -18,7 +20,7 @@ fn lost_stripe() -> StripeRow {
             lease: LeaseId(1),
             counter: 1,
         },
-        group: GroupId(0),
+        group: PlacementGroupId(0),
         epoch: Epoch(1),
         data_bytes: 1,
         live_bytes: 1,
@@ -41,21 +43,28 @@ fn shard_round_trips_and_survives_restart() {
         for (number, bytes) in sizes.into_iter().enumerate() {
             assert_eq!(client.store(number as u64, bytes).await, Ok(()));
         }
-        for restarted in [false, true] {
+        for is_restarted in [false, true] {
             for (number, bytes) in sizes.into_iter().enumerate() {
                 assert_eq!(
-                    client.fetch_whole(number as u64, bytes).await,
+                    client.fetch_and_verify(number as u64, bytes).await,
                     Ok(()),
-                    "restarted {restarted}"
+                    "restarted {is_restarted}"
                 );
             }
-            let block = CRC_BLOCK_BYTES as u32;
+            let block_bytes = CRC_BLOCK_BYTES as u32;
             let (data, _) = client
-                .fetch(shard(3, SHARD_BYTES_MAX), 7 * block, 3 * block)
+                .fetch(
+                    shard_ref(3, SHARD_BYTES_MAX),
+                    7 * block_bytes,
+                    3 * block_bytes,
+                )
                 .await
                 .unwrap();
-            assert!(data == payload(3, SHARD_BYTES_MAX)[7 * block as usize..10 * block as usize]);
-            if !restarted {
+            assert!(
+                data == payload(3, SHARD_BYTES_MAX)
+                    [7 * block_bytes as usize..10 * block_bytes as usize]
+            );
+            if !is_restarted {
                 cluster.restart().await;
                 client = cluster.client(provider).await;
             }
@@ -74,7 +83,7 @@ fn concurrent_stores_share_flushes() {
                 let number = round * 100 + u64::from(slot);
                 client
                     .write(slot, |buffer| {
-                        write_record(buffer, number, SHARD_BYTES_MIN, TARGET).1
+                        write_record(buffer, number, SHARD_BYTES_MIN, DISK_ID).1
                     })
                     .await;
             }
@@ -87,7 +96,7 @@ fn concurrent_stores_share_flushes() {
             slots.sort_unstable();
             assert_eq!(slots, (0..16).collect::<Vec<_>>());
         }
-        let [status] = &cluster.node().targets()[..] else {
+        let [status] = &cluster.node().disk_statuses()[..] else {
             panic!("expected exactly one disk")
         };
         assert_eq!((status.shards, status.healthy), (64, true));
@@ -116,25 +125,25 @@ fn concurrent_fetches_all_complete() {
                 .connection
                 .grant_write(buffer, 0..bytes, GRANT_TTL)
                 .unwrap();
-            let shard = shard(u64::from(request % 4), bytes);
+            let shard = shard_ref(u64::from(request % 4), bytes);
             client
                 .send(&ToNode::Fetch {
                     request,
                     shard,
                     offset: 0,
                     bytes: bytes as u32,
-                    into: grant.remote(),
+                    destination: grant.remote(),
                 })
                 .await;
             grants.push(Some(grant));
         }
         for _ in 0..40 {
-            let Some(FromNode::Fetched { request, result }) = client.next().await else {
+            let Some(FromNode::Fetched { request, result }) = client.next_message().await else {
                 panic!("expected Fetched")
             };
             assert!(result.is_ok());
-            let sealed = grants[request as usize].take().unwrap().seal().await;
-            assert!(sealed[..] == payload(u64::from(request % 4), bytes)[..]);
+            let sealed_grant = grants[request as usize].take().unwrap().seal().await;
+            assert!(sealed_grant[..] == payload(u64::from(request % 4), bytes)[..]);
         }
     });
 }
@@ -145,12 +154,12 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
         assert_eq!(
-            client.store_for(1, 4096, TargetId(99)).await,
-            Err(ShardError::UnknownTarget)
+            client.store_on_disk(1, 4096, DiskId(99)).await,
+            Err(ShardError::UnknownDisk)
         );
         let flip_at = |offset: usize| {
             move |buffer: &mut Buffer| {
-                let (_, length) = write_record(buffer, 1, 4096, TARGET);
+                let (_, length) = write_record(buffer, 1, 4096, DISK_ID);
                 buffer[offset] ^= 1;
                 length
             }
@@ -166,7 +175,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
         for length in [0, 1, 127, 500] {
             client
                 .write(0, |buffer| {
-                    write_record(buffer, 1, 4096, TARGET);
+                    write_record(buffer, 1, 4096, DISK_ID);
                     length
                 })
                 .await;
@@ -176,7 +185,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             );
         }
         assert_eq!(
-            client.fetch(shard(1, 4096), 0, 4096).await.unwrap_err(),
+            client.fetch(shard_ref(1, 4096), 0, 4096).await.unwrap_err(),
             ShardError::NotFound
         );
         assert_eq!(client.store(1, 4096).await, Ok(()));
@@ -193,7 +202,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
                     .freeze()
                     .slice(0..0)
                     .unwrap(),
-                client.slots[0].sub(0, 0).unwrap(),
+                client.slots[0].subrange(0, 0).unwrap(),
                 Some(0),
             )
             .await
@@ -202,21 +211,24 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             client.next_stored().await,
             Some((0, Err(ShardError::Malformed)))
         );
-        let unknown = ShardRef {
-            target: TargetId(99),
-            ..shard(1, 4096)
+        let unknown_disk_shard = ShardRef {
+            disk: DiskId(99),
+            ..shard_ref(1, 4096)
         };
         assert_eq!(
-            client.fetch(unknown, 0, 4096).await.unwrap_err(),
-            ShardError::UnknownTarget
+            client.fetch(unknown_disk_shard, 0, 4096).await.unwrap_err(),
+            ShardError::UnknownDisk
         );
         assert_eq!(
-            client.fetch(shard(1, 4096), 64, 4032).await.unwrap_err(),
+            client
+                .fetch(shard_ref(1, 4096), 64, 4032)
+                .await
+                .unwrap_err(),
             ShardError::Malformed
         );
         let other_digest = ShardRef {
             digest: tenfour_types::Digest([0; 16]),
-            ..shard(1, 4096)
+            ..shard_ref(1, 4096)
         };
         assert_eq!(
             client.fetch(other_digest, 0, 4096).await.unwrap_err(),
@@ -226,16 +238,16 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
         client
             .send(&ToNode::Verify {
                 request,
-                shards: vec![shard(1, 4096), shard(2, 4096), unknown],
+                shards: vec![shard_ref(1, 4096), shard_ref(2, 4096), unknown_disk_shard],
             })
             .await;
         let results = vec![
             Ok(()),
             Err(ShardError::NotFound),
-            Err(ShardError::UnknownTarget),
+            Err(ShardError::UnknownDisk),
         ];
         assert_eq!(
-            client.next().await,
+            client.next_message().await,
             Some(FromNode::Verified { request, results })
         );
         client
@@ -245,7 +257,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             })
             .await;
         assert_eq!(
-            client.next().await,
+            client.next_message().await,
             Some(FromNode::Verified {
                 request,
                 results: Vec::new()
@@ -264,32 +276,38 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
                 result: Err(error),
             })
         };
-        let into = grant.remote();
+        let destination = grant.remote();
         client
             .send(&ToNode::Reconstruct {
                 request,
                 row: row.clone(),
                 index,
-                into,
+                destination,
             })
             .await;
-        assert_eq!(client.next().await, rejection(ShardError::Overloaded));
-        let into = into.sub(0, 64).unwrap();
+        assert_eq!(
+            client.next_message().await,
+            rejection(ShardError::Overloaded)
+        );
+        let destination = destination.subrange(0, 64).unwrap();
         client
             .send(&ToNode::Reconstruct {
                 request,
                 row,
                 index,
-                into,
+                destination,
             })
             .await;
-        assert_eq!(client.next().await, rejection(ShardError::Malformed));
+        assert_eq!(
+            client.next_message().await,
+            rejection(ShardError::Malformed)
+        );
         client.send(&ToNode::Status { request }).await;
         assert_eq!(
-            client.next().await,
+            client.next_message().await,
             Some(FromNode::Status {
                 request,
-                targets: cluster.node().targets()
+                disks: cluster.node().disk_statuses()
             })
         );
     });
@@ -299,46 +317,49 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
 fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
     run(async |provider| {
         let (bytes, cluster) = (40_000, Cluster::start(provider).await);
-        let target = cluster.node().target(TARGET).unwrap();
+        let disk_store = cluster.node().disk(DISK_ID).unwrap();
         let mut client = cluster.client(provider).await;
         for number in [1, 2] {
             assert_eq!(client.store(number, bytes).await, Ok(()));
         }
-        let good = (
+        let expected = (
             payload(1, bytes),
             tenfour_erasure::block_sums(&payload(1, bytes)).to_vec(),
         );
         let (data, table) = client
-            .fetch_unverified(shard(1, bytes), bytes)
+            .fetch_unverified(shard_ref(1, bytes), bytes)
             .await
             .unwrap();
-        assert!((data, table.block_sums) == good);
+        assert!((data, table.block_sums) == expected);
 
-        let file = cluster.config.targets[0].dir.join(file_name(0));
+        let file = cluster.config.disks[0].dir.join(file_name(0));
         let file = File::options().read(true).write(true).open(file).unwrap();
         let flip = |offset: usize| {
-            let (mut byte, offset) = ([0], u64::from(FIRST_RECORD) + offset as u64);
+            let (mut byte, offset) = ([0], u64::from(FIRST_RECORD_OFFSET) + offset as u64);
             file.read_exact_at(&mut byte, offset).unwrap();
             file.write_all_at(&[byte[0] ^ 8], offset).unwrap();
         };
         flip(header_bytes(bytes) + 20_000);
         let (data, table) = client
-            .fetch_unverified(shard(1, bytes), bytes)
+            .fetch_unverified(shard_ref(1, bytes), bytes)
             .await
             .unwrap();
-        assert!(data != good.0 && table.block_sums == good.1);
-        assert_eq!(target.damaged(), []);
-        let (request, shards) = (client.next_request_id(), vec![shard(1, bytes)]);
+        assert!(data != expected.0 && table.block_sums == expected.1);
+        assert_eq!(disk_store.damaged_keys(), []);
+        let (request, shards) = (client.next_request_id(), vec![shard_ref(1, bytes)]);
         client.send(&ToNode::Verify { request, shards }).await;
         let results = vec![Err(ShardError::Damaged)];
         assert_eq!(
-            client.next().await,
+            client.next_message().await,
             Some(FromNode::Verified { request, results })
         );
-        assert_eq!(target.damaged(), [ShardKey::from(&shard(1, bytes))]);
+        assert_eq!(
+            disk_store.damaged_keys(),
+            [ShardKey::from(&shard_ref(1, bytes))]
+        );
         assert_eq!(
             client
-                .fetch_unverified(shard(1, bytes), bytes)
+                .fetch_unverified(shard_ref(1, bytes), bytes)
                 .await
                 .unwrap_err(),
             ShardError::Damaged
@@ -347,23 +368,26 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
         assert_eq!(client.store(1, bytes).await, Ok(()));
         assert!(
             client
-                .fetch_unverified(shard(1, bytes), bytes)
+                .fetch_unverified(shard_ref(1, bytes), bytes)
                 .await
                 .unwrap()
                 .0
-                == good.0
+                == expected.0
         );
-        assert_eq!(target.damaged(), []);
+        assert_eq!(disk_store.damaged_keys(), []);
 
         // The node still verifies the header and block table.
         flip(record_bytes(bytes) + TABLE_OFFSET + 3);
         assert_eq!(
             client
-                .fetch_unverified(shard(2, bytes), bytes)
+                .fetch_unverified(shard_ref(2, bytes), bytes)
                 .await
                 .unwrap_err(),
             ShardError::Damaged
         );
-        assert_eq!(target.damaged(), [ShardKey::from(&shard(2, bytes))]);
+        assert_eq!(
+            disk_store.damaged_keys(),
+            [ShardKey::from(&shard_ref(2, bytes))]
+        );
     });
 }

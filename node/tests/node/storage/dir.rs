@@ -1,51 +1,52 @@
 //! Tests that a disk checks its directory's identity, and detects when the directory is removed or
 //! replaced.
 
-use super::{SEGMENT, SMALL};
-use crate::support::{CLUSTER, Fixture, NODE, TARGET, create, open, remove_dir, settings, store};
+use super::{SEGMENT_BYTES, SMALL_BYTES};
+use crate::support::{CLUSTER, DISK_ID, Fixture, NODE, create, open, remove_dir, settings, store};
 use tenfour_node::disk::{Faults, RealDisk};
-use tenfour_node::store::{OpenError, SUPERBLOCK, TargetSettings};
+use tenfour_node::store::{DiskSettings, OpenError, SUPERBLOCK};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{ClusterId, NodeId, TargetId};
+use tenfour_types::{ClusterId, DiskId, NodeId};
 
 #[test]
 fn removed_directory_is_detected_before_acknowledgement() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.disk.remove_dir();
-    assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
-    assert!(target.is_poisoned());
+    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
+    assert!(disk_store.is_poisoned());
 }
 
 #[test]
 fn removed_moved_or_replaced_real_directory_is_detected() {
     for case in ["removed", "moved", "replaced", "linked"] {
         let dir = tempfile::tempdir().unwrap();
-        let home = dir.path().join("target");
-        std::fs::create_dir(&home).unwrap();
-        let target = create(RealDisk::open(&home).unwrap(), settings(8 << 20, 4)).unwrap();
-        assert_eq!(store(&target, 1, SMALL), Ok(()));
+        let disk_dir = dir.path().join("target");
+        std::fs::create_dir(&disk_dir).unwrap();
+        let disk_store = create(RealDisk::open(&disk_dir).unwrap(), settings(8 << 20, 4)).unwrap();
+        assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
         match case {
-            "removed" => remove_dir(&home),
-            "moved" => std::fs::rename(&home, dir.path().join("elsewhere")).unwrap(),
+            "removed" => remove_dir(&disk_dir),
+            "moved" => std::fs::rename(&disk_dir, dir.path().join("elsewhere")).unwrap(),
             "linked" => {
-                std::fs::hard_link(home.join(SUPERBLOCK), dir.path().join("second name")).unwrap();
+                std::fs::hard_link(disk_dir.join(SUPERBLOCK), dir.path().join("second name"))
+                    .unwrap();
             }
             _ => {
                 let copy = dir.path().join("copy");
                 std::fs::create_dir(&copy).unwrap();
-                std::fs::copy(home.join(SUPERBLOCK), copy.join(SUPERBLOCK)).unwrap();
-                remove_dir(&home);
-                std::fs::rename(copy, &home).unwrap();
+                std::fs::copy(disk_dir.join(SUPERBLOCK), copy.join(SUPERBLOCK)).unwrap();
+                remove_dir(&disk_dir);
+                std::fs::rename(copy, &disk_dir).unwrap();
             }
         }
         assert_eq!(
-            store(&target, 2, SMALL),
-            Err(ShardError::TargetOut),
+            store(&disk_store, 2, SMALL_BYTES),
+            Err(ShardError::DiskOut),
             "{case}"
         );
-        assert!(target.poison_reason().is_some(), "{case}");
+        assert!(disk_store.poison_reason().is_some(), "{case}");
     }
 }
 
@@ -55,51 +56,51 @@ fn foreign_directory_is_rejected() {
     let disk = || RealDisk::open(dir.path()).unwrap();
     let config = settings(8 << 20, 4);
     assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
-    let target = create(disk(), config).unwrap();
+    let disk_store = create(disk(), config).unwrap();
     assert!(matches!(open(disk(), config), Err(OpenError::InUse)));
-    drop(target);
+    drop(disk_store);
     assert!(matches!(
         create(disk(), config),
-        Err(OpenError::Exists { target: TARGET })
+        Err(OpenError::Exists { disk: DISK_ID })
     ));
-    let other = TargetSettings {
+    let other_settings = DiskSettings {
         cluster: ClusterId([1; 16]),
         ..config
     };
     assert!(matches!(
-        open(disk(), other),
+        open(disk(), other_settings),
         Err(OpenError::WrongCluster { found: CLUSTER, .. })
     ));
-    for other in [
-        TargetSettings {
-            target: TargetId(1),
+    for other_settings in [
+        DiskSettings {
+            disk_id: DiskId(1),
             ..config
         },
-        TargetSettings {
+        DiskSettings {
             node: NodeId(1),
             ..config
         },
     ] {
         assert!(matches!(
-            open(disk(), other),
-            Err(OpenError::WrongTarget {
-                found: (NODE, TARGET),
+            open(disk(), other_settings),
+            Err(OpenError::WrongDisk {
+                found: (NODE, DISK_ID),
                 ..
             })
         ));
     }
-    let superblock = dir.path().join(SUPERBLOCK);
-    let good = std::fs::read(&superblock).unwrap();
-    let mut one_copy = good.clone();
-    one_copy[..4096].fill(0xff);
-    std::fs::write(&superblock, &one_copy).unwrap();
+    let superblock_path = dir.path().join(SUPERBLOCK);
+    let intact_bytes = std::fs::read(&superblock_path).unwrap();
+    let mut one_copy_damaged = intact_bytes.clone();
+    one_copy_damaged[..4096].fill(0xff);
+    std::fs::write(&superblock_path, &one_copy_damaged).unwrap();
     drop(open(disk(), config).unwrap());
-    std::fs::write(&superblock, vec![0; good.len()]).unwrap();
+    std::fs::write(&superblock_path, vec![0; intact_bytes.len()]).unwrap();
     assert!(matches!(
         open(disk(), config),
         Err(OpenError::SuperblockDamaged)
     ));
-    std::fs::remove_file(&superblock).unwrap();
+    std::fs::remove_file(&superblock_path).unwrap();
     assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
     assert!(matches!(create(disk(), config), Err(OpenError::NotEmpty)));
 }
@@ -107,14 +108,14 @@ fn foreign_directory_is_rejected() {
 #[test]
 fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
     let fixture = Fixture::new();
-    drop(create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap());
+    drop(create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap());
     fixture.disk.set_faults(Faults {
         fail_reads: true,
         ..Faults::default()
     });
     for result in [
-        open(fixture.disk.clone(), settings(SEGMENT, 4)),
-        create(fixture.disk.clone(), settings(SEGMENT, 4)),
+        open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)),
+        create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)),
     ] {
         assert!(
             matches!(result, Err(OpenError::Disk(_))),
@@ -123,7 +124,7 @@ fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
         );
     }
     fixture.disk.set_faults(Faults::default());
-    drop(open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap());
+    drop(open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap());
 }
 
 #[test]
@@ -133,12 +134,12 @@ fn interrupted_creation_can_be_retried() {
         fail_flush_after: Some(0),
         ..Faults::default()
     });
-    assert!(create(fixture.disk.clone(), settings(SEGMENT, 4)).is_err());
+    assert!(create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).is_err());
     fixture.cut_power(3, None);
     assert!(matches!(
-        open(fixture.disk.clone(), settings(SEGMENT, 4)),
+        open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)),
         Err(OpenError::Missing | OpenError::SuperblockDamaged)
     ));
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
 }

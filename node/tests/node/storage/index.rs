@@ -1,8 +1,8 @@
 //! The index only locates copies, and can be lost without losing data.
 
-use super::{SEGMENT, SMALL, store_when_space_is_free};
+use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
-    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, run_in_subprocess, settings,
+    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, run_in_subprocess, settings,
     start_store, store, verify, wait,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -12,14 +12,14 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// Lists all copies, in pages of `limit`.
-fn list_all_copies(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
-    let (mut keys, mut after) = (Vec::new(), None);
+fn list_all_copies(disk_store: &TestStore, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
+    let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
-        let page = target.copies(after, limit).unwrap();
+        let page = disk_store.copies(cursor, limit).unwrap();
         keys.extend(page.copies.iter().map(|copy| copy.key));
         match page.next {
             Some(next) => assert!(
-                Some(next) > after.replace(next),
+                Some(next) > cursor.replace(next),
                 "the page cursor must advance"
             ),
             None => return keys,
@@ -30,19 +30,26 @@ fn list_all_copies(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store
 #[test]
 fn shard_deleted_and_stored_again_survives_rebuild() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT, 4);
-    let target = create(fixture.disk.clone(), config).unwrap();
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
+    let config = settings(SEGMENT_BYTES, 4);
+    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(
-        delete(&target, vec![key(1, SMALL), key(2, SMALL), key(1, SMALL)]),
+        delete(
+            &disk_store,
+            vec![
+                key(1, SMALL_BYTES),
+                key(2, SMALL_BYTES),
+                key(1, SMALL_BYTES)
+            ]
+        ),
         Ok(())
     );
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
-    drop(target);
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    drop(disk_store);
     fixture.cut_power(0, None);
-    let target = open(fixture.disk.clone(), config).unwrap();
-    assert_eq!(fetch(&target, 1, SMALL), Ok(()));
-    assert_eq!(target.status().shards, 1);
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(disk_store.status().shards, 1);
 }
 
 #[test]
@@ -50,19 +57,19 @@ fn index_directory_can_be_deleted_safely() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || RealDisk::open(dir.path()).unwrap();
     let config = settings(8 << 20, 8);
-    let target = create(disk(), config).unwrap();
+    let disk_store = create(disk(), config).unwrap();
     let responses: Vec<_> = (0..3000)
-        .map(|number| start_store(&target, number, SMALL))
+        .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
-    let status = target.status();
-    drop(target);
+    let status = disk_store.status();
+    drop(disk_store);
     for case in ["deleted", "garbled", "kept"] {
-        let index = disk().index_dir();
+        let index_dir = disk().index_dir();
         match case {
-            "deleted" => std::fs::remove_dir_all(&index).unwrap(),
+            "deleted" => std::fs::remove_dir_all(&index_dir).unwrap(),
             "garbled" => {
-                for entry in std::fs::read_dir(&index).unwrap() {
+                for entry in std::fs::read_dir(&index_dir).unwrap() {
                     let path = entry.unwrap().path();
                     if path.is_file() {
                         std::fs::write(path, b"garbage").unwrap();
@@ -71,16 +78,16 @@ fn index_directory_can_be_deleted_safely() {
             }
             _ => {}
         }
-        let target = open(disk(), config).unwrap();
+        let disk_store = open(disk(), config).unwrap();
         assert_eq!(
-            (target.status().shards, target.status().used_bytes),
+            (disk_store.status().shards, disk_store.status().used_bytes),
             (status.shards, status.used_bytes),
             "{case}"
         );
         assert!(
             (0..3000)
                 .step_by(97)
-                .all(|number| fetch(&target, number, SMALL) == Ok(())),
+                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())),
             "{case}"
         );
     }
@@ -90,60 +97,73 @@ fn index_directory_can_be_deleted_safely() {
 fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     let fixture = Fixture::new();
     let config = settings(4 << 20, 8);
-    let target = create(fixture.disk.clone(), config).unwrap();
-    let put = |target: &TestTarget, numbers: &[u64]| {
+    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let store_shards = |disk_store: &TestStore, numbers: &[u64]| {
         let responses: Vec<_> = numbers
             .iter()
-            .map(|number| start_store(target, *number, SMALL))
+            .map(|number| start_store(disk_store, *number, SMALL_BYTES))
             .collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
     };
-    let mut present: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
-    put(&target, &present.iter().copied().collect::<Vec<_>>());
+    let mut present_shards: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
+    store_shards(
+        &disk_store,
+        &present_shards.iter().copied().collect::<Vec<_>>(),
+    );
     // A clean close checkpoints the index; later changes are only in memory.
-    drop(target);
-    let target = open(fixture.disk.clone(), config).unwrap();
-    let (added, deleted): (Vec<u64>, Vec<u64>) = ((1..400).step_by(7).collect(), (0..90).collect());
-    put(&target, &added);
-    present.extend(&added);
+    drop(disk_store);
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let (added_shards, deleted_shards): (Vec<u64>, Vec<u64>) =
+        ((1..400).step_by(7).collect(), (0..90).collect());
+    store_shards(&disk_store, &added_shards);
+    present_shards.extend(&added_shards);
     assert_eq!(
         delete(
-            &target,
-            deleted.iter().map(|number| key(*number, SMALL)).collect()
+            &disk_store,
+            deleted_shards
+                .iter()
+                .map(|number| key(*number, SMALL_BYTES))
+                .collect()
         ),
         Ok(())
     );
-    present.retain(|number| *number >= 90);
-    let expected: Vec<_> = present.iter().map(|number| key(*number, SMALL)).collect();
+    present_shards.retain(|number| *number >= 90);
+    let expected: Vec<_> = present_shards
+        .iter()
+        .map(|number| key(*number, SMALL_BYTES))
+        .collect();
     for limit in [1, 7, 64, 1000] {
         assert_eq!(
-            list_all_copies(&target, limit),
+            list_all_copies(&disk_store, limit),
             expected,
             "page size {limit}"
         );
     }
     assert!(
-        target
+        disk_store
             .copies(None, 9)
             .unwrap()
             .copies
             .iter()
-            .all(|copy| copy.record_bytes == record_bytes(SMALL) as u64)
+            .all(|copy| copy.record_bytes == record_bytes(SMALL_BYTES) as u64)
     );
 }
 
 #[test]
 fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT, 4);
-    let target = create(fixture.disk.clone(), config).unwrap();
-    (0..40).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
-    drop(target);
-    let old = fixture.dir.path().join("old");
-    copy_dir(&fixture.index_dir(), &old);
-    let target = open(fixture.disk.clone(), config).unwrap();
+    let config = settings(SEGMENT_BYTES, 4);
+    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    (0..40).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    drop(disk_store);
+    let old_index = fixture.dir.path().join("old");
+    copy_dir(&fixture.index_dir(), &old_index);
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(
-        delete(&target, (0..40).map(|number| key(number, SMALL)).collect()),
+        delete(
+            &disk_store,
+            (0..40).map(|number| key(number, SMALL_BYTES)).collect()
+        ),
         Ok(())
     );
     // Churn until the segments of the first shards, and those with their tombstones, have been
@@ -152,36 +172,39 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
         let numbers = round * 100..round * 100 + 40;
         numbers
             .clone()
-            .for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
+            .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
         assert_eq!(
-            delete(&target, numbers.map(|number| key(number, SMALL)).collect()),
+            delete(
+                &disk_store,
+                numbers.map(|number| key(number, SMALL_BYTES)).collect()
+            ),
             Ok(())
         );
     }
-    let present = (2000..2040).chain(0..20);
-    present
+    let present_shards = (2000..2040).chain(0..20);
+    present_shards
         .clone()
-        .for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
-    fixture.cut_power(0, Some(&old));
-    let target = open(fixture.disk.clone(), config).unwrap();
+        .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
+    fixture.cut_power(0, Some(&old_index));
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
     assert!(
-        present
+        present_shards
             .clone()
-            .all(|number| fetch(&target, number, SMALL) == Ok(()))
+            .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
     );
-    assert_eq!(target.status().shards, present.count() as u64);
+    assert_eq!(disk_store.status().shards, present_shards.count() as u64);
 }
 
 /// Simulates a disk on which the index cannot write anything.
 #[test]
 #[ignore = "started by the next one"]
-fn a_target_whose_index_has_no_room() {
+fn index_out_of_space_subprocess() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
-        space_bytes: Some(0),
+        capacity_bytes: Some(0),
         ..Faults::default()
     });
     setrlimit(
@@ -192,11 +215,11 @@ fn a_target_whose_index_has_no_room() {
         },
     )
     .unwrap();
-    target.save_value("note", b"of somebody");
-    assert_eq!(delete(&target, vec![key(1, SMALL)]), Ok(()));
-    assert_eq!(store(&target, 2, SMALL), Ok(()));
-    target.close();
-    println!("\npoisoned: {:?}", target.poison_reason());
+    disk_store.save_value("note", b"of somebody");
+    assert_eq!(delete(&disk_store, vec![key(1, SMALL_BYTES)]), Ok(()));
+    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
+    disk_store.close();
+    println!("\npoisoned: {:?}", disk_store.poison_reason());
     setrlimit(
         Resource::Fsize,
         Rlimit {
@@ -206,16 +229,19 @@ fn a_target_whose_index_has_no_room() {
     )
     .unwrap();
     fixture.disk.set_faults(Faults::default());
-    drop(target);
-    let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
+    drop(disk_store);
+    let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(
-        (fetch(&target, 1, SMALL), fetch(&target, 2, SMALL)),
+        (
+            fetch(&disk_store, 1, SMALL_BYTES),
+            fetch(&disk_store, 2, SMALL_BYTES)
+        ),
         (Err(ShardError::NotFound), Ok(()))
     );
 }
 
 #[test]
-fn index_out_of_space_does_not_poison_target() {
+fn index_out_of_space_does_not_poison_disk() {
     let output = run_in_subprocess("storage::index::index_out_of_space_subprocess", &[]);
     assert!(
         output.contains("poisoned: None") && output.contains("1 passed"),
@@ -226,14 +252,14 @@ fn index_out_of_space_does_not_poison_target() {
 /// Runs with the file descriptor limit exhausted.
 #[test]
 #[ignore = "started by the next one"]
-fn a_target_without_descriptors() {
+fn descriptor_exhaustion_subprocess() {
     let dir = tempfile::tempdir().unwrap();
     let disk = || RealDisk::open(dir.path()).unwrap();
-    let config = settings(SEGMENT, 64);
-    let target = create(disk(), config).unwrap();
-    (0..100).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
-    drop(target);
-    let target = open(disk(), config).unwrap();
+    let config = settings(SEGMENT_BYTES, 64);
+    let disk_store = create(disk(), config).unwrap();
+    (0..100).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    drop(disk_store);
+    let disk_store = open(disk(), config).unwrap();
     let original_limit = getrlimit(Resource::Nofile);
     setrlimit(
         Resource::Nofile,
@@ -244,12 +270,18 @@ fn a_target_without_descriptors() {
     )
     .unwrap();
     for _ in 0..20 {
-        assert_eq!(verify(&target, 0, SMALL), Err(ShardError::Overloaded));
-        assert_eq!(fetch(&target, 1, SMALL), Err(ShardError::Overloaded));
+        assert_eq!(
+            verify(&disk_store, 0, SMALL_BYTES),
+            Err(ShardError::Overloaded)
+        );
+        assert_eq!(
+            fetch(&disk_store, 1, SMALL_BYTES),
+            Err(ShardError::Overloaded)
+        );
     }
     // More shards than fit into the segments that are already open.
     let responses: Vec<_> = (100..300)
-        .map(|number| start_store(&target, number, SMALL))
+        .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
     // The last store cannot complete. The wait also gives a faulty implementation time to poison
     // the disk.
@@ -262,12 +294,12 @@ fn a_target_without_descriptors() {
     );
     setrlimit(Resource::Nofile, original_limit).unwrap();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
-    assert!((0..300).all(|number| fetch(&target, number, SMALL) == Ok(())));
-    println!("\npoisoned: {:?}", target.poison_reason());
+    assert!((0..300).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
 
 #[test]
-fn descriptor_exhaustion_does_not_poison_target() {
+fn descriptor_exhaustion_does_not_poison_disk() {
     let output = run_in_subprocess("storage::index::descriptor_exhaustion_subprocess", &[]);
     assert!(
         output.contains("poisoned: None") && output.contains("1 passed"),
@@ -278,15 +310,15 @@ fn descriptor_exhaustion_does_not_poison_target() {
 /// Runs while the process temporarily can neither write nor reopen the index.
 #[test]
 #[ignore = "started by the next one"]
-fn a_target_whose_index_is_closed_for_a_while() {
+fn closed_index_subprocess() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
-    let (file_limit, size_limit) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 64)).unwrap();
+    let (nofile_limit, fsize_limit) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
     setrlimit(
         Resource::Nofile,
         Rlimit {
             current: Some(0),
-            ..file_limit
+            ..nofile_limit
         },
     )
     .unwrap();
@@ -294,46 +326,43 @@ fn a_target_whose_index_is_closed_for_a_while() {
         Resource::Fsize,
         Rlimit {
             current: Some(0),
-            ..size_limit
+            ..fsize_limit
         },
     )
     .unwrap();
     // Enough to trigger a checkpoint. On a busy machine, that closes the index before the last
     // store.
     let is_stored = |number: &u64| {
-        let result = store_when_space_is_free(&target, *number);
+        let result = store_when_space_is_free(&disk_store, *number);
         assert!(
             matches!(result, Ok(()) | Err(ShardError::Overloaded)),
             "{result:?}"
         );
         result.is_ok()
     };
-    let stored = (0..1200).take_while(is_stored).count() as u64;
-    let wait_for_error = |response| {
-        while fetch(&target, 9999, SMALL) != Err(response) {
-            assert!(!target.is_poisoned());
+    let stored_count = (0..1200).take_while(is_stored).count() as u64;
+    let wait_for_error = |expected_error| {
+        while fetch(&disk_store, 9999, SMALL_BYTES) != Err(expected_error) {
+            assert!(!disk_store.is_poisoned());
             std::thread::sleep(Duration::from_millis(20));
         }
     };
     wait_for_error(ShardError::Overloaded);
     assert_eq!(
-        fetch(&target, 1, SMALL),
+        fetch(&disk_store, 1, SMALL_BYTES),
         Ok(()),
         "rows in memory must still be served"
     );
-    setrlimit(Resource::Fsize, size_limit).unwrap();
-    setrlimit(Resource::Nofile, file_limit).unwrap();
+    setrlimit(Resource::Fsize, fsize_limit).unwrap();
+    setrlimit(Resource::Nofile, nofile_limit).unwrap();
     wait_for_error(ShardError::NotFound);
-    assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
-    println!("\npoisoned: {:?}", target.poison_reason());
+    assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
+    println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
 
 #[test]
 fn closed_index_returns_retryable_error() {
-    let output = run_in_subprocess(
-        "storage::index::closed_index_subprocess",
-        &[],
-    );
+    let output = run_in_subprocess("storage::index::closed_index_subprocess", &[]);
     assert!(
         output.contains("poisoned: None") && output.contains("1 passed"),
         "{output}"

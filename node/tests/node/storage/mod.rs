@@ -10,23 +10,23 @@ mod shards;
 mod space;
 mod start;
 
-use crate::support::{TestTarget, store};
+use crate::support::{TestStore, store};
 use std::time::Duration;
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::shard_service::ShardError;
 
-const SMALL: usize = SHARD_BYTES_MIN;
-const SEGMENT: u32 = 256 << 10;
+const SMALL_BYTES: usize = SHARD_BYTES_MIN;
+const SEGMENT_BYTES: u32 = 256 << 10;
 
 /// Stores a shard, retrying while the disk is full. Freed space becomes available within a second.
-fn store_when_space_is_free(target: &TestTarget, number: u64) -> Result<(), ShardError> {
-    let mut result = store(target, number, SMALL);
+fn store_when_space_is_free(disk_store: &TestStore, number: u64) -> Result<(), ShardError> {
+    let mut result = store(disk_store, number, SMALL_BYTES);
     for _ in 0..30 {
-        if result != Err(ShardError::TargetFull) {
+        if result != Err(ShardError::DiskFull) {
             break;
         }
         std::thread::sleep(Duration::from_millis(100));
-        result = store(target, number, SMALL);
+        result = store(disk_store, number, SMALL_BYTES);
     }
     result
 }

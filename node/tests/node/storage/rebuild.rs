@@ -1,87 +1,95 @@
 //! Damage anywhere in the index files causes a rebuild, whether it is found at startup or by a
 //! later read. Neither the disk nor any shard is lost.
 
-use super::{SEGMENT, SMALL, store_when_space_is_free};
-use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
-use crate::support::{
-    Fixture, TestTarget, create, delete, fetch, key, open, settings, start_store, store, wait,
+use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
+use crate::damaged::{
+    flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_busy,
 };
-use tenfour_node::store::TargetSettings;
+use crate::support::{
+    Fixture, TestStore, create, delete, fetch, key, open, settings, start_store, store, wait,
+};
+use tenfour_node::store::DiskSettings;
 use tenfour_types::shard_service::ShardError;
 
-const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 40);
+const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 40);
 /// Stores shards and deletes some, across several checkpoints. Returns the present and the deleted
 /// ones.
 fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
-    let target = create(fixture.disk.clone(), SETTINGS()).unwrap();
-    let (mut present, mut deleted) = (Vec::new(), Vec::new());
-    let mut target = Some(target);
-    for part in 0..3 {
-        let current = target
+    let disk_store = create(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
+    let (mut present_shards, mut deleted_shards) = (Vec::new(), Vec::new());
+    let mut disk_store = Some(disk_store);
+    for batch in 0..3 {
+        let open_store = disk_store
             .take()
-            .unwrap_or_else(|| open(fixture.disk.clone(), SETTINGS()).unwrap());
-        let numbers = part * 100..(part + 1) * 100;
+            .unwrap_or_else(|| open(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
+        let numbers = batch * 100..(batch + 1) * 100;
         let responses: Vec<_> = numbers
             .clone()
-            .map(|number| start_store(&current, number, SMALL))
+            .map(|number| start_store(&open_store, number, SMALL_BYTES))
             .collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
-        let (kept, tombstoned): (Vec<u64>, Vec<u64>) = numbers.partition(|number| number % 3 != 0);
+        let (to_keep, to_delete): (Vec<u64>, Vec<u64>) =
+            numbers.partition(|number| number % 3 != 0);
         assert_eq!(
             delete(
-                &current,
-                tombstoned
+                &open_store,
+                to_delete
                     .iter()
-                    .map(|number| key(*number, SMALL))
+                    .map(|number| key(*number, SMALL_BYTES))
                     .collect()
             ),
             Ok(())
         );
-        present.extend(kept);
-        deleted.extend(tombstoned);
-        drop(current);
-        flush(&fixture.index_dir(), &["rows", "meta"]).unwrap();
+        present_shards.extend(to_keep);
+        deleted_shards.extend(to_delete);
+        drop(open_store);
+        flush_memtables(&fixture.index_dir(), &["rows", "meta"]).unwrap();
     }
-    (present, deleted)
+    (present_shards, deleted_shards)
 }
 
-fn assert_contents(target: &TestTarget, present: &[u64], deleted: &[u64], what: &str) {
-    for number in present {
+fn assert_contents(
+    disk_store: &TestStore,
+    present_shards: &[u64],
+    deleted_shards: &[u64],
+    label: &str,
+) {
+    for number in present_shards {
         assert_eq!(
-            after_rebuild(target, || fetch(target, *number, SMALL)),
+            retry_until_rebuilt(disk_store, || fetch(disk_store, *number, SMALL_BYTES)),
             Ok(()),
-            "{what}: {number}"
+            "{label}: {number}"
         );
     }
-    for number in deleted {
+    for number in deleted_shards {
         assert_eq!(
-            after_rebuild(target, || fetch(target, *number, SMALL)),
+            retry_until_rebuilt(disk_store, || fetch(disk_store, *number, SMALL_BYTES)),
             Err(ShardError::NotFound),
-            "{what}: {number}"
+            "{label}: {number}"
         );
     }
-    let listed = after_rebuild(target, || target.copies(None, 1000))
+    let listed_count = retry_until_rebuilt(disk_store, || disk_store.copies(None, 1000))
         .unwrap()
         .copies
         .len();
     assert_eq!(
-        (listed, target.status().shards),
-        (present.len(), present.len() as u64),
-        "{what}"
+        (listed_count, disk_store.status().shards),
+        (present_shards.len(), present_shards.len() as u64),
+        "{label}"
     );
     assert!(
-        target.status().healthy && target.poison_reason().is_none(),
-        "{what}"
+        disk_store.status().healthy && disk_store.poison_reason().is_none(),
+        "{label}"
     );
 }
 
 #[test]
 fn index_damaged_anywhere_is_rebuilt() {
     let mut fixture = Fixture::new();
-    let (present, deleted) = populate(&mut fixture);
-    let intact = fixture.index_dir();
-    for path in files(&intact) {
-        let name = path.strip_prefix(&intact).unwrap().to_owned();
+    let (present_shards, deleted_shards) = populate(&mut fixture);
+    let intact_index = fixture.index_dir();
+    for path in list_files(&intact_index) {
+        let relative_path = path.strip_prefix(&intact_index).unwrap().to_owned();
         let length = path.metadata().unwrap().len();
         // Also corrupt a table's section count, from which fjall sizes an allocation.
         let section_count_offset = std::fs::read(&path)
@@ -93,15 +101,19 @@ fn index_damaged_anywhere_is_rebuilt() {
             .into_iter()
             .chain(section_count_offset);
         for offset in offsets.filter(|offset| *offset < length) {
-            let what = format!("{} at {offset} of {length}", name.display());
-            println!("{what}");
-            fixture.cut_power(0, Some(&intact));
-            flip(&fixture.index_dir().join(&name), offset);
-            let target = open(fixture.disk.clone(), SETTINGS())
-                .unwrap_or_else(|error| panic!("{what}: {error}"));
-            assert_contents(&target, &present, &deleted, &what);
-            assert_eq!(store(&target, 1000, SMALL), Ok(()), "{what}");
-            assert_eq!(delete(&target, vec![key(1000, SMALL)]), Ok(()), "{what}");
+            let label = format!("{} at {offset} of {length}", relative_path.display());
+            println!("{label}");
+            fixture.cut_power(0, Some(&intact_index));
+            flip_bytes(&fixture.index_dir().join(&relative_path), offset);
+            let disk_store = open(fixture.disk.clone(), DISK_SETTINGS())
+                .unwrap_or_else(|error| panic!("{label}: {error}"));
+            assert_contents(&disk_store, &present_shards, &deleted_shards, &label);
+            assert_eq!(store(&disk_store, 1000, SMALL_BYTES), Ok(()), "{label}");
+            assert_eq!(
+                delete(&disk_store, vec![key(1000, SMALL_BYTES)]),
+                Ok(()),
+                "{label}"
+            );
         }
     }
 }
@@ -109,66 +121,74 @@ fn index_damaged_anywhere_is_rebuilt() {
 #[test]
 fn index_damaged_at_runtime_recovers_automatically() {
     let mut fixture = Fixture::new();
-    let (mut present, deleted) = populate(&mut fixture);
-    let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
+    let (mut present_shards, deleted_shards) = populate(&mut fixture);
+    let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
     // State that exists only in memory: a shard marked missing, and rows that are not checkpointed.
-    target.mark_missing(key(5000, SMALL));
-    assert_eq!(store(&target, 2000, SMALL), Ok(()));
-    present.push(2000);
-    for path in files(&fixture.index_dir().join("keyspaces")) {
+    disk_store.mark_missing(key(5000, SMALL_BYTES));
+    assert_eq!(store(&disk_store, 2000, SMALL_BYTES), Ok(()));
+    present_shards.push(2000);
+    for path in list_files(&fixture.index_dir().join("keyspaces")) {
         let length = path.metadata().unwrap().len();
         (0..length)
             .step_by(64)
-            .for_each(|offset| flip(&path, offset));
+            .for_each(|offset| flip_bytes(&path, offset));
     }
-    let results = (0..300).map(|number| fetch(&target, number, SMALL));
+    let results = (0..300).map(|number| fetch(&disk_store, number, SMALL_BYTES));
     assert!(
         results
             .into_iter()
             .any(|response| response == Err(ShardError::Overloaded)),
         "the damage was not detected"
     );
-    assert_contents(&target, &present, &deleted, "rebuilt");
-    assert_eq!(target.damaged(), [key(5000, SMALL)]);
-    assert_eq!(retry_while_busy(|| store(&target, 2001, SMALL)), Ok(()));
+    assert_contents(&disk_store, &present_shards, &deleted_shards, "rebuilt");
+    assert_eq!(disk_store.damaged_keys(), [key(5000, SMALL_BYTES)]);
     assert_eq!(
-        retry_while_busy(|| delete(&target, vec![key(2001, SMALL)])),
+        retry_while_busy(|| store(&disk_store, 2001, SMALL_BYTES)),
         Ok(())
     );
-    drop(target);
-    let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
-    assert_contents(&target, &present, &deleted, "after reopening");
+    assert_eq!(
+        retry_while_busy(|| delete(&disk_store, vec![key(2001, SMALL_BYTES)])),
+        Ok(())
+    );
+    drop(disk_store);
+    let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
+    assert_contents(
+        &disk_store,
+        &present_shards,
+        &deleted_shards,
+        "after reopening",
+    );
 }
 
 #[test]
 fn journal_damage_affecting_only_counts_loses_no_shard() {
-    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT, 8));
-    let target = create(fixture.disk.clone(), config).unwrap();
-    (0..20).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
-    drop(target);
-    flush(&fixture.index_dir(), &["rows", "meta"]).unwrap();
-    let target = open(fixture.disk.clone(), config).unwrap();
-    (20..60).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
-    drop(target);
+    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
+    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    (0..20).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    drop(disk_store);
+    flush_memtables(&fixture.index_dir(), &["rows", "meta"]).unwrap();
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    (20..60).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    drop(disk_store);
     // Leave the rows in a table and their counts only in the journal, as happens when only one
     // keyspace is flushed.
-    flush(&fixture.index_dir(), &["rows"]).unwrap();
-    let index = fixture.index_dir();
-    let journal = files(&index)
+    flush_memtables(&fixture.index_dir(), &["rows"]).unwrap();
+    let index_dir = fixture.index_dir();
+    let journal = list_files(&index_dir)
         .into_iter()
         .find(|path| path.extension().is_some_and(|extension| extension == "jnl"));
     let journal = journal.expect("a journal");
     let journal_bytes = journal.metadata().unwrap().len();
     (0..journal_bytes.min(64))
         .step_by(16)
-        .for_each(|offset| flip(&journal, offset));
-    fixture.cut_power(0, Some(&index));
-    let target = open(fixture.disk.clone(), config).unwrap();
-    assert_eq!(target.status().shards, 60);
+        .for_each(|offset| flip_bytes(&journal, offset));
+    fixture.cut_power(0, Some(&index_dir));
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    assert_eq!(disk_store.status().shards, 60);
     // A segment wrongly counted as dead would now be recycled.
     let stored_count = (100..400)
-        .take_while(|number| store_when_space_is_free(&target, *number) == Ok(()))
+        .take_while(|number| store_when_space_is_free(&disk_store, *number) == Ok(()))
         .count();
     assert!(stored_count > 50);
-    assert!((0..60).all(|number| fetch(&target, number, SMALL) == Ok(())));
+    assert!((0..60).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
 }

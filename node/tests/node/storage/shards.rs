@@ -1,13 +1,13 @@
 //! Stored shards can be read back, and invalid records are rejected.
 
-use super::{SEGMENT, SMALL};
+use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
     Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_store, store,
     verify, wait,
 };
 use tenfour_node::disk::RealDisk;
-use tenfour_node::store::{Target, TargetSettings};
-use tenfour_types::TargetId;
+use tenfour_node::store::{DiskSettings, DiskStore};
+use tenfour_types::DiskId;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX};
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
@@ -15,12 +15,12 @@ use tenfour_types::shard_service::ShardError;
 #[test]
 fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
     let dir = tempfile::tempdir().unwrap();
-    for plain in [false, true] {
-        let dir = dir.path().join(format!("plain-{plain}"));
+    for is_buffered in [false, true] {
+        let dir = dir.path().join(format!("plain-{is_buffered}"));
         std::fs::create_dir(&dir).unwrap();
         let disk = || {
-            if plain {
-                RealDisk::open_plain(&dir)
+            if is_buffered {
+                RealDisk::open_buffered(&dir)
             } else {
                 RealDisk::open(&dir)
             }
@@ -28,49 +28,52 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
         };
         let settings = settings(8 << 20, 4);
         let sizes = [
-            SMALL,
+            SMALL_BYTES,
             64,
             16 << 10,
             (16 << 10) + 64,
             100_032,
             SHARD_BYTES_MAX,
         ];
-        let target = create(disk(), settings).unwrap();
-        let check = |target: &_| {
+        let disk_store = create(disk(), settings).unwrap();
+        let check_all_shards = |disk_store: &_| {
             for (number, bytes) in sizes.into_iter().enumerate() {
                 let number = number as u64;
-                assert_eq!(fetch(target, number, bytes), Ok(()));
-                assert_eq!(verify(target, number, bytes), Ok(()));
-                let whole = payload(number, bytes);
+                assert_eq!(fetch(disk_store, number, bytes), Ok(()));
+                assert_eq!(verify(disk_store, number, bytes), Ok(()));
+                let full_payload = payload(number, bytes);
                 for start in (0..bytes).step_by(CRC_BLOCK_BYTES) {
                     let end = (start + 2 * CRC_BLOCK_BYTES).min(bytes);
-                    let range = fetch_range(
-                        target,
+                    let range_data = fetch_range(
+                        disk_store,
                         key(number, bytes),
                         start as u32,
                         (end - start) as u32,
                     )
                     .unwrap();
-                    assert!(range == whole[start..end], "{bytes} bytes from {start}");
+                    assert!(
+                        range_data == full_payload[start..end],
+                        "{bytes} bytes from {start}"
+                    );
                 }
             }
         };
         let responses: Vec<_> = sizes
             .iter()
             .enumerate()
-            .map(|(number, bytes)| start_store(&target, number as u64, *bytes))
+            .map(|(number, bytes)| start_store(&disk_store, number as u64, *bytes))
             .collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
-        check(&target);
-        assert_eq!(target.status().shards, sizes.len() as u64);
-        let used: usize = sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
-        assert_eq!(target.status().used_bytes, used as u64);
-        drop(target);
-        let target = open(disk(), settings).unwrap();
-        check(&target);
+        check_all_shards(&disk_store);
+        assert_eq!(disk_store.status().shards, sizes.len() as u64);
+        let used_bytes: usize = sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
+        assert_eq!(disk_store.status().used_bytes, used_bytes as u64);
+        drop(disk_store);
+        let disk_store = open(disk(), settings).unwrap();
+        check_all_shards(&disk_store);
         assert_eq!(
-            (target.status().shards, target.status().used_bytes),
-            (sizes.len() as u64, used as u64)
+            (disk_store.status().shards, disk_store.status().used_bytes),
+            (sizes.len() as u64, used_bytes as u64)
         );
     }
 }
@@ -78,8 +81,8 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
 #[test]
 fn unverifiable_range_is_rejected_as_malformed() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!(store(&target, 1, 40_000 / 64 * 64), Ok(()));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 1, 40_000 / 64 * 64), Ok(()));
     let bytes = 40_000 / 64 * 64;
     let key = key(1, bytes);
     for (offset, length) in [
@@ -92,73 +95,85 @@ fn unverifiable_range_is_rejected_as_malformed() {
         (48 << 10, 16 << 10),
     ] {
         assert_eq!(
-            fetch_range(&target, key, offset, length),
+            fetch_range(&disk_store, key, offset, length),
             Err(ShardError::Malformed),
             "{offset} {length}"
         );
     }
-    assert!(fetch_range(&target, key, 32 << 10, bytes as u32 - (32 << 10)).is_ok());
-    assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::NotFound));
+    assert!(fetch_range(&disk_store, key, 32 << 10, bytes as u32 - (32 << 10)).is_ok());
+    assert_eq!(
+        fetch(&disk_store, 2, SMALL_BYTES),
+        Err(ShardError::NotFound)
+    );
 }
 
 #[test]
 fn duplicate_store_writes_no_second_copy() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     let responses: Vec<_> = (0..10)
-        .map(|_| start_store(&target, 1, SMALL))
-        .chain((0..10).map(|_| start_store(&target, 2, SMALL)))
+        .map(|_| start_store(&disk_store, 1, SMALL_BYTES))
+        .chain((0..10).map(|_| start_store(&disk_store, 2, SMALL_BYTES)))
         .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
-    assert_eq!(target.status().shards, 2);
-    assert_eq!(target.status().used_bytes, 2 * record_bytes(SMALL) as u64);
+    assert_eq!(disk_store.status().shards, 2);
+    assert_eq!(
+        disk_store.status().used_bytes,
+        2 * record_bytes(SMALL_BYTES) as u64
+    );
 }
 
 #[test]
-fn record_for_another_target_is_rejected() {
+fn record_for_another_disk_is_rejected() {
     let fixture = Fixture::new();
-    let target: Target<_> = create(
+    let disk_store: DiskStore<_> = create(
         fixture.disk.clone(),
-        TargetSettings {
-            target: TargetId(8),
-            ..settings(SEGMENT, 4)
+        DiskSettings {
+            disk_id: DiskId(8),
+            ..settings(SEGMENT_BYTES, 4)
         },
     )
     .unwrap();
-    assert_eq!(store(&target, 1, SMALL), Err(ShardError::UnknownTarget));
+    assert_eq!(
+        store(&disk_store, 1, SMALL_BYTES),
+        Err(ShardError::UnknownDisk)
+    );
 }
 
 #[test]
 fn rejected_records_return_specific_errors() {
-    let (good, _) = record(1, SMALL);
-    let memory = good.into_memory();
-    let try_bytes = |change: &dyn Fn(&mut [u8]), bytes: usize| {
+    let (valid_record, _) = record(1, SMALL_BYTES);
+    let memory = valid_record.into_memory();
+    let verify_modified = |change: &dyn Fn(&mut [u8]), bytes: usize| {
         let mut copy = tenfour_node::disk::AlignedBuffer::zeroed(memory.len());
         copy.copy_from_slice(&memory);
         change(&mut copy);
-        tenfour_node::store::Verified::verify(copy, bytes)
+        tenfour_node::store::VerifiedRecord::verify(copy, bytes)
             .map(drop)
             .map_err(|(_, error)| error)
     };
-    let full_len = 192 + SMALL;
-    assert_eq!(try_bytes(&|_| {}, full_len), Ok(()));
+    let full_len = 192 + SMALL_BYTES;
+    assert_eq!(verify_modified(&|_| {}, full_len), Ok(()));
     assert_eq!(
-        try_bytes(&|_| {}, full_len - 64),
+        verify_modified(&|_| {}, full_len - 64),
         Err(ShardError::Malformed)
     );
-    assert_eq!(try_bytes(&|_| {}, 0), Err(ShardError::Malformed));
-    assert_eq!(try_bytes(&|_| {}, usize::MAX), Err(ShardError::Malformed));
+    assert_eq!(verify_modified(&|_| {}, 0), Err(ShardError::Malformed));
     assert_eq!(
-        try_bytes(&|bytes| bytes[70] ^= 1, full_len),
+        verify_modified(&|_| {}, usize::MAX),
         Err(ShardError::Malformed)
     );
     assert_eq!(
-        try_bytes(&|bytes| bytes[130] ^= 1, full_len),
+        verify_modified(&|bytes| bytes[70] ^= 1, full_len),
+        Err(ShardError::Malformed)
+    );
+    assert_eq!(
+        verify_modified(&|bytes| bytes[130] ^= 1, full_len),
         Err(ShardError::ChecksumMismatch)
     );
     assert_eq!(
-        try_bytes(&|bytes| bytes[1000] ^= 1, full_len),
+        verify_modified(&|bytes| bytes[1000] ^= 1, full_len),
         Err(ShardError::ChecksumMismatch)
     );
 }

@@ -1,32 +1,32 @@
 //! Tests of full disks, and of reclaiming the space of deleted shards.
 
-use super::{SEGMENT, SMALL, store_when_space_is_free};
+use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
-    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, settings, start_store, store,
+    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, settings, start_store, store,
     verify, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Faults, RealDisk};
-use tenfour_node::store::FIRST_RECORD;
+use tenfour_node::store::FIRST_RECORD_OFFSET;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// Stores the shards concurrently.
-fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: usize) {
+fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, bytes: usize) {
     let responses: Vec<_> = numbers
-        .map(|number| start_store(target, number, bytes))
+        .map(|number| start_store(disk_store, number, bytes))
         .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
 /// Deletes one shard, using a tombstone record of its own. Retries until there is space for it,
 /// which takes seconds, or up to a minute on a busy machine.
-fn delete_one(target: &TestTarget, number: u64) {
-    let mut result = Err(ShardError::TargetFull);
+fn delete_one(disk_store: &TestStore, number: u64) {
+    let mut result = Err(ShardError::DiskFull);
     for _ in 0..600 {
-        result = delete(target, vec![key(number, SMALL)]);
-        if result != Err(ShardError::TargetFull) {
+        result = delete(disk_store, vec![key(number, SMALL_BYTES)]);
+        if result != Err(ShardError::DiskFull) {
             break;
         }
         std::thread::sleep(Duration::from_millis(100));
@@ -35,86 +35,103 @@ fn delete_one(target: &TestTarget, number: u64) {
 }
 
 /// Stores shards until the disk is full, and returns their number.
-fn fill(target: &TestTarget) -> u64 {
-    let stored = (0..)
-        .find(|number| store(target, *number, SMALL) != Ok(()))
+fn fill_disk(disk_store: &TestStore) -> u64 {
+    let stored_count = (0..)
+        .find(|number| store(disk_store, *number, SMALL_BYTES) != Ok(()))
         .unwrap();
-    assert_eq!(store(target, stored, SMALL), Err(ShardError::TargetFull));
-    stored
+    assert_eq!(
+        store(disk_store, stored_count, SMALL_BYTES),
+        Err(ShardError::DiskFull)
+    );
+    stored_count
 }
 
-fn delete_all(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: usize) {
+fn delete_all(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, bytes: usize) {
     assert_eq!(
-        delete(target, numbers.map(|number| key(number, bytes)).collect()),
+        delete(
+            disk_store,
+            numbers.map(|number| key(number, bytes)).collect()
+        ),
         Ok(())
     );
 }
 
 /// Waits until compaction is idle, and returns the bytes moved.
-fn wait_for_compaction(target: &TestTarget) -> u64 {
-    let mut moved = target.moved_bytes();
+fn wait_for_compaction(disk_store: &TestStore) -> u64 {
+    let mut moved_bytes = disk_store.moved_bytes();
     for _ in 0..30 {
         // Twice the compactor's poll interval.
         std::thread::sleep(Duration::from_millis(1000));
-        if std::mem::replace(&mut moved, target.moved_bytes()) == target.moved_bytes() {
-            return moved;
+        if std::mem::replace(&mut moved_bytes, disk_store.moved_bytes()) == disk_store.moved_bytes()
+        {
+            return moved_bytes;
         }
     }
-    panic!("compaction does not finish: {moved} bytes moved so far");
+    panic!("compaction does not finish: {moved_bytes} bytes moved so far");
 }
 
 #[test]
-fn full_target_rejects_before_enospc_and_serves_reads() {
+fn full_disk_rejects_before_enospc_and_serves_reads() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 3)).unwrap();
-    let mut stored = 0;
-    while store(&target, stored, SMALL) == Ok(()) {
-        stored += 1;
-        assert!(stored < 1000);
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 3)).unwrap();
+    let mut stored_count = 0;
+    while store(&disk_store, stored_count, SMALL_BYTES) == Ok(()) {
+        stored_count += 1;
+        assert!(stored_count < 1000);
     }
     // Three segments, minus the tombstone reserve.
     assert_eq!(
-        stored,
-        u64::from(3 * (SEGMENT - FIRST_RECORD) - SEGMENT / 16) / record_bytes(SMALL) as u64
+        stored_count,
+        u64::from(3 * (SEGMENT_BYTES - FIRST_RECORD_OFFSET) - SEGMENT_BYTES / 16)
+            / record_bytes(SMALL_BYTES) as u64
     );
-    assert_eq!(store(&target, 5000, SMALL), Err(ShardError::TargetFull));
-    let status = target.status();
+    assert_eq!(
+        store(&disk_store, 5000, SMALL_BYTES),
+        Err(ShardError::DiskFull)
+    );
+    let status = disk_store.status();
     assert!(status.healthy);
     let expected_range = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
     assert!(
         expected_range.contains(&status.used_bytes),
         "the status must show the target as full: {status:?}"
     );
-    assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
+    assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     // Deleting still works on a full disk.
     assert_eq!(
         delete(
-            &target,
-            (0..stored).map(|number| key(number, SMALL)).collect()
+            &disk_store,
+            (0..stored_count)
+                .map(|number| key(number, SMALL_BYTES))
+                .collect()
         ),
         Ok(())
     );
-    assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
+    assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
 }
 
 #[test]
-fn scattered_deletions_free_a_full_target() {
+fn scattered_deletions_free_a_full_disk() {
     let fixture = Fixture::new();
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
-    let stored = fill(&target);
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 64)).unwrap();
+    let stored_count = fill_disk(&disk_store);
     // Delete a small fraction of each segment.
     let is_deleted = |number: u64| number % 7 == 3;
-    (0..stored)
+    (0..stored_count)
         .filter(|number| is_deleted(*number))
-        .for_each(|number| delete_one(&target, number));
-    assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
-    for number in 0..stored {
+        .for_each(|number| delete_one(&disk_store, number));
+    assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
+    for number in 0..stored_count {
         let expected = if is_deleted(number) {
             Err(ShardError::NotFound)
         } else {
             Ok(())
         };
-        assert_eq!(fetch(&target, number, SMALL), expected, "{number}");
+        assert_eq!(
+            fetch(&disk_store, number, SMALL_BYTES),
+            expected,
+            "{number}"
+        );
     }
 }
 
@@ -122,26 +139,29 @@ fn scattered_deletions_free_a_full_target() {
 fn spare_segments_stay_reserved_after_restart() {
     for segments in [8, 16] {
         let fixture = Fixture::new();
-        let target = create(fixture.disk.clone(), settings(SEGMENT, segments)).unwrap();
-        let stored = fill(&target);
+        let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, segments)).unwrap();
+        let stored_count = fill_disk(&disk_store);
         // More tombstones than fit into the rest of the last segment.
-        (0..8).for_each(|number| delete_one(&target, number));
-        assert_eq!(store(&target, stored, SMALL), Err(ShardError::TargetFull));
-        drop(target);
-        let target = open(fixture.disk.clone(), settings(SEGMENT, segments)).unwrap();
+        (0..8).for_each(|number| delete_one(&disk_store, number));
         assert_eq!(
-            store(&target, stored, SMALL),
-            Err(ShardError::TargetFull),
+            store(&disk_store, stored_count, SMALL_BYTES),
+            Err(ShardError::DiskFull)
+        );
+        drop(disk_store);
+        let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, segments)).unwrap();
+        assert_eq!(
+            store(&disk_store, stored_count, SMALL_BYTES),
+            Err(ShardError::DiskFull),
             "{segments} segments"
         );
     }
 }
 
 #[test]
-fn new_target_zeroes_little_ahead() {
+fn new_disk_zeroes_little_ahead() {
     let dir = tempfile::tempdir().unwrap();
-    let target = create(RealDisk::open(dir.path()).unwrap(), settings(32 << 20, 4)).unwrap();
-    assert_eq!(store(&target, 1, SMALL), Ok(()));
+    let disk_store = create(RealDisk::open(dir.path()).unwrap(), settings(32 << 20, 4)).unwrap();
+    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     std::thread::sleep(Duration::from_millis(300));
     let files = std::fs::read_dir(dir.path())
         .unwrap()
@@ -151,39 +171,39 @@ fn new_target_zeroes_little_ahead() {
         .map(|file| file.len())
         .sum();
     assert!(bytes < 8 << 20, "zeroed ahead: {bytes} bytes");
-    put(&target, 2..40, SHARD_BYTES_MAX);
-    assert_eq!(fetch(&target, 39, SHARD_BYTES_MAX), Ok(()));
+    store_shards(&disk_store, 2..40, SHARD_BYTES_MAX);
+    assert_eq!(fetch(&disk_store, 39, SHARD_BYTES_MAX), Ok(()));
 }
 
 #[test]
 fn disk_out_of_space_is_reported_full_and_stays_healthy() {
     let fixture = Fixture::new();
-    let space_bytes = Some(u64::from(SEGMENT) * 6 + 10_000);
+    let space_bytes = Some(u64::from(SEGMENT_BYTES) * 6 + 10_000);
     fixture.disk.set_faults(Faults {
-        space_bytes,
+        capacity_bytes: space_bytes,
         ..Faults::default()
     });
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 100)).unwrap();
-    let stored = fill(&target);
-    assert!((60..200).contains(&stored), "{stored} stored");
-    assert!(target.status().healthy);
-    assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 100)).unwrap();
+    let stored_count = fill_disk(&disk_store);
+    assert!((60..200).contains(&stored_count), "{stored_count} stored");
+    assert!(disk_store.status().healthy);
+    assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     // Deleting still works, one shard at a time.
-    (0..stored).for_each(|number| delete_one(&target, number));
-    assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
+    (0..stored_count).for_each(|number| delete_one(&disk_store, number));
+    assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
 }
 
 #[test]
 fn deleted_shards_stay_deleted_and_segments_are_reused() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT, 3);
-    let mut target = create(fixture.disk.clone(), config).unwrap();
+    let config = settings(SEGMENT_BYTES, 3);
+    let mut disk_store = create(fixture.disk.clone(), config).unwrap();
     // Ten times the capacity, which requires recycling.
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
         for number in numbers.clone() {
             assert_eq!(
-                store_when_space_is_free(&target, number),
+                store_when_space_is_free(&disk_store, number),
                 Ok(()),
                 "round {round}"
             );
@@ -191,30 +211,34 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         assert!(
             numbers
                 .clone()
-                .all(|number| fetch(&target, number, SMALL) == Ok(()))
+                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
         );
         assert_eq!(
             delete(
-                &target,
-                numbers.clone().map(|number| key(number, SMALL)).collect()
+                &disk_store,
+                numbers
+                    .clone()
+                    .map(|number| key(number, SMALL_BYTES))
+                    .collect()
             ),
             Ok(())
         );
         assert!(
             numbers
                 .clone()
-                .all(|number| fetch(&target, number, SMALL) == Err(ShardError::NotFound))
+                .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Err(ShardError::NotFound))
         );
         if round % 5 == 4 {
-            drop(target);
+            drop(disk_store);
             // Lose the index every second time.
             let index = fixture.index_dir();
             fixture.cut_power(round, (round % 2 == 0).then_some(index.as_path()));
-            target = open(fixture.disk.clone(), config).unwrap();
-            assert_eq!(target.status().shards, 0);
+            disk_store = open(fixture.disk.clone(), config).unwrap();
+            assert_eq!(disk_store.status().shards, 0);
             assert!(
                 (0..(round + 1) * 50)
-                    .all(|number| fetch(&target, number, SMALL) == Err(ShardError::NotFound))
+                    .all(|number| fetch(&disk_store, number, SMALL_BYTES)
+                        == Err(ShardError::NotFound))
             );
         }
     }
@@ -223,69 +247,79 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
 #[test]
 fn sparse_segments_are_compacted_without_loss() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT, 16);
-    let target = create(fixture.disk.clone(), config).unwrap();
+    let config = settings(SEGMENT_BYTES, 16);
+    let disk_store = create(fixture.disk.clone(), config).unwrap();
     let is_live = |number: &u64| number % 4 == 1;
-    put(&target, 0..800, SMALL);
-    delete_all(&target, (0..800).filter(|number| !is_live(number)), SMALL);
+    store_shards(&disk_store, 0..800, SMALL_BYTES);
+    delete_all(
+        &disk_store,
+        (0..800).filter(|number| !is_live(number)),
+        SMALL_BYTES,
+    );
     // Thirteen of sixteen segments are in use and none is fully dead; these shards need ten more.
     for number in 1000..1600 {
         assert_eq!(
-            store_when_space_is_free(&target, number),
+            store_when_space_is_free(&disk_store, number),
             Ok(()),
             "{number}"
         );
     }
-    let check = |target: &TestTarget| {
+    let check_all_shards = |disk_store: &TestStore| {
         for number in (0..800).chain(1000..1600) {
             let expected = if number >= 1000 || is_live(&number) {
                 Ok(())
             } else {
                 Err(ShardError::NotFound)
             };
-            assert_eq!(fetch(target, number, SMALL), expected, "{number}");
-            assert_eq!(verify(target, number, SMALL), expected, "{number}");
+            assert_eq!(fetch(disk_store, number, SMALL_BYTES), expected, "{number}");
+            assert_eq!(
+                verify(disk_store, number, SMALL_BYTES),
+                expected,
+                "{number}"
+            );
         }
-        assert_eq!(target.status().shards, 800);
+        assert_eq!(disk_store.status().shards, 800);
     };
-    check(&target);
-    let moved = wait_for_compaction(&target);
+    check_all_shards(&disk_store);
+    let moved_bytes = wait_for_compaction(&disk_store);
     assert!(
-        moved >= 100 * record_bytes(SMALL) as u64,
-        "{moved} bytes moved"
+        moved_bytes >= 100 * record_bytes(SMALL_BYTES) as u64,
+        "{moved_bytes} bytes moved"
     );
-    check(&target);
-    drop(target);
+    check_all_shards(&disk_store);
+    drop(disk_store);
     fixture.cut_power(0, None);
-    check(&open(fixture.disk.clone(), config).unwrap());
+    check_all_shards(&open(fixture.disk.clone(), config).unwrap());
 }
 
 #[test]
-fn compaction_of_large_records_terminates_and_frees_full_target() {
+fn compaction_of_large_records_terminates_and_frees_full_disk() {
     let fixture = Fixture::new();
-    let (large, small) = (120_000 / 64 * 64, 80_000 / 64 * 64);
-    let target = create(fixture.disk.clone(), settings(SEGMENT, 12)).unwrap();
-    let mut pairs = 0;
-    while store(&target, pairs, large) == Ok(()) && store(&target, 1000 + pairs, small) == Ok(()) {
-        pairs += 1;
-        assert!(pairs < 20);
+    let (large_bytes, small_bytes) = (120_000 / 64 * 64, 80_000 / 64 * 64);
+    let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 12)).unwrap();
+    let mut pair_count = 0;
+    while store(&disk_store, pair_count, large_bytes) == Ok(())
+        && store(&disk_store, 1000 + pair_count, small_bytes) == Ok(())
+    {
+        pair_count += 1;
+        assert!(pair_count < 20);
     }
     assert!(
-        pairs >= 9,
-        "expected one pair per segment, except the spare: {pairs}"
+        pair_count >= 9,
+        "expected one pair per segment, except the spare: {pair_count}"
     );
-    delete_all(&target, 1000..1000 + pairs, small);
+    delete_all(&disk_store, 1000..1000 + pair_count, small_bytes);
     // A segment fits two and a half large records, so compaction moves some and then stops.
-    wait_for_compaction(&target);
+    wait_for_compaction(&disk_store);
     assert!((0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        target.dead_bytes() > 0
+        disk_store.dead_bytes() > 0
     }));
-    assert!((0..pairs).all(|number| fetch(&target, number, large) == Ok(())));
-    delete_all(&target, 0..pairs, large);
+    assert!((0..pair_count).all(|number| fetch(&disk_store, number, large_bytes) == Ok(())));
+    delete_all(&disk_store, 0..pair_count, large_bytes);
     for number in 2000..2400 {
         assert_eq!(
-            store_when_space_is_free(&target, number),
+            store_when_space_is_free(&disk_store, number),
             Ok(()),
             "{number}"
         );
@@ -296,30 +330,34 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
 fn compaction_survives_power_cut() {
     for seed in 1..=10 {
         let mut fixture = Fixture::new();
-        let config = settings(SEGMENT, 12);
-        let target = create(fixture.disk.clone(), config).unwrap();
-        put(&target, 0..500, SMALL);
-        drop(target);
+        let config = settings(SEGMENT_BYTES, 12);
+        let disk_store = create(fixture.disk.clone(), config).unwrap();
+        store_shards(&disk_store, 0..500, SMALL_BYTES);
+        drop(disk_store);
         let old_index = fixture.dir.path().join("old-index");
         copy_dir(&fixture.index_dir(), &old_index);
-        let target = open(fixture.disk.clone(), config).unwrap();
-        delete_all(&target, (0..500).filter(|number| number % 5 != 0), SMALL);
+        let disk_store = open(fixture.disk.clone(), config).unwrap();
+        delete_all(
+            &disk_store,
+            (0..500).filter(|number| number % 5 != 0),
+            SMALL_BYTES,
+        );
         fixture.disk.set_faults(Faults {
             flush_delay: Duration::from_micros(500),
             ..Faults::default()
         });
-        let limit = seed * 8 * record_bytes(SMALL) as u64;
+        let moved_bytes_threshold = seed * 8 * record_bytes(SMALL_BYTES) as u64;
         for _ in 0..1000 {
-            if target.moved_bytes() >= limit {
+            if disk_store.moved_bytes() >= moved_bytes_threshold {
                 break;
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(target.moved_bytes() > 0, "nothing moved");
+        assert!(disk_store.moved_bytes() > 0, "nothing moved");
         // The index is either lost or older than the deletions.
         fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index.as_path()));
-        drop(target);
-        let target = open(fixture.disk.clone(), config).unwrap();
+        drop(disk_store);
+        let disk_store = open(fixture.disk.clone(), config).unwrap();
         for number in 0..500 {
             let expected = if number % 5 == 0 {
                 Ok(())
@@ -327,11 +365,11 @@ fn compaction_survives_power_cut() {
                 Err(ShardError::NotFound)
             };
             assert_eq!(
-                fetch(&target, number, SMALL),
+                fetch(&disk_store, number, SMALL_BYTES),
                 expected,
                 "{number}, seed {seed}"
             );
         }
-        assert_eq!(target.status().shards, 100, "seed {seed}");
+        assert_eq!(disk_store.status().shards, 100, "seed {seed}");
     }
 }

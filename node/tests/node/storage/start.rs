@@ -1,11 +1,11 @@
 //! Tests which segment headers are read at startup: all of them, or only those newer than the last
 //! checkpoint. No needed header may be skipped.
 
-use super::SMALL;
-use crate::damaged::files;
+use super::SMALL_BYTES;
+use crate::damaged::list_files;
 use crate::support::{
-    Fixture, TARGET, TestTarget, copy_dir, create, delete, fetch, key, open, open_early, settings,
-    start_store, store, wait, write_record,
+    DISK_ID, Fixture, TestStore, copy_dir, create, delete, fetch, key, open, open_with_backfill,
+    settings, start_store, store, wait, write_record,
 };
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use std::fs::File;
@@ -13,14 +13,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_erasure::crc64;
 use tenfour_node::disk::{Disk, Faults, RealDisk};
-use tenfour_node::store::{FIRST_RECORD, SegmentHeader, TargetSettings, file_name, superblock_of};
+use tenfour_node::store::{
+    DiskSettings, FIRST_RECORD_OFFSET, SegmentHeader, file_name, read_superblock_in,
+};
 use tenfour_types::Level;
 use tenfour_types::record::{Stamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
 /// The feature level of release d270f17, which reads all headers at every start.
 const RELEASED_LEVEL: Level = Level(2);
-const SEGMENT: u32 = 64 << 10;
+const SEGMENT_BYTES: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
 const SHARD_BYTES: usize = 20_032;
 /// Number of segments that a node reads before it serves a disk.
@@ -28,34 +30,34 @@ const FOREGROUND_SEGMENTS: usize = 64;
 /// File name of the generation journal.
 const JOURNAL_FILE: &str = "lives";
 
-const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 1000);
+const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 1000);
 
 /// Creates a disk and reopens it, which trims the index's journal file to its contents.
-fn create_at(fixture: &Fixture, level: Level) -> TestTarget {
-    drop(create(fixture.disk.clone(), SETTINGS()).unwrap());
-    open_at(fixture, level).0
+fn create_at_level(fixture: &Fixture, level: Level) -> TestStore {
+    drop(create(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
+    open_at_level(fixture, level).0
 }
 
 /// Opens the disk and sets its feature level. Also returns the number of reads that opening took.
-fn open_at(fixture: &Fixture, level: Level) -> (TestTarget, u64) {
-    let before = fixture.disk.reads();
-    let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
-    let reads = fixture.disk.reads() - before;
-    target.set_level(level);
-    (target, reads)
+fn open_at_level(fixture: &Fixture, level: Level) -> (TestStore, u64) {
+    let reads_before = fixture.disk.read_count();
+    let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
+    let reads = fixture.disk.read_count() - reads_before;
+    disk_store.set_feature_level(level);
+    (disk_store, reads)
 }
 
-fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
+fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
     let responses: Vec<_> = numbers
-        .map(|number| start_store(target, number, SHARD_BYTES))
+        .map(|number| start_store(disk_store, number, SHARD_BYTES))
         .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
-fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
+fn delete_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
     assert_eq!(
         delete(
-            target,
+            disk_store,
             numbers.map(|number| key(number, SHARD_BYTES)).collect()
         ),
         Ok(())
@@ -67,92 +69,101 @@ fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
 fn damage_first_header(fixture: &Fixture) {
     fixture
         .disk
-        .damage(&file_name(0), |contents| contents[..8192].fill(0xff));
+        .corrupt(&file_name(0), |contents| contents[..8192].fill(0xff));
 }
 
-fn has_shards(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
+fn has_shards(disk_store: &TestStore, numbers: impl IntoIterator<Item = u64>) -> bool {
     numbers
         .into_iter()
-        .all(|number| fetch(target, number, SHARD_BYTES) == Ok(()))
+        .all(|number| fetch(disk_store, number, SHARD_BYTES) == Ok(()))
 }
 
 #[test]
 fn start_reads_are_independent_of_segment_count_at_newest_level() {
-    let reads = |level, shards: u64| {
+    let reads_at_startup = |level, shards: u64| {
         let fixture = Fixture::new();
-        let target = create_at(&fixture, level);
-        put(&target, 0..shards);
-        drop(target);
-        let (target, reads) = open_at(&fixture, level);
-        assert!(has_shards(&target, (0..shards).step_by(7)) && target.status().shards == shards);
+        let disk_store = create_at_level(&fixture, level);
+        store_shards(&disk_store, 0..shards);
+        drop(disk_store);
+        let (disk_store, reads) = open_at_level(&fixture, level);
+        assert!(
+            has_shards(&disk_store, (0..shards).step_by(7)) && disk_store.status().shards == shards
+        );
         reads
     };
-    let [few, many] = [40, 600].map(|shards| reads(Level::NEWEST, shards));
+    let [reads_with_few, reads_with_many] =
+        [40, 600].map(|shards| reads_at_startup(Level::NEWEST, shards));
     assert!(
-        many < 30 && many <= few + 10,
-        "{few} reads for 20 segments, {many} for 300"
+        reads_with_many < 30 && reads_with_many <= reads_with_few + 10,
+        "{reads_with_few} reads for 20 segments, {reads_with_many} for 300"
     );
-    let [few, many] = [40, 600].map(|shards| reads(RELEASED_LEVEL, shards));
+    let [reads_with_few, reads_with_many] =
+        [40, 600].map(|shards| reads_at_startup(RELEASED_LEVEL, shards));
     assert!(
-        many >= few + 2 * 250,
-        "{few} reads for 20 segments, {many} for 300"
+        reads_with_many >= reads_with_few + 2 * 250,
+        "{reads_with_few} reads for 20 segments, {reads_with_many} for 300"
     );
 }
 
 #[test]
 fn no_segment_generation_is_missed_at_any_crash_point() {
-    for writes in 0..32 {
+    for writes_before_failure in 0..32 {
         let fixture = Fixture::new();
-        let target = create_at(&fixture, Level::NEWEST);
-        put(&target, 0..22);
-        remove(&target, 2..22);
-        drop(target);
-        let checkpoint = fixture.dir.path().join("checkpoint");
-        copy_dir(&fixture.index_dir(), &checkpoint);
+        let disk_store = create_at_level(&fixture, Level::NEWEST);
+        store_shards(&disk_store, 0..22);
+        delete_shards(&disk_store, 2..22);
+        drop(disk_store);
+        let checkpointed_index = fixture.dir.path().join("checkpoint");
+        copy_dir(&fixture.index_dir(), &checkpointed_index);
         damage_first_header(&fixture);
-        let (target, _) = open_at(&fixture, Level::NEWEST);
+        let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults {
-            fail_writes_after: Some(writes),
+            fail_writes_after: Some(writes_before_failure),
             ..Faults::default()
         });
         // These shards are written to recycled segments.
-        let stored = (100..140)
-            .take_while(|number| store(&target, *number, SHARD_BYTES) == Ok(()))
+        let stored_count = (100..140)
+            .take_while(|number| store(&disk_store, *number, SHARD_BYTES) == Ok(()))
             .count() as u64;
-        drop(target);
-        assert!(stored < 40);
+        drop(disk_store);
+        assert!(stored_count < 40);
         for seed in [0, 5] {
-            let what = format!("{writes} writes, {stored} shards, seed {seed}");
-            let mut restarted = Fixture {
+            let label =
+                format!("{writes_before_failure} writes, {stored_count} shards, seed {seed}");
+            let mut restarted_fixture = Fixture {
                 disk: fixture.disk.clone(),
                 ..Fixture::new()
             };
-            restarted.cut_power(seed, Some(&checkpoint));
-            let (target, _) = open_at(&restarted, Level::NEWEST);
+            restarted_fixture.cut_power(seed, Some(&checkpointed_index));
+            let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
             assert!(
-                has_shards(&target, (0..2).chain(100..100 + stored)),
-                "{what}"
+                has_shards(&disk_store, (0..2).chain(100..100 + stored_count)),
+                "{label}"
             );
             assert!(
                 (2..22)
-                    .all(|number| fetch(&target, number, SHARD_BYTES) == Err(ShardError::NotFound)),
-                "{what}"
+                    .all(|number| fetch(&disk_store, number, SHARD_BYTES)
+                        == Err(ShardError::NotFound)),
+                "{label}"
             );
-            put(&target, 200..210);
-            drop(target);
-            let (target, _) = open_at(&restarted, Level::NEWEST);
+            store_shards(&disk_store, 200..210);
+            drop(disk_store);
+            let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
             assert!(
-                has_shards(&target, (0..2).chain(100..100 + stored).chain(200..210)),
-                "{what}, after reopening"
+                has_shards(
+                    &disk_store,
+                    (0..2).chain(100..100 + stored_count).chain(200..210)
+                ),
+                "{label}, after reopening"
             );
         }
     }
 }
 
 /// Opens the fjall journal of the index.
-fn journal(index: &Path) -> File {
-    let journal_path = files(index)
+fn open_index_journal(index_dir: &Path) -> File {
+    let journal_path = list_files(index_dir)
         .into_iter()
         .find(|path| path.extension().is_some_and(|extension| extension == "jnl"));
     File::options()
@@ -164,44 +175,49 @@ fn journal(index: &Path) -> File {
 #[test]
 fn partial_checkpoint_is_ignored() {
     let fixture = Fixture::new();
-    let target = create_at(&fixture, Level::NEWEST);
-    put(&target, 0..40);
-    remove(&target, 10..20);
-    drop(target);
-    let index = fixture.index_dir();
-    let before = journal(&index).metadata().unwrap().len();
-    let (target, _) = open_at(&fixture, Level::NEWEST);
-    put(&target, 40..60);
-    remove(&target, 20..30);
-    drop(target);
-    let after = journal(&index).metadata().unwrap().len();
-    assert!(after > before + 1000, "{before} to {after}");
+    let disk_store = create_at_level(&fixture, Level::NEWEST);
+    store_shards(&disk_store, 0..40);
+    delete_shards(&disk_store, 10..20);
+    drop(disk_store);
+    let index_dir = fixture.index_dir();
+    let length_before = open_index_journal(&index_dir).metadata().unwrap().len();
+    let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
+    store_shards(&disk_store, 40..60);
+    delete_shards(&disk_store, 20..30);
+    drop(disk_store);
+    let length_after = open_index_journal(&index_dir).metadata().unwrap().len();
+    assert!(
+        length_after > length_before + 1000,
+        "{length_before} to {length_after}"
+    );
     damage_first_header(&fixture);
-    for part in 0..=12 {
-        let length = before + (after - before) * part / 12;
-        let mut restarted = Fixture {
+    for twelfths in 0..=12 {
+        let length = length_before + (length_after - length_before) * twelfths / 12;
+        let mut restarted_fixture = Fixture {
             disk: fixture.disk.clone(),
             ..Fixture::new()
         };
-        restarted.cut_power(0, Some(&index));
-        journal(&restarted.index_dir()).set_len(length).unwrap();
-        let (target, _) = open_at(&restarted, Level::NEWEST);
+        restarted_fixture.cut_power(0, Some(&index_dir));
+        open_index_journal(&restarted_fixture.index_dir())
+            .set_len(length)
+            .unwrap();
+        let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
-            has_shards(&target, (0..10).chain(30..60)),
-            "{length} of {before} to {after}"
+            has_shards(&disk_store, (0..10).chain(30..60)),
+            "{length} of {length_before} to {length_after}"
         );
-        let are_deleted =
-            (10..30).all(|number| fetch(&target, number, SHARD_BYTES) == Err(ShardError::NotFound));
+        let are_deleted = (10..30)
+            .all(|number| fetch(&disk_store, number, SHARD_BYTES) == Err(ShardError::NotFound));
         assert!(
-            are_deleted && target.status().shards == 40,
-            "{length} of {before} to {after}"
+            are_deleted && disk_store.status().shards == 40,
+            "{length} of {length_before} to {length_after}"
         );
     }
 }
 
 /// Reads the checkpoint and the segment summaries from the index's `meta` keyspace.
-fn read_checkpoint(index: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
-    let database = Database::builder(index).open().unwrap();
+fn read_checkpoint(index_dir: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
+    let database = Database::builder(index_dir).open().unwrap();
     let meta = database
         .keyspace("meta", KeyspaceCreateOptions::default)
         .unwrap();
@@ -214,15 +230,15 @@ fn read_checkpoint(index: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>
 #[test]
 fn index_stays_compatible_with_release_until_level_is_raised() {
     let fixture = Fixture::new();
-    let target = create_at(&fixture, RELEASED_LEVEL);
-    put(&target, 0..60);
-    drop(target);
-    let (target, _) = open_at(&fixture, RELEASED_LEVEL);
-    remove(&target, 20..30);
-    put(&target, 60..64);
+    let disk_store = create_at_level(&fixture, RELEASED_LEVEL);
+    store_shards(&disk_store, 0..60);
+    drop(disk_store);
+    let (disk_store, _) = open_at_level(&fixture, RELEASED_LEVEL);
+    delete_shards(&disk_store, 20..30);
+    store_shards(&disk_store, 60..64);
     // Let the next segment be prepared, so that the checkpoint includes it.
     fixture.wait_until_idle();
-    drop(target);
+    drop(disk_store);
     // The release expects a version 1 summary of each segment, with the order number of the
     // segment's generation.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
@@ -232,7 +248,7 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
             summary.unwrap_or_else(|| panic!("no summary of segment {number}")),
             0,
         );
-        fixture.disk.damage(&file_name(number), |contents| {
+        fixture.disk.corrupt(&file_name(number), |contents| {
             order = SegmentHeader::from_bytes(contents).unwrap().order;
         });
         assert_eq!(
@@ -241,7 +257,13 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
             "{number}"
         );
     }
-    assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
+    assert!(
+        !fixture
+            .disk
+            .file_names()
+            .iter()
+            .any(|name| name == JOURNAL_FILE)
+    );
     // Simulate the release's checkpoint, which is shorter and stored in only one keyspace.
     {
         let database = Database::builder(fixture.index_dir()).open().unwrap();
@@ -256,22 +278,22 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
             .unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
     }
-    let present = || (0..20).chain(30..64);
-    let (target, reads) = open_at(&fixture, Level::NEWEST);
+    let present_shards = || (0..20).chain(30..64);
+    let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
     assert!(
-        reads > 60 && has_shards(&target, present()),
+        reads > 60 && has_shards(&disk_store, present_shards()),
         "{reads} reads"
     );
     fixture.wait_until_idle();
-    drop(target);
+    drop(disk_store);
     assert_eq!(
         read_checkpoint(&fixture.index_dir(), 0).0[0],
         2,
         "the checkpoint must have version 2, which makes the release rebuild the index"
     );
-    let (target, reads) = open_at(&fixture, Level::NEWEST);
+    let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
     assert!(
-        reads < 30 && has_shards(&target, present()) && target.status().shards == 54,
+        reads < 30 && has_shards(&disk_store, present_shards()) && disk_store.status().shards == 54,
         "{reads} reads"
     );
 }
@@ -285,47 +307,49 @@ fn all_headers_are_read_without_intact_generation_journal() {
         "overtaken",
     ] {
         let fixture = Fixture::new();
-        let target = create_at(&fixture, Level::NEWEST);
-        put(&target, 0..40);
-        drop(target);
-        let mut old = Vec::new();
+        let disk_store = create_at_level(&fixture, Level::NEWEST);
+        store_shards(&disk_store, 0..40);
+        drop(disk_store);
+        let mut old_journal = Vec::new();
         fixture
             .disk
-            .damage(JOURNAL_FILE, |contents| old.clone_from(contents));
-        let checkpoint = fixture.dir.path().join("checkpoint");
-        copy_dir(&fixture.index_dir(), &checkpoint);
-        let (target, reads) = open_at(&fixture, Level::NEWEST);
+            .corrupt(JOURNAL_FILE, |contents| old_journal.clone_from(contents));
+        let checkpointed_index = fixture.dir.path().join("checkpoint");
+        copy_dir(&fixture.index_dir(), &checkpointed_index);
+        let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
         assert!(reads < 30, "{reads} reads");
-        put(&target, 40..80);
-        drop(target);
-        let mut restarted = Fixture {
+        store_shards(&disk_store, 40..80);
+        drop(disk_store);
+        let mut restarted_fixture = Fixture {
             disk: fixture.disk.clone(),
             ..Fixture::new()
         };
-        let index = if case == "overtaken" {
-            checkpoint
+        let index_dir = if case == "overtaken" {
+            checkpointed_index
         } else {
             fixture.index_dir()
         };
-        restarted.cut_power(0, Some(&index));
-        restarted.disk.damage(JOURNAL_FILE, |contents| match case {
-            "missing" => contents.clear(),
-            "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
-            "older than the checkpoint" => *contents = old,
-            // As if so many generations had started since that the ring buffer has wrapped.
-            _ => contents
-                .chunks_mut(64 << 10)
-                .for_each(|copy| copy[..30 * 64].fill(0)),
-        });
-        let (target, reads) = open_at(&restarted, Level::NEWEST);
+        restarted_fixture.cut_power(0, Some(&index_dir));
+        restarted_fixture
+            .disk
+            .corrupt(JOURNAL_FILE, |contents| match case {
+                "missing" => contents.clear(),
+                "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
+                "older than the checkpoint" => *contents = old_journal,
+                // As if so many generations had started since that the ring buffer has wrapped.
+                _ => contents
+                    .chunks_mut(64 << 10)
+                    .for_each(|copy| copy[..30 * 64].fill(0)),
+            });
+        let (disk_store, reads) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
-            reads > 80 && has_shards(&target, 0..80),
+            reads > 80 && has_shards(&disk_store, 0..80),
             "{case}: {reads} reads"
         );
-        drop(target);
-        let (target, reads) = open_at(&restarted, Level::NEWEST);
+        drop(disk_store);
+        let (disk_store, reads) = open_at_level(&restarted_fixture, Level::NEWEST);
         assert!(
-            reads < 30 && has_shards(&target, 0..80),
+            reads < 30 && has_shards(&disk_store, 0..80),
             "{case}, after reopening: {reads} reads"
         );
     }
@@ -334,12 +358,12 @@ fn all_headers_are_read_without_intact_generation_journal() {
 #[test]
 fn damaged_checkpointed_header_is_rewritten() {
     let mut fixture = Fixture::new();
-    let target = create_at(&fixture, Level::NEWEST);
-    put(&target, 0..4);
+    let disk_store = create_at_level(&fixture, Level::NEWEST);
+    store_shards(&disk_store, 0..4);
     damage_first_header(&fixture);
     let is_header_valid = || {
         let mut header = None;
-        fixture.disk.damage(&file_name(0), |contents| {
+        fixture.disk.corrupt(&file_name(0), |contents| {
             header = SegmentHeader::from_bytes(contents);
         });
         header.is_some()
@@ -350,10 +374,10 @@ fn damaged_checkpointed_header_is_rewritten() {
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    drop(target);
+    drop(disk_store);
     fixture.cut_power(0, None);
     assert!(
-        has_shards(&open_at(&fixture, Level::NEWEST).0, 0..4),
+        has_shards(&open_at_level(&fixture, Level::NEWEST).0, 0..4),
         "the rewritten header must allow recovery without an index"
     );
 }
@@ -361,61 +385,73 @@ fn damaged_checkpointed_header_is_rewritten() {
 #[test]
 fn full_disk_is_served_without_generation_journal() {
     let fixture = Fixture::new();
-    let target = create_at(&fixture, RELEASED_LEVEL);
-    put(&target, 0..20);
+    let disk_store = create_at_level(&fixture, RELEASED_LEVEL);
+    store_shards(&disk_store, 0..20);
     fixture.wait_until_idle();
     // Leave just enough space for checkpoints.
-    let used: u64 = {
-        let mut used = 0;
-        for name in fixture.disk.names() {
+    let used_bytes: u64 = {
+        let mut used_bytes = 0;
+        for name in fixture.disk.file_names() {
             fixture
                 .disk
-                .damage(&name, |contents| used += contents.len() as u64);
+                .corrupt(&name, |contents| used_bytes += contents.len() as u64);
         }
-        used
+        used_bytes
     };
-    let space_bytes = Some(used + u64::from(SEGMENT));
+    let space_bytes = Some(used_bytes + u64::from(SEGMENT_BYTES));
     fixture.disk.set_faults(Faults {
-        space_bytes,
+        capacity_bytes: space_bytes,
         ..Faults::default()
     });
-    target.set_level(Level::NEWEST);
-    remove(&target, 0..10);
-    drop(target);
-    assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
-    let (target, _) = open_at(&fixture, Level::NEWEST);
-    assert!(has_shards(&target, 10..20) && !target.is_poisoned());
+    disk_store.set_feature_level(Level::NEWEST);
+    delete_shards(&disk_store, 0..10);
+    drop(disk_store);
+    assert!(
+        !fixture
+            .disk
+            .file_names()
+            .iter()
+            .any(|name| name == JOURNAL_FILE)
+    );
+    let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
+    assert!(has_shards(&disk_store, 10..20) && !disk_store.is_poisoned());
     fixture.disk.set_faults(Faults::default());
-    assert_eq!(store(&target, 100, SMALL), Ok(()));
-    drop(target);
-    assert!(fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
+    assert_eq!(store(&disk_store, 100, SMALL_BYTES), Ok(()));
+    drop(disk_store);
+    assert!(
+        fixture
+            .disk
+            .file_names()
+            .iter()
+            .any(|name| name == JOURNAL_FILE)
+    );
 }
 
 /// Creates `count` segments with one shard each, as if written in order.
 fn make_segments(dir: &Path, count: u32) {
-    let superblock = superblock_of(dir).unwrap().unwrap();
+    let superblock = read_superblock_in(dir).unwrap().unwrap();
     for number in 0..count {
         let order = u64::from(number) + 1;
         let header = SegmentHeader {
             generation_id: order << 20,
             order,
             min_sequence: order,
-            target_generation: superblock.generation,
+            disk_generation: superblock.generation,
             segment_bytes: superblock.segment_bytes,
             number,
         };
-        let mut contents = vec![0; FIRST_RECORD as usize + record_bytes(SMALL)];
-        let (headers, record) = contents.split_at_mut(FIRST_RECORD as usize);
+        let mut contents = vec![0; FIRST_RECORD_OFFSET as usize + record_bytes(SMALL_BYTES)];
+        let (headers, record) = contents.split_at_mut(FIRST_RECORD_OFFSET as usize);
         headers
             .chunks_mut(4096)
             .for_each(|copy| copy[..64].copy_from_slice(&header.to_bytes()));
-        write_record(record, u64::from(number), SMALL, TARGET);
+        write_record(record, u64::from(number), SMALL_BYTES, DISK_ID);
         let record_bytes = record.len() as u32;
         let stamp = Stamp {
             segment: header.generation_id,
             sequence: order,
             record_bytes,
-            offset: FIRST_RECORD,
+            offset: FIRST_RECORD_OFFSET,
         };
         assert!(stamp.write(crc64, record));
         std::fs::write(dir.join(file_name(number)), contents).unwrap();
@@ -436,38 +472,38 @@ fn measure_start_time() {
         "| start with {count} segments | served after | index complete after | closed in \
          |\n|---|---:|---:|---:|"
     );
-    let start = |what: &str, level: Level, read_first: usize| {
+    let measure_startup = |label: &str, level: Level, foreground_segments: usize| {
         let started = Instant::now();
-        let target = open_early(disk(), config, read_first).unwrap();
+        let disk_store = open_with_backfill(disk(), config, foreground_segments).unwrap();
         let time_to_serve = started.elapsed();
-        while target.rebuild_progress().is_some() {
+        while disk_store.rebuild_progress().is_some() {
             std::thread::sleep(Duration::from_millis(1));
         }
         let time_to_full_index = started.elapsed();
-        target.set_level(level);
-        assert_eq!(target.status().shards, u64::from(count), "{what}");
+        disk_store.set_feature_level(level);
+        assert_eq!(disk_store.status().shards, u64::from(count), "{label}");
         // Wait for zeroing ahead to finish.
         std::thread::sleep(Duration::from_millis(500));
         let started = Instant::now();
-        drop(target);
+        drop(disk_store);
         println!(
-            "| {what} | {time_to_serve:.1?} | {time_to_full_index:.1?} | {:.1?} |",
+            "| {label} | {time_to_serve:.1?} | {time_to_full_index:.1?} | {:.1?} |",
             started.elapsed()
         );
     };
-    start("no index, all read first", RELEASED_LEVEL, usize::MAX);
+    measure_startup("no index, all read first", RELEASED_LEVEL, usize::MAX);
     lose_index();
-    start(
+    measure_startup(
         "no index, served meanwhile",
         RELEASED_LEVEL,
         FOREGROUND_SEGMENTS,
     );
-    start("level 2", RELEASED_LEVEL, FOREGROUND_SEGMENTS);
+    measure_startup("level 2", RELEASED_LEVEL, FOREGROUND_SEGMENTS);
     // This start reads the index written at the previous level.
-    start(
+    measure_startup(
         "level 3, for the first time",
         Level::NEWEST,
         FOREGROUND_SEGMENTS,
     );
-    start("level 3", Level::NEWEST, FOREGROUND_SEGMENTS);
+    measure_startup("level 3", Level::NEWEST, FOREGROUND_SEGMENTS);
 }

@@ -7,9 +7,9 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-pub(super) const PRODUCE: i16 = 0;
-pub(super) const METADATA: i16 = 3;
-pub(super) const API_VERSIONS: i16 = 18;
+pub(super) const PRODUCE_API_KEY: i16 = 0;
+pub(super) const METADATA_API_KEY: i16 = 3;
+pub(super) const API_VERSIONS_API_KEY: i16 = 18;
 
 /// From version 6 on, a throttling broker responds at once and delays the next request. Before that
 /// it delays the response.
@@ -19,7 +19,7 @@ const METADATA_VERSIONS: RangeInclusive<i16> = 1..=4;
 
 /// The request versions to use with a broker.
 #[derive(Clone, Copy)]
-pub(super) struct Versions {
+pub(super) struct ApiVersions {
     pub(super) produce: i16,
     pub(super) metadata: i16,
 }
@@ -32,16 +32,16 @@ pub(super) struct TopicMetadata {
 }
 
 pub(super) struct ProduceResponse {
-    pub(super) error: i16,
+    pub(super) error_code: i16,
     /// How long to wait before the next request. It says nothing about whether the record was
     /// stored.
-    pub(super) throttle: Duration,
+    pub(super) throttle_time: Duration,
 }
 
 /// Prepends the length and the request header.
-pub(super) fn frame(api: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
+pub(super) fn frame(api_key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     let mut request = Vec::new();
-    request.put_i16(api);
+    request.put_i16(api_key);
     request.put_i16(version);
     request.put_i32(correlation_id);
     put_string(&mut request, "tenfour");
@@ -50,26 +50,28 @@ pub(super) fn frame(api: i16, version: i16, correlation_id: i32, body: &[u8]) ->
 }
 
 /// Reads a version 0 response to `ApiVersions`.
-pub(super) fn read_versions(mut body: Bytes) -> io::Result<Versions> {
+pub(super) fn read_versions(mut body: Bytes) -> io::Result<ApiVersions> {
     check_error_code(body.try_get_i16()?)?;
-    let mut supported = BTreeMap::new();
+    let mut supported_versions = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
-        supported.insert(
+        supported_versions.insert(
             body.try_get_i16()?,
             body.try_get_i16()?..=body.try_get_i16()?,
         );
     }
-    let newest_common_version = |api: i16, mut client_versions: RangeInclusive<i16>| {
-        let common = supported.get(&api).and_then(|broker_versions| {
-            client_versions.rfind(|version| broker_versions.contains(version))
-        });
-        common.ok_or_else(|| {
+    let newest_common_version = |api_key: i16, mut client_versions: RangeInclusive<i16>| {
+        let common_version = supported_versions
+            .get(&api_key)
+            .and_then(|broker_versions| {
+                client_versions.rfind(|version| broker_versions.contains(version))
+            });
+        common_version.ok_or_else(|| {
             io::Error::other("the Kafka broker supports no compatible protocol version")
         })
     };
-    Ok(Versions {
-        produce: newest_common_version(PRODUCE, PRODUCE_VERSIONS)?,
-        metadata: newest_common_version(METADATA, METADATA_VERSIONS)?,
+    Ok(ApiVersions {
+        produce: newest_common_version(PRODUCE_API_KEY, PRODUCE_VERSIONS)?,
+        metadata: newest_common_version(METADATA_API_KEY, METADATA_VERSIONS)?,
     })
 }
 
@@ -113,7 +115,7 @@ pub(super) fn read_metadata(
     }
     body.try_get_i32()?; // controller_id
     for _ in 0..body.try_get_i32()? {
-        let (error, name) = (body.try_get_i16()?, get_string(&mut body)?);
+        let (error_code, name) = (body.try_get_i16()?, get_string(&mut body)?);
         body.try_get_u8()?; // is_internal
         let mut leaders = BTreeMap::new();
         for _ in 0..body.try_get_i32()? {
@@ -126,7 +128,7 @@ pub(super) fn read_metadata(
             }
         }
         if name == topic {
-            check_error_code(error)
+            check_error_code(error_code)
                 .map_err(|error| io::Error::other(format!("topic {topic:?}: {error}")))?;
             return Ok(TopicMetadata { brokers, leaders });
         }
@@ -155,23 +157,26 @@ pub(super) fn produce_request(
 }
 
 pub(super) fn read_produce(version: i16, mut body: Bytes) -> io::Result<ProduceResponse> {
-    let (topics, _name, partitions) = (
+    let (topic_count, _name, partition_count) = (
         body.try_get_i32()?,
         get_string(&mut body)?,
         body.try_get_i32()?,
     );
-    if (topics, partitions) != (1, 1) {
+    if (topic_count, partition_count) != (1, 1) {
         return Err(io::Error::other(
             "the Kafka broker's response is not for exactly one partition",
         ));
     }
-    let (_partition, error) = (body.try_get_i32()?, body.try_get_i16()?);
+    let (_partition, error_code) = (body.try_get_i32()?, body.try_get_i16()?);
     let (_base_offset, _log_append_time) = (body.try_get_i64()?, body.try_get_i64()?);
     if version >= 5 {
         body.try_get_i64()?; // log_start_offset
     }
-    let throttle = Duration::from_millis(u64::try_from(body.try_get_i32()?).unwrap_or(0));
-    Ok(ProduceResponse { error, throttle })
+    let throttle_time = Duration::from_millis(u64::try_from(body.try_get_i32()?).unwrap_or(0));
+    Ok(ProduceResponse {
+        error_code,
+        throttle_time,
+    })
 }
 
 /// An uncompressed batch of one record, in format version 2.
@@ -181,24 +186,24 @@ pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u
     put_varint_bytes(&mut record, value);
     record.put_u8(0); // headers
 
-    let mut checksummed = Vec::new();
-    checksummed.put_i16(0); // attributes
-    checksummed.put_i32(0); // last offset delta
-    checksummed.put_i64(timestamp_ms); // base timestamp
-    checksummed.put_i64(timestamp_ms); // max timestamp
-    checksummed.put_i64(-1); // producer id
-    checksummed.put_i16(-1); // producer epoch
-    checksummed.put_i32(-1); // base sequence
-    checksummed.put_i32(1);
-    put_varint_bytes(&mut checksummed, &record);
+    let mut batch_body = Vec::new();
+    batch_body.put_i16(0); // attributes
+    batch_body.put_i32(0); // last offset delta
+    batch_body.put_i64(timestamp_ms); // base timestamp
+    batch_body.put_i64(timestamp_ms); // max timestamp
+    batch_body.put_i64(-1); // producer id
+    batch_body.put_i16(-1); // producer epoch
+    batch_body.put_i32(-1); // base sequence
+    batch_body.put_i32(1);
+    put_varint_bytes(&mut batch_body, &record);
 
     let mut batch = Vec::new();
     batch.put_i64(0); // base offset
-    batch.put_i32(4 + 1 + 4 + checksummed.len() as i32); // length of all that follows
+    batch.put_i32(4 + 1 + 4 + batch_body.len() as i32); // length of all that follows
     batch.put_i32(-1); // partition leader epoch
     batch.put_u8(2); // magic
-    batch.put_u32(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &checksummed) as u32);
-    batch.put_slice(&checksummed);
+    batch.put_u32(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &batch_body) as u32);
+    batch.put_slice(&batch_body);
     batch
 }
 
@@ -236,11 +241,11 @@ fn get_string(body: &mut Bytes) -> io::Result<String> {
 
 /// Writes `bytes`, prefixed with their length as a zigzag varint.
 fn put_varint_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    let mut rest = bytes.len() << 1;
-    while rest >= 0x80 {
-        out.put_u8(rest as u8 | 0x80);
-        rest >>= 7;
+    let mut zigzag_len = bytes.len() << 1;
+    while zigzag_len >= 0x80 {
+        out.put_u8(zigzag_len as u8 | 0x80);
+        zigzag_len >>= 7;
     }
-    out.put_u8(rest as u8);
+    out.put_u8(zigzag_len as u8);
     out.put_slice(bytes);
 }

@@ -1,7 +1,7 @@
 //! Grant handles, held by the granting side. Writable memory can be read only after the peer can no
 //! longer modify it.
 
-use super::{ADDRESS_BASE, GrantHandle, GrantKey, GrantTable, Memory, Right};
+use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, Memory};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
 use crate::wire::payload::EncryptedWrite;
 use crate::{GrantError, NotGranted, Remote};
@@ -39,18 +39,18 @@ impl Grant<Open> {
         let Self {
             mut handle, range, ..
         } = self;
-        let writes = handle.encrypted_writes();
+        let writes = handle.take_encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(Memory::Writable(buffer))) => Some(buffer),
             // The engine always returns the buffer, in the `drop` of `IncomingWrite`.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
-        if let Some(written) = buffer
+        if let Some(data) = buffer
             .as_mut()
             .and_then(|buffer| buffer.get_mut(range.clone()))
         {
-            decrypt(written, writes).await;
+            decrypt(data, writes).await;
         }
         Sealed { buffer, range }
     }
@@ -65,17 +65,17 @@ impl fmt::Debug for Grant<Open> {
 /// Bytes decrypted before yielding to other tasks.
 const DECRYPT_YIELD_BYTES: usize = 2 << 20;
 
-async fn decrypt(written: &mut [u8], writes: Vec<EncryptedWrite>) {
-    let mut since_yield = 0;
-    for chunk in writes {
-        since_yield += chunk.bytes();
-        if !chunk.open(written) {
+async fn decrypt(data: &mut [u8], writes: Vec<EncryptedWrite>) {
+    let mut bytes_since_yield = 0;
+    for write in writes {
+        bytes_since_yield += write.bytes();
+        if !write.open(data) {
             tracing::warn!(
                 "data written by a peer failed authentication: it was modified in transit"
             );
         }
-        if since_yield >= DECRYPT_YIELD_BYTES {
-            since_yield = 0;
+        if bytes_since_yield >= DECRYPT_YIELD_BYTES {
+            bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
@@ -152,7 +152,7 @@ impl DeviceGrant {
     }
 
     /// Revokes the grant, and waits until the peer can no longer access the memory.
-    pub async fn end(mut self) {
+    pub async fn revoke(mut self) {
         if let Err(receiver) = self.handle.revoke(true) {
             // No buffer is sent back; the sender is dropped once the key is revoked.
             let _ = receiver.await;
@@ -171,23 +171,23 @@ pub(crate) fn grant_device(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,
     range: &Range<usize>,
-    access: Right,
-    expires: Duration,
-    key: impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError>,
+    access: AccessRight,
+    ttl: Duration,
+    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
 ) -> Result<DeviceGrant, GrantError> {
     let (start, bytes) = check_range(range, region.bytes())?;
-    let address = ADDRESS_BASE + region.host().offset() as u64 + start;
-    let key = key(address, bytes, access)?;
-    let inserted = table.insert(
+    let address = ADDRESS_BASE + region.adopted_memory().offset() as u64 + start;
+    let key = allocate_key(address, bytes, access)?;
+    let insert_result = table.insert(
         Memory::OnDevice {
             _keepalive: region.keepalive(),
         },
         address,
         bytes,
-        expires,
+        ttl,
         key,
     );
-    let handle = inserted.map_err(|(error, _)| error)?;
+    let handle = insert_result.map_err(|(error, _)| error)?;
     Ok(DeviceGrant { handle })
 }
 
@@ -196,18 +196,22 @@ pub(crate) fn grant_write(
     table: &Arc<GrantTable>,
     buffer: Buffer,
     range: Range<usize>,
-    expires: Duration,
-    key: impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError>,
+    ttl: Duration,
+    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
 ) -> Result<Grant<Open>, NotGranted> {
-    let checked = check_range(&range, buffer.len()).and_then(|(start, bytes)| {
+    let result = check_range(&range, buffer.len()).and_then(|(start, bytes)| {
         let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
-        Ok((address, bytes, key(address, bytes, Right::Write)?))
+        Ok((
+            address,
+            bytes,
+            allocate_key(address, bytes, AccessRight::Write)?,
+        ))
     });
-    let (address, bytes, key) = match checked {
-        Ok(checked) => checked,
+    let (address, bytes, key) = match result {
+        Ok(grant_params) => grant_params,
         Err(error) => return Err(NotGranted { error, buffer }),
     };
-    match table.insert(Memory::Writable(buffer), address, bytes, expires, key) {
+    match table.insert(Memory::Writable(buffer), address, bytes, ttl, key) {
         Ok(handle) => Ok(Grant {
             handle,
             range,
@@ -223,15 +227,15 @@ pub(crate) fn grant_read(
     table: &Arc<GrantTable>,
     source: &Frozen,
     range: Range<usize>,
-    expires: Duration,
-    key: impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError>,
+    ttl: Duration,
+    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
 ) -> Result<ReadGrant, GrantError> {
     let (_, bytes) = check_range(&range, source.len())?;
     let source = source.slice(range).ok_or(GrantError::OutOfRange)?;
     let address = ADDRESS_BASE + source.pool_offset() as u64;
-    let key = key(address, bytes, Right::Read)?;
-    let inserted = table.insert(Memory::Readable(source), address, bytes, expires, key);
-    let handle = inserted.map_err(|(error, _)| error)?;
+    let key = allocate_key(address, bytes, AccessRight::Read)?;
+    let insert_result = table.insert(Memory::Readable(source), address, bytes, ttl, key);
+    let handle = insert_result.map_err(|(error, _)| error)?;
     Ok(ReadGrant { handle })
 }
 
@@ -239,7 +243,7 @@ pub(crate) fn grant_read(
 pub(crate) fn random_key(
     _address: u64,
     _bytes: u32,
-    _right: Right,
+    _right: AccessRight,
 ) -> Result<GrantKey, GrantError> {
     Ok(GrantKey::Random)
 }

@@ -19,7 +19,7 @@ const PREFIX_BYTES: usize = 8;
 /// A DC target and its address handle.
 pub(super) struct Destination {
     pub(super) address: AddressHandle,
-    pub(super) target: DynamicTarget,
+    pub(super) dc_target: DynamicTarget,
 }
 
 /// An owned `ibv_ah`.
@@ -80,7 +80,7 @@ pub(super) fn address_attributes(
     // SAFETY: a plain structure of numbers; zero is a valid value of each.
     let mut attributes = unsafe { zeroed::<ibv_ah_attr>() };
     attributes.port_num = port.number;
-    (attributes.grh.traffic_class, attributes.sl) = port.class;
+    (attributes.grh.traffic_class, attributes.sl) = port.qos;
     if !port.is_ethernet {
         attributes.dlid = target.lid;
     }
@@ -103,16 +103,16 @@ mod tests {
     #[test]
     fn target_is_addressed_by_gid_or_lid() {
         let port = |is_ethernet| Port::for_tests(is_ethernet, (106, 3));
-        let bytes = |address: &str| address.parse::<Ipv6Addr>().unwrap().octets();
+        let parse_gid = |address: &str| address.parse::<Ipv6Addr>().unwrap().octets();
         let local_gid = Gid {
             index: 3,
-            bytes: bytes("fe80::1"),
+            bytes: parse_gid("fe80::1"),
             is_version_2: true,
         };
         let target = |gid: Option<&str>, lid| DynamicTarget {
             number: 7,
             key: 9,
-            gid: gid.map(bytes),
+            gid: gid.map(parse_gid),
             lid,
         };
         let attributes =

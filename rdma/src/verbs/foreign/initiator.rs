@@ -10,10 +10,10 @@
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
-use super::super::queue_pair::{WorkKind, WorkRequest, enter_error};
+use super::super::queue_pair::{WorkKind, WorkRequest, enter_error_state};
 use super::super::return_code::check;
 use super::address::Destination;
-use super::mlx5::{Mlx5, RawQueuePair, Setters};
+use super::mlx5::{Mlx5, Mlx5QueuePairEx, RawQueuePair};
 use super::port::Port;
 use crate::foreign::ForeignError;
 use parking_lot::RwLock;
@@ -28,16 +28,16 @@ use std::mem::zeroed;
 /// Maximum number of outstanding READs, if the device supports that many.
 const READS_MAX: i32 = 16;
 
-struct Handle {
+struct QueuePairState {
     raw: RawQueuePair,
     phase: Phase,
 }
 
 // SAFETY: libibverbs is thread-safe.
-unsafe impl Send for Handle {}
+unsafe impl Send for QueuePairState {}
 // SAFETY: as above; between `ibv_wr_start` and `ibv_wr_complete` the library holds a lock of the
 // queue pair.
-unsafe impl Sync for Handle {}
+unsafe impl Sync for QueuePairState {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -51,7 +51,7 @@ enum Phase {
 }
 
 pub(super) struct InitiatorQueuePair {
-    handle: RwLock<Handle>,
+    handle: RwLock<QueuePairState>,
     number: u32,
     max_outstanding_reads: u8,
 }
@@ -62,16 +62,16 @@ impl InitiatorQueuePair {
         context: Context,
         domain: &ProtectionDomain,
         queue: &CompletionQueue,
-        requests: u32,
+        max_requests: u32,
     ) -> Result<Self, ForeignError> {
         let library = Mlx5::for_device(context)
             .map_err(|error| ForeignError::NotSupported(error.to_string()))?;
-        let reads = context
+        let device_max_reads = context
             .attributes()
             .map_err(ForeignError::Device)?
             .max_qp_init_rd_atom;
         let raw = library
-            .create(context, domain, queue, requests)
+            .create(context, domain, queue, max_requests)
             .map_err(|error| match error.kind() {
                 // Devices and kernels without DC support return these errors.
                 io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
@@ -84,14 +84,14 @@ impl InitiatorQueuePair {
             })?;
         // SAFETY: a live queue pair, whose number never changes.
         let number = unsafe { (*raw.pair.as_ptr()).qp_num };
-        let handle = RwLock::new(Handle {
+        let handle = RwLock::new(QueuePairState {
             raw,
             phase: Phase::Reset,
         });
         Ok(Self {
             handle,
             number,
-            max_outstanding_reads: reads.clamp(1, READS_MAX) as u8,
+            max_outstanding_reads: device_max_reads.clamp(1, READS_MAX) as u8,
         })
     }
 
@@ -111,7 +111,7 @@ impl InitiatorQueuePair {
         Ok(())
     }
 
-    fn transition_to_rts(&self, handle: &Handle, port: &Port) -> io::Result<()> {
+    fn transition_to_rts(&self, handle: &QueuePairState, port: &Port) -> io::Result<()> {
         let modify = |attributes: &mut ibv_qp_attr, fields: mask| {
             // SAFETY: a live queue pair and a structure of the right type.
             check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), attributes, fields.0 as i32) })
@@ -127,7 +127,7 @@ impl InitiatorQueuePair {
         attributes.qp_state = state::IBV_QPS_RTR;
         attributes.path_mtu = port.mtu;
         attributes.ah_attr.port_num = port.number;
-        attributes.ah_attr.sl = port.class.1;
+        attributes.ah_attr.sl = port.qos.1;
         let fields = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
         // Older kernels reject a service level here, and use the one in each request's address.
         modify(&mut attributes, fields | mask::IBV_QP_AV)
@@ -166,27 +166,27 @@ impl InitiatorQueuePair {
             } => (local, address, key, true),
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
-        let extended = handle.raw.extended.as_ptr();
+        let qp_ex = handle.raw.qp_ex.as_ptr();
         // SAFETY: a live queue pair, which is ready to send; the memory is owned by the pending
         // operation until its completion, or until the queue pair is reset, and the address handle
         // by the transfer.
         check(unsafe {
-            ibv_wr_start(extended);
-            (*extended).wr_id = request.id;
-            (*extended).wr_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
+            ibv_wr_start(qp_ex);
+            (*qp_ex).wr_id = request.id;
+            (*qp_ex).wr_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
             if is_read {
-                ibv_wr_rdma_read(extended, key, address);
+                ibv_wr_rdma_read(qp_ex, key, address);
             } else {
-                ibv_wr_rdma_write(extended, key, address);
+                ibv_wr_rdma_write(qp_ex, key, address);
             }
-            ibv_wr_set_sge(extended, local.key, local.address, local.bytes);
-            Setters::set(
-                handle.raw.setters,
+            ibv_wr_set_sge(qp_ex, local.key, local.address, local.bytes);
+            Mlx5QueuePairEx::set_dc_address(
+                handle.raw.mlx5_qp_ex,
                 destination.address.as_ptr(),
-                destination.target.number,
-                destination.target.key,
+                destination.dc_target.number,
+                destination.dc_target.key,
             );
-            ibv_wr_complete(extended)
+            ibv_wr_complete(qp_ex)
         })
     }
 
@@ -205,7 +205,7 @@ impl InitiatorQueuePair {
             if handle.phase == Phase::InUse {
                 // SAFETY: a live queue pair. The error state makes a post in progress finish
                 // sooner.
-                unsafe { enter_error(handle.raw.pair) };
+                unsafe { enter_error_state(handle.raw.pair) };
             }
         }
         // Hold the lock until the reset is done, so that a concurrent caller cannot return earlier.
@@ -218,9 +218,9 @@ impl InitiatorQueuePair {
         attributes.qp_state = state::IBV_QPS_RESET;
         let fields = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let reset =
+        let result =
             check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut attributes, fields) });
-        if reset.is_ok() {
+        if result.is_ok() {
             handle.phase = Phase::Reset;
             return true;
         }
@@ -233,11 +233,11 @@ impl InitiatorQueuePair {
     }
 }
 
-fn destroy(handle: &mut Handle) -> bool {
+fn destroy(handle: &mut QueuePairState) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
-    let destroyed = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
+    let result = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
     handle.phase = Phase::Destroyed;
-    destroyed
+    result
         .inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair"))
         .is_ok()
 }

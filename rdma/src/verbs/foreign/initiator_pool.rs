@@ -22,10 +22,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// half of them.
 const TRANSFERS_MAX: usize = 512;
 /// Completions per poll.
-const BATCH: usize = 8;
+const POLL_BATCH: usize = 8;
 
 pub(super) struct InitiatorPool {
-    free: Mutex<Vec<Arc<Initiator>>>,
+    free_initiators: Mutex<Vec<Arc<Initiator>>>,
     pub(super) permits: Arc<Semaphore>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct InitiatorLease {
 impl Default for InitiatorPool {
     fn default() -> Self {
         Self {
-            free: Mutex::default(),
+            free_initiators: Mutex::default(),
             permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
         }
     }
@@ -64,8 +64,8 @@ impl InitiatorPool {
         destination: Destination,
         permit: OwnedSemaphorePermit,
     ) -> Result<InitiatorLease, ForeignError> {
-        let free = self.free.lock().pop();
-        let initiator = match free {
+        let free_initiator = self.free_initiators.lock().pop();
+        let initiator = match free_initiator {
             Some(initiator) => initiator,
             None => Arc::new(create()?),
         };
@@ -82,8 +82,8 @@ impl InitiatorPool {
 impl Initiator {
     fn activate(&self, port: &Port) -> io::Result<()> {
         // SAFETY: plain structures of numbers, for the library to fill in.
-        let mut stale: [ibv_wc; BATCH] = unsafe { zeroed() };
-        while self.queue.poll(&mut stale) > 0 {}
+        let mut stale_completions: [ibv_wc; POLL_BATCH] = unsafe { zeroed() };
+        while self.queue.poll(&mut stale_completions) > 0 {}
         // Arm after draining the previous transfer's completions, which would otherwise trigger the
         // one-shot event before anyone listens.
         self.queue.arm()?;
@@ -101,7 +101,10 @@ impl InitiatorLease {
 impl Drop for InitiatorLease {
     fn drop(&mut self) {
         if self.initiator.queue_pair.is_usable() {
-            self.pool.free.lock().push(self.initiator.clone());
+            self.pool
+                .free_initiators
+                .lock()
+                .push(self.initiator.clone());
         }
     }
 }

@@ -13,7 +13,7 @@ use super::port::Gid;
 use super::queue_pair::{RECEIVES_MAX, SENDS_MAX};
 use super::transport::Transport;
 use crate::engine::grants::ADDRESS_BASE;
-use crate::foreign::{Arrival, ForeignError, PairAddress, RemoteAddress};
+use crate::foreign::{ForeignError, QueuePairAddress, ReceivedImmediate, RemoteAddress};
 use crate::memory::Pool;
 use crate::{Buffer, Frozen, OperationError};
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 /// Marks the work request id of a receive.
 const RECEIVE_FLAG: u64 = 1 << 63;
 /// Completions per poll.
-const BATCH: usize = 8;
+const POLL_BATCH: usize = 8;
 /// On a software device, larger requests are posted from a blocking thread.
 const BLOCKING_POST_BYTES: usize = 64 << 10;
 
@@ -58,9 +58,9 @@ struct State {
     pending: HashMap<u64, (OperationMemory, Waiter)>,
     next_id: u64,
     /// Number of posted receives. Together with unconsumed `arrivals`, at most `RECEIVES_MAX`.
-    receives: u32,
-    arrivals: VecDeque<Arrival>,
-    connected: bool,
+    posted_receives: u32,
+    arrivals: VecDeque<ReceivedImmediate>,
+    is_connected: bool,
     error: Option<OperationError>,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Link {
     number: usize,
     state: Mutex<State>,
     permits: Semaphore,
-    arrived: Notify,
+    arrival_notify: Notify,
     gid: Gid,
     psn: u32,
     /// Must be dropped before `domain`.
@@ -88,16 +88,16 @@ impl Link {
         let state = State {
             pending: HashMap::new(),
             next_id: 0,
-            receives: 0,
+            posted_receives: 0,
             arrivals: VecDeque::new(),
-            connected: transport.is_connected(),
+            is_connected: transport.is_connected(),
             error: None,
         };
         Self {
             number,
             state: Mutex::new(state),
             permits: Semaphore::new(SENDS_MAX as usize),
-            arrived: Notify::new(),
+            arrival_notify: Notify::new(),
             gid,
             psn: rand::random_range(1..1 << 24),
             transport,
@@ -106,10 +106,10 @@ impl Link {
         }
     }
 
-    pub(super) fn local(&self) -> PairAddress {
+    pub(super) fn local_address(&self) -> QueuePairAddress {
         let port = &self.shared.port;
         let (number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
-        PairAddress {
+        QueuePairAddress {
             number,
             gid,
             psn,
@@ -130,11 +130,11 @@ impl Link {
         self.state.lock().error.is_some()
     }
 
-    pub(super) fn connect(&self, peer: &PairAddress) -> Result<(), ForeignError> {
+    pub(super) fn connect(&self, peer: &QueuePairAddress) -> Result<(), ForeignError> {
         {
             let mut state = self.state.lock();
-            if state.error.is_some() || std::mem::replace(&mut state.connected, true) {
-                return Err(ForeignError::State);
+            if state.error.is_some() || std::mem::replace(&mut state.is_connected, true) {
+                return Err(ForeignError::InvalidState);
             }
         }
         self.transport
@@ -192,8 +192,10 @@ impl Link {
             ),
         };
         // A link with a private protection domain has no pool registration to post from.
-        let is_shared = Arc::ptr_eq(&self.domain, &self.shared.domain);
-        let length = u32::try_from(bytes).ok().filter(|_| fits && is_shared);
+        let is_shared_domain = Arc::ptr_eq(&self.domain, &self.shared.domain);
+        let length = u32::try_from(bytes)
+            .ok()
+            .filter(|_| fits && is_shared_domain);
         let length = length.ok_or(OperationError::LocalProtection)?;
         let local = LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
@@ -229,16 +231,16 @@ impl Link {
             let is_write = matches!(request.work, WorkKind::Write { .. });
             let mut write_guard = WriteGuard(is_write.then_some(&**self));
             let link = self.clone();
-            let posted = tokio::task::spawn_blocking(move || link.post_now(request)).await;
+            let post_result = tokio::task::spawn_blocking(move || link.post_now(request)).await;
             write_guard.0 = None;
-            return posted.unwrap_or(Err(OperationError::Flushed));
+            return post_result.unwrap_or(Err(OperationError::Flushed));
         }
         self.post_now(request)
     }
 
     fn add_pending(&self, memory: OperationMemory, waiter: Waiter) -> Result<u64, OperationError> {
         let mut state = self.state.lock();
-        if state.error.is_some() || !state.connected {
+        if state.error.is_some() || !state.is_connected {
             return Err(OperationError::Flushed);
         }
         let id = state.next_id;
@@ -261,21 +263,21 @@ impl Link {
         if state.error.is_some() {
             return Err(OperationError::Flushed);
         }
-        if state.receives + state.arrivals.len() as u32 >= RECEIVES_MAX {
+        if state.posted_receives + state.arrivals.len() as u32 >= RECEIVES_MAX {
             return Err(OperationError::ReceiverNotReady);
         }
         self.transport
             .post_receive(RECEIVE_FLAG)
             .map_err(|_| OperationError::LocalProtection)?;
-        state.receives += 1;
+        state.posted_receives += 1;
         Ok(())
     }
 
-    pub(super) async fn arrival(&self) -> Result<Arrival, OperationError> {
+    pub(super) async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
         loop {
-            let arrived = self.arrived.notified();
-            tokio::pin!(arrived);
-            arrived.as_mut().enable();
+            let notified = self.arrival_notify.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
             {
                 let mut state = self.state.lock();
                 if let Some(arrival) = state.arrivals.pop_front() {
@@ -285,7 +287,7 @@ impl Link {
                     return Err(error);
                 }
             }
-            arrived.await;
+            notified.await;
         }
     }
 
@@ -297,13 +299,13 @@ impl Link {
         // Drain after arming, since earlier completions raise no event.
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
-            let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
+            let mut completions: [ibv_wc; POLL_BATCH] = unsafe { zeroed() };
             let count = self.transport.queue().poll(&mut completions);
             completions
                 .iter()
                 .take(count)
                 .for_each(|completion| self.complete(completion));
-            if count < BATCH {
+            if count < POLL_BATCH {
                 return;
             }
         }
@@ -345,18 +347,18 @@ impl Link {
         let value = u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
         {
             let mut state = self.state.lock();
-            state.receives = state.receives.saturating_sub(1);
-            state.arrivals.push_back(Arrival {
+            state.posted_receives = state.posted_receives.saturating_sub(1);
+            state.arrivals.push_back(ReceivedImmediate {
                 value,
                 bytes: completion.byte_len,
             });
         }
-        self.arrived.notify_waiters();
+        self.arrival_notify.notify_waiters();
     }
 
     /// Closes the queue pair; idempotent. Operation `failed_id` fails with `error`, and the others
     /// are flushed. No data moves after this returns.
-    pub(super) fn fail(&self, number: Option<u64>, error: OperationError) {
+    pub(super) fn fail(&self, failed_id: Option<u64>, error: OperationError) {
         let (pending, is_idle) = {
             let mut state = self.state.lock();
             let is_idle = state.error.is_none() && state.pending.is_empty();
@@ -364,13 +366,13 @@ impl Link {
             (std::mem::take(&mut state.pending), is_idle)
         };
         self.permits.close();
-        self.arrived.notify_waiters();
-        let stopped = self.transport.end(is_idle);
+        self.arrival_notify.notify_waiters();
+        let is_stopped = self.transport.stop(is_idle);
         for (id, (memory, waiter)) in pending {
-            if !stopped {
+            if !is_stopped {
                 std::mem::forget(memory);
             }
-            let is_failed_operation = number.is_none_or(|number| number == id);
+            let is_failed_operation = failed_id.is_none_or(|failed_id| failed_id == id);
             waiter.fail(if is_failed_operation {
                 error
             } else {
@@ -399,8 +401,8 @@ impl Drop for Link {
     }
 }
 
-fn error_for_status(outcome: status::Type) -> OperationError {
-    match outcome {
+fn error_for_status(completion_status: status::Type) -> OperationError {
+    match completion_status {
         status::IBV_WC_WR_FLUSH_ERR => OperationError::Flushed,
         status::IBV_WC_REM_ACCESS_ERR => OperationError::RemoteAccess,
         status::IBV_WC_RETRY_EXC_ERR => OperationError::RetryExceeded,

@@ -26,40 +26,45 @@ const HAS_DC: u64 = 1 << 1;
 /// completion, and be copied to the buffer's device address, which is not valid in this process.
 const DISABLE_SCATTER_TO_CQE: u32 = 1 << 3;
 /// `MLX5DV_DCTYPE_DCI`.
-const INITIATOR: c_uint = 2;
+const DC_TYPE_INITIATOR: c_uint = 2;
 
 /// `mlx5dv_qp_init_attr`.
 #[repr(C)]
-struct Attributes {
+struct Mlx5InitAttributes {
     comp_mask: u64,
     create_flags: u32,
-    dynamic: DynamicAttributes,
+    dc_attributes: DcInitAttributes,
     send_ops_flags: u64,
 }
 
 /// `mlx5dv_dc_init_attr`.
 #[repr(C)]
-struct DynamicAttributes {
+struct DcInitAttributes {
     kind: c_uint,
     access_key: u64,
 }
 
-type SetAddress = unsafe extern "C" fn(*mut Setters, *mut ibv_ah, u32, u64);
+type SetAddress = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u32, u64);
 
 /// The used prefix of `mlx5dv_qp_ex`.
 #[repr(C)]
-pub(super) struct Setters {
+pub(super) struct Mlx5QueuePairEx {
     comp_mask: u64,
     set_address: Option<SetAddress>,
 }
 
-impl Setters {
+impl Mlx5QueuePairEx {
     /// Sets the DC target of the work request being built.
     ///
     /// # Safety
     /// `this` must belong to a live queue pair between `ibv_wr_start` and `ibv_wr_complete`, and
     /// the address handle must be alive.
-    pub(super) unsafe fn set(this: NonNull<Self>, address: *mut ibv_ah, target: u32, key: u64) {
+    pub(super) unsafe fn set_dc_address(
+        this: NonNull<Self>,
+        address: *mut ibv_ah,
+        target: u32,
+        key: u64,
+    ) {
         // SAFETY: guaranteed by the caller. `raw_handles` has checked that the function exists.
         unsafe {
             if let Some(set) = (*this.as_ptr()).set_address {
@@ -73,22 +78,22 @@ type IsSupported = unsafe extern "C" fn(*mut ibv_device) -> bool;
 type CreatePair = unsafe extern "C" fn(
     *mut ibv_context,
     *mut ibv_qp_init_attr_ex,
-    *mut Attributes,
+    *mut Mlx5InitAttributes,
 ) -> *mut ibv_qp;
-type SettersOf = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Setters;
+type ToMlx5QueuePairEx = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Mlx5QueuePairEx;
 
 /// The resolved libmlx5 functions.
 pub(super) struct Mlx5 {
     is_supported: IsSupported,
     create_pair: CreatePair,
-    setters_of: SettersOf,
+    to_mlx5_qp_ex: ToMlx5QueuePairEx,
 }
 
 /// The three handles of one queue pair. The holder must destroy it.
 pub(super) struct RawQueuePair {
     pub(super) pair: NonNull<ibv_qp>,
-    pub(super) extended: NonNull<ibv_qp_ex>,
-    pub(super) setters: NonNull<Setters>,
+    pub(super) qp_ex: NonNull<ibv_qp_ex>,
+    pub(super) mlx5_qp_ex: NonNull<Mlx5QueuePairEx>,
 }
 
 /// Why libmlx5 cannot be used for a device.
@@ -99,7 +104,7 @@ pub(super) enum Mlx5Error {
     #[error("{} is too old: missing symbol {}", LIBRARY.to_string_lossy(), .0)]
     MissingSymbol(String),
     #[error("{0} is not an mlx5 device")]
-    OtherDevice(String),
+    NotMlx5Device(String),
 }
 
 impl Mlx5 {
@@ -115,7 +120,7 @@ impl Mlx5 {
         if is_supported {
             Ok(library)
         } else {
-            Err(Mlx5Error::OtherDevice(context.name()))
+            Err(Mlx5Error::NotMlx5Device(context.name()))
         }
     }
 
@@ -123,20 +128,20 @@ impl Mlx5 {
         // SAFETY: the name is NUL-terminated. The library is never unloaded.
         let library = unsafe { libc::dlopen(LIBRARY.as_ptr(), libc::RTLD_NOW) };
         let library = NonNull::new(library).ok_or(Mlx5Error::NoLibrary)?;
-        let function = |name: &CStr| {
+        let resolve_symbol = |name: &CStr| {
             // SAFETY: the library is loaded, and the name is NUL-terminated.
             let symbol = NonNull::new(unsafe { libc::dlsym(library.as_ptr(), name.as_ptr()) });
             symbol.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
-        let is_supported = function(c"mlx5dv_is_supported")?;
-        let create_pair = function(c"mlx5dv_create_qp")?;
-        let setters_of = function(c"mlx5dv_qp_ex_from_ibv_qp_ex")?;
+        let is_supported = resolve_symbol(c"mlx5dv_is_supported")?;
+        let create_pair = resolve_symbol(c"mlx5dv_create_qp")?;
+        let to_mlx5_qp_ex = resolve_symbol(c"mlx5dv_qp_ex_from_ibv_qp_ex")?;
         // SAFETY: functions of these types, as mlx5dv.h declares them.
         Ok(unsafe {
             Self {
                 is_supported: transmute::<NonNull<c_void>, IsSupported>(is_supported),
                 create_pair: transmute::<NonNull<c_void>, CreatePair>(create_pair),
-                setters_of: transmute::<NonNull<c_void>, SettersOf>(setters_of),
+                to_mlx5_qp_ex: transmute::<NonNull<c_void>, ToMlx5QueuePairEx>(to_mlx5_qp_ex),
             }
         })
     }
@@ -148,13 +153,13 @@ impl Mlx5 {
         context: Context,
         domain: &ProtectionDomain,
         queue: &CompletionQueue,
-        requests: u32,
+        max_requests: u32,
     ) -> io::Result<RawQueuePair> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
         attributes.send_cq = queue.as_ptr();
         attributes.recv_cq = queue.as_ptr();
-        attributes.cap.max_send_wr = requests;
+        attributes.cap.max_send_wr = max_requests;
         attributes.cap.max_send_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
         attributes.comp_mask =
@@ -163,11 +168,11 @@ impl Mlx5 {
         attributes.send_ops_flags = u64::from(
             (operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0,
         );
-        let mut dynamic = Attributes {
+        let mut mlx5_attributes = Mlx5InitAttributes {
             comp_mask: HAS_FLAGS | HAS_DC,
             create_flags: DISABLE_SCATTER_TO_CQE,
-            dynamic: DynamicAttributes {
-                kind: INITIATOR,
+            dc_attributes: DcInitAttributes {
+                kind: DC_TYPE_INITIATOR,
                 access_key: 0,
             },
             send_ops_flags: 0,
@@ -175,7 +180,11 @@ impl Mlx5 {
         // SAFETY: an open context of a device of this library; the domain and the queue are the
         // device's, and alive.
         let pair = unsafe {
-            (self.create_pair)(context.0.as_ptr(), &raw mut attributes, &raw mut dynamic)
+            (self.create_pair)(
+                context.0.as_ptr(),
+                &raw mut attributes,
+                &raw mut mlx5_attributes,
+            )
         };
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: the queue pair was just created, and has no other owner.
@@ -192,12 +201,12 @@ impl Mlx5 {
     unsafe fn raw_handles(&self, pair: NonNull<ibv_qp>) -> Option<RawQueuePair> {
         // SAFETY: guaranteed by the caller; both structures live as long as the queue pair.
         unsafe {
-            let extended = NonNull::new(ibv_qp_to_qp_ex(pair.as_ptr()))?;
-            let setters = NonNull::new((self.setters_of)(extended.as_ptr()))?;
-            (*setters.as_ptr()).set_address.map(|_| RawQueuePair {
+            let qp_ex = NonNull::new(ibv_qp_to_qp_ex(pair.as_ptr()))?;
+            let mlx5_qp_ex = NonNull::new((self.to_mlx5_qp_ex)(qp_ex.as_ptr()))?;
+            (*mlx5_qp_ex.as_ptr()).set_address.map(|_| RawQueuePair {
                 pair,
-                extended,
-                setters,
+                qp_ex,
+                mlx5_qp_ex,
             })
         }
     }
@@ -211,12 +220,13 @@ mod tests {
     /// Compares with the C layout of the structures in `mlx5dv.h`.
     #[test]
     fn struct_layout_matches_libmlx5() {
-        assert_eq!(size_of::<Attributes>(), 40);
+        assert_eq!(size_of::<Mlx5InitAttributes>(), 40);
         assert_eq!(
-            offset_of!(Attributes, dynamic) + offset_of!(DynamicAttributes, access_key),
+            offset_of!(Mlx5InitAttributes, dc_attributes)
+                + offset_of!(DcInitAttributes, access_key),
             24
         );
-        assert_eq!(offset_of!(Attributes, send_ops_flags), 32);
-        assert_eq!(offset_of!(Setters, set_address), 8);
+        assert_eq!(offset_of!(Mlx5InitAttributes, send_ops_flags), 32);
+        assert_eq!(offset_of!(Mlx5QueuePairEx, set_address), 8);
     }
 }

@@ -20,14 +20,15 @@ mod port;
 mod queue_pair;
 mod transport;
 
-use super::cm::port_of;
+use super::cm::device_port_for;
 use super::completion::ReadableChannel;
 use super::context::OpenDevice;
 use super::device::{SYSFS, available, numa_node};
 use super::ffi::{Access, CompletionChannel, CompletionQueue, ProtectionDomain, Region};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{
-    Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress,
+    DynamicTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,
+    RemoteAddress,
 };
 use crate::memory::Pool;
 use crate::{Buffer, Frozen, OpenError, OperationError};
@@ -64,7 +65,7 @@ pub(super) struct Shared {
     domain: Arc<ProtectionDomain>,
     links: RwLock<HashMap<usize, Weak<Link>>>,
     next_link_number: AtomicUsize,
-    task: Mutex<Option<JoinHandle<()>>>,
+    completion_task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
     /// Whether this is a software device, which executes sends on the posting thread.
     is_software: bool,
@@ -116,7 +117,7 @@ impl ForeignDomain {
             domain,
             links: RwLock::default(),
             next_link_number: AtomicUsize::new(1),
-            task: Mutex::default(),
+            completion_task: Mutex::default(),
             channel,
             is_software,
             operation_timeout: config.tunables.operation_timeout.scaled(),
@@ -130,19 +131,21 @@ impl ForeignDomain {
 
     /// Returns whether the device has been removed. If so, this domain is unusable, but a new one
     /// may work.
-    pub fn is_gone(&self) -> bool {
+    pub fn is_device_removed(&self) -> bool {
         self.0.context.attributes().is_err()
     }
 
     /// Creates an unconnected queue pair. If `peer` is known, the source GID is chosen to match its
     /// address family. Requires a tokio runtime.
-    pub fn queue_pair(
+    pub fn create_queue_pair(
         &self,
-        access: Admits,
+        access: PeerAccess,
         peer: Option<&[u8; 16]>,
     ) -> Result<ForeignPair, ForeignError> {
         let shared = &self.0;
-        shared.ensure_task().map_err(ForeignError::Device)?;
+        shared
+            .ensure_completion_task()
+            .map_err(ForeignError::Device)?;
         let number = shared.next_link_number.fetch_add(1, Ordering::Relaxed);
         let create = || {
             let gid = shared
@@ -150,8 +153,8 @@ impl ForeignDomain {
                 .gid_for(peer)
                 .ok_or(io::ErrorKind::AddrNotAvailable)?;
             let domain = match access {
-                Admits::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
-                Admits::None | Admits::ReadWrite => shared.domain.clone(),
+                PeerAccess::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
+                PeerAccess::None | PeerAccess::ReadWrite => shared.domain.clone(),
             };
             let queue = CompletionQueue::create(
                 *shared.context,
@@ -170,9 +173,14 @@ impl ForeignDomain {
     /// Returns a queue pair to `target` for one transfer. It is already connected, allows no remote
     /// access and carries no immediate data. Waits up to the operation timeout for a free
     /// initiator.
-    pub async fn reach(&self, target: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
+    pub async fn connect_dc_target(
+        &self,
+        target: &DynamicTarget,
+    ) -> Result<ForeignPair, ForeignError> {
         let (shared, target) = (self.0.clone(), *target);
-        shared.ensure_task().map_err(ForeignError::Device)?;
+        shared
+            .ensure_completion_task()
+            .map_err(ForeignError::Device)?;
         let permit = timeout(
             shared.operation_timeout,
             shared.initiators.permits.clone().acquire_owned(),
@@ -185,13 +193,16 @@ impl ForeignDomain {
             let gid = shared
                 .port
                 .gid_for(target.gid.as_ref())
-                .ok_or(ForeignError::State)?;
+                .ok_or(ForeignError::InvalidState)?;
             let attributes = address_attributes(&target, &shared.port, gid);
             let attributes =
                 attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
             let address =
                 AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
-            let destination = Destination { address, target };
+            let destination = Destination {
+                address,
+                dc_target: target,
+            };
             let lease = shared.initiators.lease(
                 || shared.create_initiator(),
                 &shared.port,
@@ -201,7 +212,7 @@ impl ForeignDomain {
             let number = lease.initiator.number;
             Ok(shared.add_link(number, Transport::Dc(lease), shared.domain.clone(), gid))
         });
-        task.await.map_err(|_| ForeignError::State)?
+        task.await.map_err(|_| ForeignError::InvalidState)?
     }
 }
 
@@ -219,29 +230,30 @@ impl fmt::Debug for ForeignDomain {
 /// Returns the device that has the configured address or, if none is configured, the first with an
 /// active port.
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
-    let class = (config.tunables.traffic_class, config.tunables.service_level);
+    let qos = (config.tunables.traffic_class, config.tunables.service_level);
     // Keeps the devices open during the search.
-    let devices = OpenDevice::all()?;
+    let devices = OpenDevice::open_all()?;
     let Some(address) = config.address else {
         for context in devices {
-            if let Some(port) = Port::first(*context, class)? {
+            if let Some(port) = Port::first_active(*context, qos)? {
                 return Ok((context, port));
             }
         }
-        let text = "no RDMA device on this machine has an active port with an address";
-        return Err(io::Error::other(text));
+        let message = "no RDMA device on this machine has an active port with an address";
+        return Err(io::Error::other(message));
     };
     let not_found = |reason: &str| {
         io::Error::other(format!(
             "no active RDMA device has the address {address}{reason}"
         ))
     };
-    let (context, number) = port_of(address).map_err(|error| not_found(&format!(" ({error})")))?;
+    let (context, port_number) =
+        device_port_for(address).map_err(|error| not_found(&format!(" ({error})")))?;
     let context = devices
         .into_iter()
-        .find(|opened| **opened == context)
+        .find(|candidate| **candidate == context)
         .ok_or_else(|| not_found(""))?;
-    let port = Port::active(*context, number, Some(address), class)?;
+    let port = Port::query_if_active(*context, port_number, Some(address), qos)?;
     Ok((
         context,
         port.ok_or_else(|| not_found(": its port is down"))?,
@@ -250,13 +262,16 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
 
 impl Shared {
     /// Starts the completion task, or restarts it if its runtime has shut down.
-    fn ensure_task(self: &Arc<Self>) -> io::Result<()> {
-        let mut task = self.task.lock();
+    fn ensure_completion_task(self: &Arc<Self>) -> io::Result<()> {
+        let mut task = self.completion_task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             // SAFETY: the descriptor stays open as long as the channel, to which the result holds a
             // reference.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
-            *task = Some(tokio::spawn(run(Arc::downgrade(self), channel)));
+            *task = Some(tokio::spawn(dispatch_completion_events(
+                Arc::downgrade(self),
+                channel,
+            )));
         }
         Ok(())
     }
@@ -271,7 +286,7 @@ impl Shared {
     ) -> ForeignPair {
         let link = Arc::new(Link::new(number, self.clone(), transport, domain, gid));
         self.links.write().insert(number, Arc::downgrade(&link));
-        ForeignPair(Arc::new(Owner(link)))
+        ForeignPair(Arc::new(LinkOwner(link)))
     }
 
     fn create_initiator(&self) -> Result<Initiator, ForeignError> {
@@ -294,13 +309,13 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        if let Some(task) = self.task.lock().take() {
+        if let Some(task) = self.completion_task.lock().take() {
             task.abort();
         }
     }
 }
 
-async fn run(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
+async fn dispatch_completion_events(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
     loop {
         let Ok(mut ready) = channel.readable().await else {
             return;
@@ -321,9 +336,9 @@ async fn run(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
 }
 
 /// Closes the queue pair when its last handle is dropped.
-struct Owner(Arc<Link>);
+struct LinkOwner(Arc<Link>);
 
-impl Drop for Owner {
+impl Drop for LinkOwner {
     fn drop(&mut self) {
         self.0.fail(None, OperationError::Flushed);
     }
@@ -331,7 +346,7 @@ impl Drop for Owner {
 
 /// A manually connected queue pair. Clones share it, and dropping the last one closes it.
 #[derive(Clone)]
-pub struct ForeignPair(Arc<Owner>);
+pub struct ForeignPair(Arc<LinkOwner>);
 
 impl ForeignPair {
     fn link(&self) -> &Arc<Link> {
@@ -339,38 +354,38 @@ impl ForeignPair {
     }
 
     /// Returns the local address, for the peer to connect to.
-    pub fn local(&self) -> PairAddress {
-        self.link().local()
+    pub fn local_address(&self) -> QueuePairAddress {
+        self.link().local_address()
     }
 
     /// Connects the queue pair; may be called only once. The peer need not be ready yet, since
     /// early packets are retransmitted.
-    pub async fn connect(&self, peer: PairAddress) -> Result<(), ForeignError> {
+    pub async fn connect(&self, peer: QueuePairAddress) -> Result<(), ForeignError> {
         let link = self.link().clone();
         // May block while the kernel resolves the peer's address.
-        let connected = tokio::task::spawn_blocking(move || link.connect(&peer));
-        connected.await.map_err(|_| ForeignError::State)?
+        let task = tokio::task::spawn_blocking(move || link.connect(&peer));
+        task.await.map_err(|_| ForeignError::InvalidState)?
     }
 
     /// Posts a READ of `bytes` bytes from the peer's memory into the start of a buffer.
     pub async fn post_read(
         &self,
-        into: Buffer,
+        buffer: Buffer,
         bytes: usize,
-        from: RemoteAddress,
+        remote: RemoteAddress,
     ) -> Result<ForeignCompletion<Buffer>, OperationError> {
-        let (sender, outcome) = tokio::sync::oneshot::channel();
+        let (sender, result_rx) = tokio::sync::oneshot::channel();
         self.link()
             .post(
-                OperationMemory::Buffer(into),
+                OperationMemory::Buffer(buffer),
                 Waiter::Buffer(sender),
                 bytes,
-                from,
+                remote,
                 None,
             )
             .await?;
         Ok(ForeignCompletion {
-            outcome,
+            result_rx,
             pair: self.clone(),
         })
     }
@@ -379,22 +394,22 @@ impl ForeignPair {
     pub async fn post_write(
         &self,
         source: Frozen,
-        to: RemoteAddress,
+        remote: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<ForeignCompletion<()>, OperationError> {
-        let (sender, outcome) = tokio::sync::oneshot::channel();
+        let (sender, result_rx) = tokio::sync::oneshot::channel();
         let bytes = source.len();
         self.link()
             .post(
                 OperationMemory::Frozen(source),
                 Waiter::Unit(sender),
                 bytes,
-                to,
+                remote,
                 immediate,
             )
             .await?;
         Ok(ForeignCompletion {
-            outcome,
+            result_rx,
             pair: self.clone(),
         })
     }
@@ -405,13 +420,13 @@ impl ForeignPair {
     }
 
     /// Waits for the next incoming WRITE with immediate data.
-    pub async fn arrival(&self) -> Result<Arrival, OperationError> {
-        self.link().arrival().await
+    pub async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
+        self.link().next_arrival().await
     }
 
     /// Lets the peer write to exactly this buffer until the result is revoked or dropped. The queue
     /// pair must allow remote writes.
-    pub fn expose_to_write(&self, memory: Buffer) -> Result<Exposed<Buffer>, ForeignError> {
+    pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns(&memory) {
             return Err(ForeignError::OtherDomain);
@@ -421,7 +436,7 @@ impl ForeignPair {
 
     /// Lets the peer read exactly this buffer until the result is revoked or dropped. The queue
     /// pair must allow remote reads and writes.
-    pub fn expose_to_read(&self, memory: Frozen) -> Result<Exposed<Frozen>, ForeignError> {
+    pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns_frozen(&memory) {
             return Err(ForeignError::OtherDomain);
@@ -435,7 +450,7 @@ impl ForeignPair {
         offset: usize,
         bytes: usize,
         access: Access,
-    ) -> Result<Exposed<M>, ForeignError> {
+    ) -> Result<ExposedMemory<M>, ForeignError> {
         let region = self
             .link()
             .register(offset, bytes, access)
@@ -444,10 +459,10 @@ impl ForeignPair {
             address: ADDRESS_BASE + offset as u64,
             key: region.remote_key(),
         };
-        Ok(Exposed {
+        Ok(ExposedMemory {
             region: Some(region),
             memory: Some(memory),
-            place: remote_address,
+            remote_address,
             pair: self.clone(),
         })
     }
@@ -466,28 +481,28 @@ impl ForeignPair {
 
 impl fmt::Debug for ForeignPair {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "ForeignPair({})", self.local().number)
+        write!(out, "ForeignPair({})", self.local_address().number)
     }
 }
 
 /// Memory that one peer may access for the lifetime of this value.
-pub struct Exposed<M> {
+pub struct ExposedMemory<M> {
     /// Must be deregistered before the memory is dropped.
     region: Option<Region>,
     memory: Option<M>,
-    place: RemoteAddress,
+    remote_address: RemoteAddress,
     pair: ForeignPair,
 }
 
-impl<M> Exposed<M> {
+impl<M> ExposedMemory<M> {
     /// Returns the address and key with which the peer accesses the memory.
-    pub fn place(&self) -> RemoteAddress {
-        self.place
+    pub fn remote_address(&self) -> RemoteAddress {
+        self.remote_address
     }
 
     /// Revokes the peer's access and returns the memory. Returns `None` if the device fails to
     /// deregister it, in which case the connection is closed and the memory leaked.
-    pub fn end(mut self) -> Option<M> {
+    pub fn revoke(mut self) -> Option<M> {
         if self.deregister() {
             self.memory.take()
         } else {
@@ -515,34 +530,34 @@ impl<M> Exposed<M> {
     }
 }
 
-impl<M> Drop for Exposed<M> {
+impl<M> Drop for ExposedMemory<M> {
     fn drop(&mut self) {
         self.deregister();
     }
 }
 
-impl<M> fmt::Debug for Exposed<M> {
+impl<M> fmt::Debug for ExposedMemory<M> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "ExposedMemory({:?})", self.place)
+        write!(out, "ExposedMemory({:?})", self.remote_address)
     }
 }
 
 /// The pending result of a posted operation. Dropping it does not cancel the operation.
 pub struct ForeignCompletion<T> {
-    outcome: tokio::sync::oneshot::Receiver<Result<T, OperationError>>,
+    result_rx: tokio::sync::oneshot::Receiver<Result<T, OperationError>>,
     pair: ForeignPair,
 }
 
 impl<T> ForeignCompletion<T> {
     /// Waits for the operation's completion, which is returned only once. A timeout closes the
     /// queue pair. After an error, the operation transfers no more data.
-    pub async fn done(&mut self) -> Result<T, OperationError> {
-        if self.outcome.is_terminated() {
+    pub async fn wait(&mut self) -> Result<T, OperationError> {
+        if self.result_rx.is_terminated() {
             return Err(OperationError::Flushed);
         }
         let link = self.pair.link();
         let operation_timeout = link.operation_timeout();
-        match timeout(operation_timeout, &mut self.outcome).await {
+        match timeout(operation_timeout, &mut self.result_rx).await {
             Ok(outcome) => outcome.unwrap_or(Err(OperationError::Flushed)),
             Err(_) => {
                 link.fail(None, OperationError::RetryExceeded);

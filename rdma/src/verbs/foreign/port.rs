@@ -29,7 +29,7 @@ pub(super) struct Port {
     /// The active MTU, as the verbs enum value rather than in bytes.
     pub(super) mtu: ibv_mtu::Type,
     /// Traffic class and service level of outgoing packets.
-    pub(super) class: (u8, u8),
+    pub(super) qos: (u8, u8),
     gids: Vec<Gid>,
     /// The source GID to use, unless the peer's address family requires another.
     preferred_gid: Option<[u8; 16]>,
@@ -45,9 +45,9 @@ pub(super) struct Gid {
 
 impl Port {
     /// Returns the device's first active port.
-    pub(super) fn first(context: Context, class: (u8, u8)) -> io::Result<Option<Self>> {
+    pub(super) fn first_active(context: Context, qos: (u8, u8)) -> io::Result<Option<Self>> {
         for number in 1..=context.attributes()?.phys_port_cnt {
-            if let Some(port) = Self::active(context, number, None, class)? {
+            if let Some(port) = Self::query_if_active(context, number, None, qos)? {
                 return Ok(Some(port));
             }
         }
@@ -55,13 +55,13 @@ impl Port {
     }
 
     /// Returns port `number` if it is active. On Ethernet, `address` is one of its GIDs.
-    pub(super) fn active(
+    pub(super) fn query_if_active(
         context: Context,
         number: u8,
         address: Option<IpAddr>,
-        class: (u8, u8),
+        qos: (u8, u8),
     ) -> io::Result<Option<Self>> {
-        let attributes = attributes(context, number)?;
+        let attributes = query_port(context, number)?;
         let gids = gid_table(context, number, attributes.gid_tbl_len);
         let is_active = attributes.state == ibv_port_state::IBV_PORT_ACTIVE && !gids.is_empty();
         let (lid, mtu) = (
@@ -77,21 +77,21 @@ impl Port {
             lid,
             is_ethernet,
             mtu,
-            class,
+            qos,
             gids,
             preferred_gid,
         }))
     }
 
     #[cfg(test)]
-    pub(super) fn for_tests(is_ethernet: bool, class: (u8, u8)) -> Self {
+    pub(super) fn for_tests(is_ethernet: bool, qos: (u8, u8)) -> Self {
         let (mtu, gids) = (ibv_mtu::IBV_MTU_1024, Vec::new());
         Self {
             number: 1,
             lid: 0,
             is_ethernet,
             mtu,
-            class,
+            qos,
             gids,
             preferred_gid: None,
         }
@@ -115,29 +115,29 @@ fn choose_gid(
     let find_first =
         |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
     let gid_in_family = |gid: &[u8; 16]| {
-        let (family, version_2) = (
+        let (family, prefer_version_2) = (
             Family::from_gid(gid),
             Family::from_gid(gid) != Family::LinkLocal,
         );
-        let found = find_first(&|gid| {
-            Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2
+        let exact_match = find_first(&|gid| {
+            Family::from_gid(&gid.bytes) == family && gid.is_version_2 == prefer_version_2
         });
-        found.or_else(|| find_first(&|gid| Family::from_gid(&gid.bytes) == family))
+        exact_match.or_else(|| find_first(&|gid| Family::from_gid(&gid.bytes) == family))
     };
     let default_gid = || {
         let preferred_gid = preferred_gid.and_then(|preferred_gid| {
-            let found = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
-            found.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
+            let exact_match = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
+            exact_match.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
         });
         preferred_gid.or_else(|| gid_in_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
-    let chosen = match peer.map(Family::from_gid) {
+    let selected_gid = match peer.map(Family::from_gid) {
         None => default_gid(),
         Some(family) => default_gid()
             .filter(|gid| Family::from_gid(&gid.bytes) == family)
             .or_else(|| peer.and_then(gid_in_family)),
     };
-    chosen
+    selected_gid
         .or_else(default_gid)
         .or_else(|| find_first(&|gid| gid.is_version_2))
         .or_else(|| find_first(&|_| true))
@@ -167,7 +167,7 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
     }
 }
 
-fn attributes(context: Context, port: u8) -> io::Result<ibv_port_attr> {
+fn query_port(context: Context, port: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
     // SAFETY: an open context. The function fills in only a prefix of the struct (its legacy
@@ -194,11 +194,11 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
             break;
         };
         if bytes.iter().any(|byte| *byte != 0) {
-            let kind = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();
+            let gid_type = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();
             gids.push(Gid {
                 index,
                 bytes,
-                is_version_2: !kind.contains("v1"),
+                is_version_2: !gid_type.contains("v1"),
             });
         }
     }
@@ -227,22 +227,22 @@ mod tests {
             gid(4, "10.0.0.2", true),
             gid(5, "2001:db8::1", true),
         ];
-        let index = |preferred_gid: Option<&str>, peer: Option<&str>| {
-            let bytes = |text: &str| address_to_gid(text.parse().unwrap());
-            let (preferred_gid, peer) = (preferred_gid.map(bytes), peer.map(bytes));
+        let chosen_index = |preferred_gid: Option<&str>, peer: Option<&str>| {
+            let parse_gid = |text: &str| address_to_gid(text.parse().unwrap());
+            let (preferred_gid, peer) = (preferred_gid.map(parse_gid), peer.map(parse_gid));
             choose_gid(&gids, preferred_gid.as_ref(), peer.as_ref())
                 .unwrap()
                 .index
         };
-        assert_eq!(index(None, None), 3);
-        assert_eq!(index(None, Some("10.0.0.9")), 3);
-        assert_eq!(index(Some("10.0.0.2"), Some("10.0.0.9")), 4);
-        assert_eq!(index(Some("10.0.0.2"), None), 4);
-        assert_eq!(index(Some("10.0.0.2"), Some("fe80::9")), 0);
-        assert_eq!(index(None, Some("2001:db8::9")), 5);
-        assert_eq!(index(Some("2001:db8::1"), Some("10.0.0.9")), 3);
+        assert_eq!(chosen_index(None, None), 3);
+        assert_eq!(chosen_index(None, Some("10.0.0.9")), 3);
+        assert_eq!(chosen_index(Some("10.0.0.2"), Some("10.0.0.9")), 4);
+        assert_eq!(chosen_index(Some("10.0.0.2"), None), 4);
+        assert_eq!(chosen_index(Some("10.0.0.2"), Some("fe80::9")), 0);
+        assert_eq!(chosen_index(None, Some("2001:db8::9")), 5);
+        assert_eq!(chosen_index(Some("2001:db8::1"), Some("10.0.0.9")), 3);
         assert_eq!(
-            index(Some("192.168.1.1"), None),
+            chosen_index(Some("192.168.1.1"), None),
             3,
             "an address that no GID has, as on InfiniBand"
         );

@@ -10,10 +10,10 @@
 
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
-use super::super::queue_pair::{WorkRequest, enter_error, post};
+use super::super::queue_pair::{WorkRequest, enter_error_state, post};
 use super::super::return_code::check;
 use super::port::{Gid, Port};
-use crate::foreign::{Admits, PairAddress};
+use crate::foreign::{PeerAccess, QueuePairAddress};
 use parking_lot::RwLock;
 use rdma_sys::{
     ibv_access_flags as access, ibv_create_qp, ibv_destroy_qp, ibv_gid, ibv_modify_qp,
@@ -50,7 +50,7 @@ impl ManualQueuePair {
         domain: &ProtectionDomain,
         queue: &CompletionQueue,
         port: &Port,
-        admits: Admits,
+        remote_access: PeerAccess,
     ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
@@ -74,10 +74,10 @@ impl ManualQueuePair {
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_INIT;
         attributes.port_num = port.number;
-        attributes.qp_access_flags = match admits {
-            Admits::None => 0,
-            Admits::WriteOnly => access::IBV_ACCESS_REMOTE_WRITE.0,
-            Admits::ReadWrite => {
+        attributes.qp_access_flags = match remote_access {
+            PeerAccess::None => 0,
+            PeerAccess::WriteOnly => access::IBV_ACCESS_REMOTE_WRITE.0,
+            PeerAccess::ReadWrite => {
                 access::IBV_ACCESS_REMOTE_WRITE.0 | access::IBV_ACCESS_REMOTE_READ.0
             }
         };
@@ -99,7 +99,7 @@ impl ManualQueuePair {
         port: &Port,
         gid: Gid,
         psn: u32,
-        peer: &PairAddress,
+        peer: &QueuePairAddress,
     ) -> io::Result<()> {
         // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
@@ -112,7 +112,7 @@ impl ManualQueuePair {
         attributes.ah_attr.is_global = 1;
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.dlid = peer.lid;
-        (attributes.ah_attr.grh.traffic_class, attributes.ah_attr.sl) = port.class;
+        (attributes.ah_attr.grh.traffic_class, attributes.ah_attr.sl) = port.qos;
         attributes.ah_attr.grh.dgid = ibv_gid {
             raw: if peer.gid == [0; 16] {
                 gid.bytes
@@ -161,8 +161,8 @@ impl ManualQueuePair {
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         // SAFETY: a live queue pair; the memory is owned by the pending operation until its
         // completion, or until the queue pair is destroyed.
-        let posted = unsafe { post(handle.0, &[request]) };
-        posted.map_err(|_| io::ErrorKind::ConnectionReset.into())
+        let result = unsafe { post(handle.0, &[request]) };
+        result.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
 
     /// Posts a receive for immediate data, without memory.
@@ -175,9 +175,9 @@ impl ManualQueuePair {
             sg_list: null_mut(),
             num_sge: 0,
         };
-        let mut bad = null_mut();
+        let mut bad_request = null_mut();
         // SAFETY: a live queue pair and a well-formed request.
-        check(unsafe { ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad) })
+        check(unsafe { ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad_request) })
     }
 
     /// Destroys the queue pair; idempotent. If this returns true, no more data is transferred in
@@ -185,7 +185,7 @@ impl ManualQueuePair {
     pub(super) fn destroy(&self) -> bool {
         if let Some(handle) = self.handle.read().as_ref() {
             // SAFETY: a live queue pair. The error state makes concurrent posts finish sooner.
-            unsafe { enter_error(handle.0) };
+            unsafe { enter_error_state(handle.0) };
         }
         // Hold the write lock throughout, so that a concurrent caller cannot return before the
         // queue pair is destroyed.
@@ -194,8 +194,8 @@ impl ManualQueuePair {
             return true;
         };
         // SAFETY: a live queue pair, destroyed only here.
-        let destroyed = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
-        destroyed
+        let result = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
+        result
             .inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair"))
             .is_ok()
     }

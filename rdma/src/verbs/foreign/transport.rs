@@ -6,7 +6,7 @@ use super::super::queue_pair::WorkRequest;
 use super::initiator_pool::InitiatorLease;
 use super::port::{Gid, Port};
 use super::queue_pair::ManualQueuePair;
-use crate::foreign::PairAddress;
+use crate::foreign::QueuePairAddress;
 use std::io;
 
 pub(super) enum Transport {
@@ -41,7 +41,7 @@ impl Transport {
         port: &Port,
         gid: Gid,
         psn: u32,
-        peer: &PairAddress,
+        peer: &QueuePairAddress,
     ) -> io::Result<()> {
         match self {
             Self::Rc(pair, _) => pair.connect(port, gid, psn, peer),
@@ -67,7 +67,7 @@ impl Transport {
 
     /// Stops the transport. If this returns true, no more data moves for the link in either
     /// direction. `is_idle` means that nothing was outstanding and nothing has failed.
-    pub(super) fn end(&self, is_idle: bool) -> bool {
+    pub(super) fn stop(&self, is_idle: bool) -> bool {
         match self {
             Self::Rc(pair, _) => pair.destroy(),
             Self::Dc(lease) if is_idle => {

@@ -45,12 +45,12 @@ impl ClosingWindow {
     /// Returns the window to the free list, once the device has invalidated its key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
         if let Some(mut window) = self.window.take()
-            && let Some(free) = window
+            && let Some(free_window) = window
                 .binding
                 .take()
-                .and_then(|binding| binding.take_free())
+                .and_then(|binding| binding.take_for_reuse())
         {
-            link.windows.lock().push_back(free);
+            link.free_windows.lock().push_back(free_window);
         }
     }
 }
@@ -65,29 +65,31 @@ impl Drop for ClosingWindow {
 }
 
 impl Permission for WindowGrant {
-    fn end(self: Box<Self>, on_revoked: OnRevoked) {
+    fn revoke(self: Box<Self>, on_revoked: OnRevoked) {
         let (link, key) = (
             self.link.upgrade(),
             self.binding.as_ref().map(|binding| binding.key),
         );
         let is_done = Arc::new(AtomicBool::new(false));
-        let done = is_done.clone();
+        let done_flag = is_done.clone();
         let on_revoked: OnRevoked = Box::new(move || {
             on_revoked();
-            done.store(true, Ordering::Release);
+            done_flag.store(true, Ordering::Release);
         });
-        let closing = ClosingWindow {
+        let closing_window = ClosingWindow {
             window: Some(*self),
             on_revoked: Some(on_revoked),
             key: key.unwrap_or(0),
         };
         let Some(link) = link.filter(|_| key.is_some()) else {
-            return drop(closing);
+            return drop(closing_window);
         };
         // An invalidation that is queued behind in-flight data may take long, so spin only if there
         // is none. Otherwise the completion task finishes it.
-        if link.post_closing(closing).is_none() && link.state.lock().posted_data == 0 {
-            link.spin_until(|| is_done.load(Ordering::Acquire), link.soon());
+        if link.post_invalidation(closing_window).is_none()
+            && link.state.lock().posted_data_count == 0
+        {
+            link.spin_until(|| is_done.load(Ordering::Acquire), link.spin_time());
         }
     }
 }

@@ -32,7 +32,7 @@ enum Arrival {
     Fragment,
     Complete(Received),
     Bye(Bye),
-    Nothing,
+    CreditsOnly,
 }
 
 /// Counts a receive that the peer consumed; returns `None` if the peer had no credit for it. Since
@@ -55,24 +55,24 @@ impl VerbsLink {
     fn post_receive(&self, state: &mut State, slot: usize) -> io::Result<()> {
         let id = u64::from(self.number) << 32 | u64::from(RECEIVE_FLAG | slot as u32);
         let local = LocalBuffer {
-            address: self.slots.address(slot),
+            address: self.message_slots.address(slot),
             bytes: SLOT_BYTES as u32,
-            key: self.slots.local_key(),
+            key: self.message_slots.local_key(),
         };
         self.queue_pair.post_receive(id, local)?;
-        state.receives += 1;
+        state.posted_receives += 1;
         Ok(())
     }
 
     /// Handles the completion of a receive.
     pub(super) fn on_receive_completion(&self, slot: usize, completion: &ibv_wc) {
         if completion.status != status::IBV_WC_SUCCESS {
-            self.state.lock().receives -= 1;
-            return self.receive_failed(completion.status);
+            self.state.lock().posted_receives -= 1;
+            return self.on_receive_failed(completion.status);
         }
         let (arrival, credits) = {
             let mut state = self.state.lock();
-            state.receives -= 1;
+            state.posted_receives -= 1;
             let parsed = self.parse_receive(&mut state, slot, completion);
             if state.phase != Phase::Closed
                 && let Err(error) = self.post_receive(&mut state, slot)
@@ -87,19 +87,19 @@ impl VerbsLink {
                 }
             }
         };
-        let is_data = !matches!(arrival, Arrival::Nothing);
+        let is_data = !matches!(arrival, Arrival::CreditsOnly);
         match arrival {
             Arrival::Complete(received) if self.pair.error().is_none() => {
-                self.pair.receives.push(received);
+                self.pair.receive_queue.push(received);
             }
             Arrival::Bye(bye) => self.on_peer_bye(bye),
-            Arrival::Complete(_) | Arrival::Fragment | Arrival::Nothing => {}
+            Arrival::Complete(_) | Arrival::Fragment | Arrival::CreditsOnly => {}
         }
         if is_data {
             self.return_credits();
         }
         if credits > 0 {
-            self.pump();
+            self.post_queued();
         }
     }
 
@@ -120,7 +120,10 @@ impl VerbsLink {
             return Some((Arrival::Complete(Received::Immediate { value, bytes }), 0));
         }
         // SAFETY: the receive has completed, and is reposted only after this function returns.
-        let bytes = unsafe { self.slots.received(slot, completion.byte_len as usize) };
+        let bytes = unsafe {
+            self.message_slots
+                .received(slot, completion.byte_len as usize)
+        };
         let (header, payload) = Header::decode(bytes)?;
         let credits = u32::from(header.credits);
         state.credits += credits;
@@ -128,7 +131,7 @@ impl VerbsLink {
             return None;
         }
         let arrival = match header.kind {
-            Kind::Credits => Arrival::Nothing,
+            Kind::Credits => Arrival::CreditsOnly,
             Kind::Bye(bye) => Arrival::Bye(bye),
             Kind::Fragment { last } => {
                 use_credit(state)?;
@@ -157,11 +160,11 @@ impl VerbsLink {
         if self.state.lock().owed_credits < CREDIT_BATCH {
             return;
         }
-        if self.pair.receives.has_space() {
+        if self.pair.receive_queue.has_space() {
             self.queue_credits();
         } else {
             // The connection's task returns them when the receive queue has space.
-            self.work.notify_one();
+            self.task_notify.notify_one();
         }
     }
 
@@ -186,21 +189,21 @@ impl VerbsLink {
         self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
     }
 
-    fn receive_failed(&self, outcome: status::Type) {
-        match outcome {
+    fn on_receive_failed(&self, completion_status: status::Type) {
+        match completion_status {
             status::IBV_WC_WR_FLUSH_ERR | status::IBV_WC_REM_ACCESS_ERR => self.on_flushed(),
             _ => self.reject(OperationError::RemoteOperation),
         }
-        self.work.notify_one();
+        self.task_notify.notify_one();
     }
 
     /// Handles a failed send. `is_operation` is true if it belonged to an operation, which is then
     /// the oldest outstanding one.
-    pub(super) fn operation_failed(&self, outcome: status::Type, is_operation: bool) {
-        let error = match outcome {
+    pub(super) fn on_send_failed(&self, completion_status: status::Type, is_operation: bool) {
+        let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {
                 self.on_flushed();
-                self.work.notify_one();
+                self.task_notify.notify_one();
                 return;
             }
             status::IBV_WC_REM_ACCESS_ERR => OperationError::RemoteAccess,
@@ -225,7 +228,7 @@ impl VerbsLink {
                 OperationError::Flushed
             },
         );
-        self.work.notify_one();
+        self.task_notify.notify_one();
     }
 
     /// Handles a flush: the queue pair is in the error state. If no local operation failed, the

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl VerbsLink {
     /// Spawns the connection's task, which runs until the connection is torn down.
     pub(in crate::verbs) fn start(self: &Arc<Self>) {
-        tokio::spawn(run(self.clone()));
+        tokio::spawn(run_connection_task(self.clone()));
     }
 
     /// Enters the error state; later calls do nothing. Notifies the peer if possible, and leaves
@@ -52,18 +52,18 @@ impl VerbsLink {
             | ConnectionError::Operation(_)
             | ConnectionError::Rejected(_) => None,
         };
-        self.begin_closing(failed_operations, bye);
-        self.pump();
-        self.work.notify_one();
+        self.start_closing(failed_operations, bye);
+        self.post_queued();
+        self.task_notify.notify_one();
     }
 
     /// Wakes the connection's task if a new grant expires before the task's next wakeup.
-    pub(crate) fn schedule_expiry(&self, expires: Duration) {
+    pub(crate) fn schedule_expiry(&self, expires_in: Duration) {
         let is_sooner = Instant::now()
-            .checked_add(expires)
-            .is_some_and(|at| at < *self.next_wakeup.lock());
+            .checked_add(expires_in)
+            .is_some_and(|expiry| expiry < *self.next_wakeup.lock());
         if is_sooner {
-            self.work.notify_one();
+            self.task_notify.notify_one();
         }
     }
 
@@ -85,7 +85,7 @@ impl VerbsLink {
     }
 
     /// Returns the deadline for the oldest operation to get a credit.
-    fn not_ready_deadline(&self) -> Option<Instant> {
+    fn credit_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
         self.state.lock().blocked_since.map(|since| since + timeout)
@@ -93,9 +93,9 @@ impl VerbsLink {
 
     /// Fails the connection if the wait for a credit has timed out. The wait restarts while an
     /// earlier operation is still outstanding on the device.
-    fn check_not_ready(&self) {
+    fn check_credit_timeout(&self) {
         if self
-            .not_ready_deadline()
+            .credit_deadline()
             .is_none_or(|deadline| Instant::now() < deadline)
         {
             return;
@@ -113,9 +113,9 @@ impl VerbsLink {
     /// Releases all device resources.
     fn destroy(&self) {
         self.queue_pair.fail();
-        self.pair.grants.drop_guards();
-        let closing = self.state.lock().take_unclosed_windows();
-        drop(closing);
+        self.pair.grants.revoke_all_on_device();
+        let unclosed_windows = self.state.lock().take_unclosed_windows();
+        drop(unclosed_windows);
         self.queue_pair.destroy();
         self.device.links.remove(self.number);
         // Work requests that were not flushed can no longer execute.
@@ -135,7 +135,7 @@ impl VerbsLink {
     }
 }
 
-async fn run(link: Arc<VerbsLink>) {
+async fn run_connection_task(link: Arc<VerbsLink>) {
     let probe_interval = link.pair.tunables.operation_timeout;
     let mut probe_at = Instant::now() + probe_interval;
     while link.pair.error().is_none() {
@@ -148,16 +148,16 @@ async fn run(link: Arc<VerbsLink>) {
         // From here on, a new grant that expires before the wakeup time set below triggers another
         // iteration.
         *link.next_wakeup.lock() = probe_at;
-        let expiry = link.pair.grants.expire_guards();
-        link.check_not_ready();
-        if link.owes_credits() && link.pair.receives.has_space() {
+        let expiry = link.pair.grants.revoke_expired_on_device();
+        link.check_credit_timeout();
+        if link.owes_credits() && link.pair.receive_queue.has_space() {
             link.queue_credits();
         }
-        let alarm = [expiry, link.not_ready_deadline()]
+        let wakeup_at = [expiry, link.credit_deadline()]
             .into_iter()
             .flatten()
             .fold(probe_at, Instant::min);
-        *link.next_wakeup.lock() = alarm;
+        *link.next_wakeup.lock() = wakeup_at;
         tokio::select! {
             event = link.cm.next_event() => match event {
                 Ok(Event::Disconnected) => link.on_disconnected(),
@@ -166,9 +166,9 @@ async fn run(link: Arc<VerbsLink>) {
                 }
                 Ok(_) => {}
             },
-            () = link.work.notified() => {}
-            () = sleep_until(alarm.into()) => {}
-            () = link.pair.receives.space(), if link.owes_credits() => {}
+            () = link.task_notify.notified() => {}
+            () = sleep_until(wakeup_at.into()) => {}
+            () = link.pair.receive_queue.wait_for_space_or_close(), if link.owes_credits() => {}
         }
     }
     tear_down(&link).await;
@@ -178,13 +178,13 @@ async fn tear_down(link: &Arc<VerbsLink>) {
     // On timeout, the peer is not receiving; it will see the disconnect instead.
     let _ = timeout(
         BYE_TIMEOUT.scaled(),
-        poll_until(link, || link.state.lock().bye != ByeState::Pending),
+        poll_until(link, || link.state.lock().bye_state != ByeState::Pending),
     )
     .await;
     link.state.lock().phase = Phase::Closed;
     let _ = timeout(
         DRAIN_TIMEOUT.scaled(),
-        poll_until(link, || !link.state.lock().posting),
+        poll_until(link, || !link.state.lock().is_posting),
     )
     .await;
     link.cm.disconnect();
@@ -211,7 +211,7 @@ async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
             return;
         }
         // On timeout, poll again.
-        let _ = timeout(POLL_INTERVAL, link.work.notified()).await;
+        let _ = timeout(POLL_INTERVAL, link.task_notify.notified()).await;
     }
 }
 

@@ -5,11 +5,13 @@
 //!
 //! Invariant: a work request is added to `posted` before it is posted.
 
-use super::state::{Control, Data, Outgoing, Phase, Posted, PostedKind, State};
+use super::state::{
+    ControlRequest, DataRequest, Phase, PostedKind, PostedRequest, QueuedRequest, State,
+};
 use super::{RECEIVE_FLAG, VerbsLink};
 use crate::verbs::message::{HEADER_BYTES, Header, Kind};
 use crate::verbs::queue_pair::{
-    CONTROL_REQUESTS, DATA_REQUESTS, INLINE_BYTES, LocalBuffer, WorkKind, WorkRequest,
+    CONTROL_REQUESTS_MAX, DATA_REQUESTS_MAX, INLINE_BYTES, LocalBuffer, WorkKind, WorkRequest,
 };
 use crate::{ConnectionError, OperationError};
 use std::time::Instant;
@@ -21,10 +23,10 @@ const BLOCKING_POST_BYTES: usize = 64 << 10;
 
 impl VerbsLink {
     /// Posts as many queued work requests as possible, unless another thread is already posting.
-    pub(super) fn pump(&self) {
+    pub(super) fn post_queued(&self) {
         {
             let mut state = self.state.lock();
-            if std::mem::replace(&mut state.posting, true) {
+            if std::mem::replace(&mut state.is_posting, true) {
                 return;
             }
         }
@@ -34,9 +36,9 @@ impl VerbsLink {
                 let mut state = self.state.lock();
                 self.take_chain(&mut state, &mut chain);
                 if chain.is_empty() {
-                    state.posting = false;
+                    state.is_posting = false;
                     if state.phase != Phase::Open {
-                        self.work.notify_one();
+                        self.task_notify.notify_one();
                     }
                     return;
                 }
@@ -49,8 +51,8 @@ impl VerbsLink {
             {
                 runtime.spawn_blocking(move || {
                     link.post_chain(&chain);
-                    link.state.lock().posting = false;
-                    link.pump();
+                    link.state.lock().is_posting = false;
+                    link.post_queued();
                 });
                 return;
             }
@@ -59,13 +61,13 @@ impl VerbsLink {
     }
 
     fn post_chain(&self, chain: &[WorkRequest]) {
-        let Err(posted) = self.queue_pair.post(chain) else {
+        let Err(posted_count) = self.queue_pair.post(chain) else {
             return;
         };
         {
             // No other thread is posting, so the unposted requests are at the tail of `posted`.
             let mut state = self.state.lock();
-            for _ in posted..chain.len() {
+            for _ in posted_count..chain.len() {
                 if let Some(entry) = state.posted.pop_back() {
                     // The request was not executed, so a window that it would have closed is kept
                     // until teardown.
@@ -80,29 +82,29 @@ impl VerbsLink {
     fn take_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
         while chain.len() < CHAIN_MAX
             && state.phase != Phase::Closed
-            && state.posted.len() - state.posted_data < CONTROL_REQUESTS
-            && let Some(control) = state.control.pop_front()
+            && state.posted.len() - state.posted_data_count < CONTROL_REQUESTS_MAX
+            && let Some(control) = state.control_queue.pop_front()
         {
             let (kind, work) = match control {
-                Control::Bind(binding) => {
+                ControlRequest::Bind(binding) => {
                     (PostedKind::Bind(binding.clone()), WorkKind::Bind(binding))
                 }
-                Control::Unbind(closing) => {
-                    let work = WorkKind::Invalidate { key: closing.key };
-                    (PostedKind::Unbind(closing), work)
+                ControlRequest::Unbind(window) => {
+                    let work = WorkKind::Invalidate { key: window.key };
+                    (PostedKind::Unbind(window), work)
                 }
-                Control::Credits => {
+                ControlRequest::Credits => {
                     state.credits_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
                             // The receive queue may have filled since the credits became due. The
                             // connection's task returns them when it has space.
-                            self.work.notify_one();
+                            self.task_notify.notify_one();
                             continue;
                         }
                         credits => (
                             PostedKind::Credits,
-                            inline(
+                            inline_send(
                                 Header {
                                     kind: Kind::Credits,
                                     credits,
@@ -112,7 +114,7 @@ impl VerbsLink {
                         ),
                     }
                 }
-                Control::Probe => {
+                ControlRequest::Probe => {
                     let local = LocalBuffer {
                         address: 0,
                         bytes: 0,
@@ -128,9 +130,9 @@ impl VerbsLink {
                         },
                     )
                 }
-                Control::Bye(bye) => (
+                ControlRequest::Bye(bye) => (
                     PostedKind::Bye,
-                    inline(
+                    inline_send(
                         Header {
                             kind: Kind::Bye(bye),
                             credits: 0,
@@ -139,7 +141,7 @@ impl VerbsLink {
                     ),
                 ),
             };
-            let entry = Posted {
+            let entry = PostedRequest {
                 completes_through: 0,
                 sequence: 0,
                 slot: None,
@@ -152,9 +154,9 @@ impl VerbsLink {
         // Control requests go first: a message must not arrive before the window that it refers to
         // is open.
         while chain.len() < CHAIN_MAX
-            && state.control.is_empty()
+            && state.control_queue.is_empty()
             && state.phase == Phase::Open
-            && state.posted_data < DATA_REQUESTS
+            && state.posted_data_count < DATA_REQUESTS_MAX
             && let Some(outgoing) = state.outbox.pop_front()
         {
             if let Err(outgoing) = self.take_data(state, chain, outgoing) {
@@ -168,24 +170,24 @@ impl VerbsLink {
         &self,
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
-        outgoing: Outgoing,
-    ) -> Result<(), Outgoing> {
+        outgoing: QueuedRequest,
+    ) -> Result<(), QueuedRequest> {
         let needs_credit = match &outgoing.data {
-            Data::Write { immediate, .. } => immediate.is_some(),
-            Data::Read { .. } => false,
-            Data::Fragment { .. } => true,
+            DataRequest::Write { immediate, .. } => immediate.is_some(),
+            DataRequest::Read { .. } => false,
+            DataRequest::Fragment { .. } => true,
         };
         if needs_credit && state.credits == 0 {
             if state.blocked_since.is_none() {
                 state.blocked_since = Some(Instant::now());
-                self.work.notify_one();
+                self.task_notify.notify_one();
             }
             return Err(outgoing);
         }
         let (slot, work) = match &outgoing.data {
-            Data::Write {
+            DataRequest::Write {
                 local,
-                to,
+                remote: to,
                 immediate,
             } => (
                 None,
@@ -196,7 +198,10 @@ impl VerbsLink {
                     immediate: *immediate,
                 },
             ),
-            Data::Read { local, from } => (
+            DataRequest::Read {
+                local,
+                remote: from,
+            } => (
                 None,
                 WorkKind::Read {
                     local: *local,
@@ -204,12 +209,15 @@ impl VerbsLink {
                     key: from.key as u32,
                 },
             ),
-            Data::Fragment { bytes, last } => {
+            DataRequest::Fragment {
+                bytes,
+                is_last: last,
+            } => {
                 let is_inline = HEADER_BYTES + bytes.len() <= INLINE_BYTES;
                 let slot = if is_inline {
                     None
                 } else {
-                    state.free_slots.pop()
+                    state.free_send_slots.pop()
                 };
                 if slot.is_none() && !is_inline {
                     return Err(outgoing);
@@ -221,8 +229,8 @@ impl VerbsLink {
                 (
                     slot,
                     slot.map_or_else(
-                        || inline(header, bytes),
-                        |slot| self.stage(slot, header, bytes),
+                        || inline_send(header, bytes),
+                        |slot| self.stage_send(slot, header, bytes),
                     ),
                 )
             }
@@ -230,12 +238,12 @@ impl VerbsLink {
         state.credits -= u32::from(needs_credit);
         let sequence = outgoing.sequence;
         let is_last = match &outgoing.data {
-            Data::Fragment { last, .. } => *last,
-            Data::Write { .. } | Data::Read { .. } => true,
+            DataRequest::Fragment { is_last: last, .. } => *last,
+            DataRequest::Write { .. } | DataRequest::Read { .. } => true,
         };
-        let through = if is_last { sequence } else { sequence - 1 };
-        let entry = Posted {
-            completes_through: through,
+        let completes_through = if is_last { sequence } else { sequence - 1 };
+        let entry = PostedRequest {
+            completes_through,
             sequence,
             slot,
             signalled: outgoing.signalled,
@@ -249,11 +257,11 @@ impl VerbsLink {
         &self,
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
-        entry: Posted,
+        entry: PostedRequest,
         work: WorkKind,
     ) {
         let number = state.oldest_number + state.posted.len() as u64;
-        state.posted_data += usize::from(matches!(entry.kind, PostedKind::Data));
+        state.posted_data_count += usize::from(matches!(entry.kind, PostedKind::Data));
         let signalled = entry.signalled;
         state.posted.push_back(entry);
         let id = u64::from(self.number) << 32 | u64::from(number as u32 & !RECEIVE_FLAG);
@@ -267,25 +275,25 @@ impl VerbsLink {
     /// Takes the credits to piggyback on an outgoing SEND. Returns 0 while the receive queue is
     /// full.
     fn take_owed_credits(&self, state: &mut State) -> u16 {
-        if !self.pair.receives.has_space() {
+        if !self.pair.receive_queue.has_space() {
             return 0;
         }
         std::mem::take(&mut state.owed_credits) as u16
     }
 
-    fn stage(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
+    fn stage_send(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
         // SAFETY: the slot was free, and this request owns it until completion.
-        let bytes = unsafe { self.slots.fill(slot, [&header.encode(), payload]) };
+        let bytes = unsafe { self.message_slots.fill(slot, [&header.encode(), payload]) };
         let local = LocalBuffer {
-            address: self.slots.address(slot),
+            address: self.message_slots.address(slot),
             bytes: bytes as u32,
-            key: self.slots.local_key(),
+            key: self.message_slots.local_key(),
         };
         WorkKind::Send { local }
     }
 }
 
-fn inline(header: Header, payload: &[u8]) -> WorkKind {
+fn inline_send(header: Header, payload: &[u8]) -> WorkKind {
     let mut bytes = [0; INLINE_BYTES];
     let length = HEADER_BYTES + payload.len();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());

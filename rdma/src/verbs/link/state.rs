@@ -25,15 +25,15 @@ pub(super) enum Phase {
 
 pub(super) struct State {
     pub(super) phase: Phase,
-    pub(super) outbox: VecDeque<Outgoing>,
-    pub(super) control: VecDeque<Control>,
-    pub(super) posted: VecDeque<Posted>,
+    pub(super) outbox: VecDeque<QueuedRequest>,
+    pub(super) control_queue: VecDeque<ControlRequest>,
+    pub(super) posted: VecDeque<PostedRequest>,
     /// The number of the oldest entry of `posted`.
     pub(super) oldest_number: u64,
-    pub(super) posted_data: usize,
+    pub(super) posted_data_count: usize,
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
-    pub(super) posting: bool,
-    pub(super) free_slots: Vec<usize>,
+    pub(super) is_posting: bool,
+    pub(super) free_send_slots: Vec<usize>,
     /// Number of the peer's receives that may still be consumed.
     pub(super) credits: u32,
     /// Number of consumed local receives whose credits have not been returned to the peer.
@@ -42,13 +42,13 @@ pub(super) struct State {
     /// When the oldest operation became blocked solely on a credit.
     pub(super) blocked_since: Option<Instant>,
     /// Number of receives posted to the device.
-    pub(super) receives: usize,
+    pub(super) posted_receives: usize,
     pub(super) partial_message: Vec<u8>,
-    pub(super) bye: ByeState,
+    pub(super) bye_state: ByeState,
     /// Failed operations, whose memory is held until the queue pair is destroyed.
     pub(super) failed_operations: Vec<Operation>,
     /// Windows that the device did not invalidate before the connection ended.
-    pub(super) closing: Vec<ClosingWindow>,
+    pub(super) unclosed_windows: Vec<ClosingWindow>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,30 +59,30 @@ pub(super) enum ByeState {
 }
 
 /// A queued work request, with the sequence number of its operation.
-pub(super) struct Outgoing {
+pub(super) struct QueuedRequest {
     pub(super) sequence: u64,
     /// Set on the last request of a chain.
     pub(super) signalled: bool,
-    pub(super) data: Data,
+    pub(super) data: DataRequest,
 }
 
-pub(super) enum Data {
+pub(super) enum DataRequest {
     Write {
         local: LocalBuffer,
-        to: Remote,
+        remote: Remote,
         immediate: Option<u32>,
     },
     Read {
         local: LocalBuffer,
-        from: Remote,
+        remote: Remote,
     },
     Fragment {
         bytes: Bytes,
-        last: bool,
+        is_last: bool,
     },
 }
 
-pub(super) enum Control {
+pub(super) enum ControlRequest {
     Bind(Arc<WindowBinding>),
     Unbind(ClosingWindow),
     Credits,
@@ -91,7 +91,7 @@ pub(super) enum Control {
 }
 
 /// A work request that is outstanding on the device.
-pub(super) struct Posted {
+pub(super) struct PostedRequest {
     /// Its completion completes all operations up to this sequence number.
     pub(super) completes_through: u64,
     pub(super) sequence: u64,
@@ -115,27 +115,27 @@ impl State {
         Self {
             phase: Phase::Open,
             outbox: VecDeque::new(),
-            control: VecDeque::new(),
+            control_queue: VecDeque::new(),
             posted: VecDeque::new(),
             oldest_number: 0,
-            posted_data: 0,
-            posting: false,
-            free_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
+            posted_data_count: 0,
+            is_posting: false,
+            free_send_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
             credits,
             owed_credits: 0,
             credits_queued: false,
             blocked_since: None,
-            receives: 0,
+            posted_receives: 0,
             partial_message: Vec::new(),
-            bye: ByeState::None,
+            bye_state: ByeState::None,
             failed_operations: Vec::new(),
-            closing: Vec::new(),
+            unclosed_windows: Vec::new(),
         }
     }
 
     /// Returns whether no sends or receives are outstanding on the device.
     pub(super) fn is_drained(&self) -> bool {
-        self.posted.is_empty() && self.receives == 0 && !self.posting
+        self.posted.is_empty() && self.posted_receives == 0 && !self.is_posting
     }
 
     /// Returns whether the device will still report an operation's completion. Requests after the
@@ -153,35 +153,39 @@ impl State {
 impl State {
     /// Releases the resources of a work request that is no longer on the device. Returns the window
     /// it closed, if any, which the caller must finish without holding the lock.
-    pub(super) fn retire(&mut self, entry: Posted, is_executed: bool) -> Option<ClosingWindow> {
-        self.free_slots.extend(entry.slot);
+    pub(super) fn retire(
+        &mut self,
+        entry: PostedRequest,
+        is_executed: bool,
+    ) -> Option<ClosingWindow> {
+        self.free_send_slots.extend(entry.slot);
         match entry.kind {
-            PostedKind::Data => self.posted_data -= 1,
+            PostedKind::Data => self.posted_data_count -= 1,
             PostedKind::Bind(binding) => binding.mark_completed(),
             PostedKind::Unbind(closing) if is_executed => return Some(closing),
-            PostedKind::Unbind(closing) => self.closing.push(closing),
+            PostedKind::Unbind(closing) => self.unclosed_windows.push(closing),
             PostedKind::Credits | PostedKind::Probe => {}
-            PostedKind::Bye => self.bye = ByeState::Sent,
+            PostedKind::Bye => self.bye_state = ByeState::Sent,
         }
         None
     }
 
     /// Takes the windows that the device will no longer invalidate.
     pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
-        let waiting = std::mem::take(&mut self.control)
+        let queued_windows = std::mem::take(&mut self.control_queue)
             .into_iter()
             .filter_map(|control| match control {
-                Control::Unbind(closing) => Some(closing),
+                ControlRequest::Unbind(closing) => Some(closing),
                 // The binding was never posted, so release its waiters.
-                Control::Bind(binding) => {
+                ControlRequest::Bind(binding) => {
                     binding.mark_completed();
                     None
                 }
-                Control::Credits | Control::Probe | Control::Bye(_) => None,
+                ControlRequest::Credits | ControlRequest::Probe | ControlRequest::Bye(_) => None,
             });
-        std::mem::take(&mut self.closing)
+        std::mem::take(&mut self.unclosed_windows)
             .into_iter()
-            .chain(waiting)
+            .chain(queued_windows)
             .collect()
     }
 }

@@ -17,9 +17,9 @@
 
 use super::VerbsLink;
 use super::closing::{ClosingWindow, WindowGrant};
-use super::state::{Control, Phase};
+use super::state::{ControlRequest, Phase};
 use crate::GrantError;
-use crate::engine::grants::{ADDRESS_BASE, GrantKey, Right};
+use crate::engine::grants::{ADDRESS_BASE, AccessRight, GrantKey};
 use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::device::GrantMethod;
@@ -35,7 +35,7 @@ const SPIN_TIME: Duration = Duration::from_micros(50);
 /// `SPIN_TIME` for software devices, where a kernel thread does the work.
 const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
 /// Maximum window size. mlx5 rejects larger bindings, and a rejected post breaks the connection.
-const BYTES_MAX: u32 = 1 << 31;
+const WINDOW_BYTES_MAX: u32 = 1 << 31;
 /// Number of windows preallocated per connection. More are allocated on demand, and kept.
 const INITIAL_WINDOWS: usize = 16;
 
@@ -44,16 +44,16 @@ impl VerbsLink {
     /// allocation may succeed later.
     pub(in crate::verbs) fn preallocate_windows(&self) {
         if self.device.grant_method != GrantMethod::Region {
-            let allocated = (0..INITIAL_WINDOWS)
+            let new_windows = (0..INITIAL_WINDOWS)
                 .map_while(|_| MemoryWindow::allocate(&self.device.domain).ok());
-            self.windows.lock().extend(allocated);
+            self.free_windows.lock().extend(new_windows);
         }
     }
 
     /// Takes the least recently closed window, so that keys are reused as late as possible.
     fn take_free_window(&self) -> io::Result<MemoryWindow> {
-        let free = self.windows.lock().pop_front();
-        free.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
+        let free_window = self.free_windows.lock().pop_front();
+        free_window.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
     }
 
     /// Grants the peer one kind of access to exactly this range of the pool or of caller-owned
@@ -62,7 +62,7 @@ impl VerbsLink {
         &self,
         address: u64,
         bytes: u32,
-        right: Right,
+        right: AccessRight,
         host: Option<Arc<AdoptedMemory>>,
     ) -> Result<GrantKey, GrantError> {
         if self.pair.error().is_some() {
@@ -72,12 +72,12 @@ impl VerbsLink {
             // There is nothing to access, and the device would reject an empty window.
             return Ok(GrantKey::Random);
         }
-        if bytes > BYTES_MAX {
+        if bytes > WINDOW_BYTES_MAX {
             return Err(GrantError::NoResources);
         }
         let host_for_counters = host.clone();
         let key = self
-            .try_open(address, bytes, right, host)
+            .try_open_window(address, bytes, right, host)
             .map_err(|error| {
                 tracing::warn!(%error, "failed to create a grant on the RDMA device");
                 GrantError::NoResources
@@ -88,11 +88,11 @@ impl VerbsLink {
         Ok(key)
     }
 
-    fn try_open(
+    fn try_open_window(
         &self,
         address: u64,
         bytes: u32,
-        right: Right,
+        right: AccessRight,
         host: Option<Arc<AdoptedMemory>>,
     ) -> io::Result<GrantKey> {
         let device = &self.device;
@@ -104,13 +104,13 @@ impl VerbsLink {
             host,
         };
         let is_writable = window.host.as_ref().is_none_or(|host| host.is_writable());
-        let is_on_device = window
+        let is_dma_buf = window
             .host
             .as_ref()
             .is_some_and(|host| host.dma_buf().is_some());
         // Windows cannot be bound to a DMA-BUF: the kernel does not accept that access flag for one
         // (`UVERBS_METHOD_REG_DMABUF_MR` in uverbs_std_types_mr.c).
-        let method = if is_on_device {
+        let method = if is_dma_buf {
             GrantMethod::Region
         } else {
             device.grant_method
@@ -130,9 +130,9 @@ impl VerbsLink {
             }
             (GrantMethod::Region, _) => {
                 let access = match right {
-                    Right::Read if is_writable => Access::RemoteRead,
-                    Right::Read => Access::RemoteReadOnly,
-                    Right::Write => Access::RemoteWrite,
+                    AccessRight::Read if is_writable => Access::RemoteRead,
+                    AccessRight::Read => Access::RemoteReadOnly,
+                    AccessRight::Write => Access::RemoteWrite,
                 };
                 let region = self.register(&window, address, bytes, access)?;
                 let key = u64::from(region.remote_key());
@@ -141,16 +141,16 @@ impl VerbsLink {
             }
         }
         let free_window = self.take_free_window()?;
-        let shared = window
+        let shared_region = window
             .host_registration
             .as_ref()
             .map_or(&device.region, |backing| backing.region());
-        let backing = window.region.as_ref().unwrap_or(shared);
+        let backing = window.region.as_ref().unwrap_or(shared_region);
         let binding = WindowBinding::new(free_window, backing, (address, bytes), right);
         let key = u64::from(binding.key);
         window.binding = Some(binding.clone());
         self.post_binding(binding.clone());
-        self.spin_until(|| binding.is_completed(), self.soon());
+        self.spin_until(|| binding.is_completed(), self.spin_time());
         Ok(GrantKey::Device(key, Box::new(window)))
     }
 
@@ -164,28 +164,28 @@ impl VerbsLink {
         access: Access,
     ) -> io::Result<Region> {
         let device = &self.device;
-        let (base, begin) = match &window.host {
+        let (base, base_offset) = match &window.host {
             None => (device.pool.mapping().base(), 0),
             Some(host) => (host.start(), host.offset()),
         };
-        let from = (address - ADDRESS_BASE) as usize - begin;
+        let offset = (address - ADDRESS_BASE) as usize - base_offset;
         if let Some(dma_buf) = window.host.as_ref().and_then(|host| host.dma_buf()) {
             return dma_buf::register(
                 &device.domain,
                 dma_buf,
-                from,
+                offset,
                 bytes as usize,
                 address,
                 access,
             );
         }
-        let memory = base.as_ptr().wrapping_add(from);
+        let memory = base.as_ptr().wrapping_add(offset);
         // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in memory
         // that the window keeps alive. Grants and windows are dropped before that memory.
         unsafe { Region::register(&device.domain, memory, bytes as usize, address, access) }
     }
 
-    pub(super) fn soon(&self) -> Duration {
+    pub(super) fn spin_time(&self) -> Duration {
         if self.device.is_software {
             SPIN_TIME_SOFTWARE
         } else {
@@ -205,15 +205,17 @@ impl VerbsLink {
 
     /// Queues the invalidation of a window. Returns the window instead if the connection has ended
     /// and so executes no more requests.
-    pub(super) fn post_closing(&self, closing: ClosingWindow) -> Option<ClosingWindow> {
+    pub(super) fn post_invalidation(&self, closing_window: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();
             if state.phase != Phase::Open {
-                return Some(closing);
+                return Some(closing_window);
             }
-            state.control.push_back(Control::Unbind(closing));
+            state
+                .control_queue
+                .push_back(ControlRequest::Unbind(closing_window));
         }
-        self.pump();
+        self.post_queued();
         None
     }
 }

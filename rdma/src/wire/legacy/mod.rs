@@ -27,8 +27,8 @@ pub(crate) const PUBLIC_BYTES: usize = 32;
 
 /// One end's X25519 key pair for a single connection.
 pub(crate) struct EphemeralKeyPair {
-    private: PrivateKey,
-    pub(crate) public: [u8; PUBLIC_BYTES],
+    private_key: PrivateKey,
+    pub(crate) public_key: [u8; PUBLIC_BYTES],
 }
 
 impl EphemeralKeyPair {
@@ -39,13 +39,16 @@ impl EphemeralKeyPair {
         // connections too.
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
-        let private = PrivateKey::from_private_key(&X25519, &*seed)?;
-        let public = private
+        let private_key = PrivateKey::from_private_key(&X25519, &*seed)?;
+        let public_key = private_key
             .compute_public_key()?
             .as_ref()
             .try_into()
             .map_err(|_| Unspecified)?;
-        Ok(Self { private, public })
+        Ok(Self {
+            private_key,
+            public_key,
+        })
     }
 
     /// Derives the shared secret. Fails if the peer's public key is a low-order point, which would
@@ -56,12 +59,12 @@ impl EphemeralKeyPair {
         session_key: &[u8; 32],
     ) -> Result<SharedSecret, Unspecified> {
         agree(
-            &self.private,
+            &self.private_key,
             UnparsedPublicKey::new(&X25519, peer_public_key),
             Unspecified,
-            |shared| {
+            |shared_secret| {
                 Ok(SharedSecret(
-                    Salt::new(HKDF_SHA256, session_key).extract(shared),
+                    Salt::new(HKDF_SHA256, session_key).extract(shared_secret),
                 ))
             },
         )
@@ -69,16 +72,16 @@ impl EphemeralKeyPair {
 }
 
 /// Returns the record ciphers for the two directions of a stream.
-pub(crate) fn records(
+pub(crate) fn record_ciphers(
     secret: &SharedSecret,
     is_initiator: bool,
 ) -> Result<(Sealer, Opener), Unspecified> {
-    let initiators = secret.keys("initiator to acceptor")?;
-    let acceptors = secret.keys("acceptor to initiator")?;
+    let initiator_keys = secret.derive_keys("initiator to acceptor")?;
+    let acceptor_keys = secret.derive_keys("acceptor to initiator")?;
     let (send_keys, receive_keys) = if is_initiator {
-        (initiators, acceptors)
+        (initiator_keys, acceptor_keys)
     } else {
-        (acceptors, initiators)
+        (acceptor_keys, initiator_keys)
     };
     Ok((Sealer::new(send_keys), Opener::new(receive_keys)))
 }
@@ -88,29 +91,31 @@ mod tests {
     use super::*;
     use crate::document::{assert_documented, vector};
 
-    fn documented(name: &str) -> [u8; 32] {
+    fn documented_bytes(name: &str) -> [u8; 32] {
         let digits = vector(name);
-        std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap())
+        std::array::from_fn(|i| u8::from_str_radix(&digits[2 * i..2 * i + 2], 16).unwrap())
     }
 
     #[test]
     fn keys_and_records_match_documented_vectors() {
-        let shared = documented("X25519");
-        let secret = SharedSecret(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
-        let mut sealer = records(&secret, true).unwrap().0;
+        let x25519_secret = documented_bytes("X25519");
+        let secret = SharedSecret(
+            Salt::new(HKDF_SHA256, &documented_bytes("session")).extract(&x25519_secret),
+        );
+        let mut sealer = record_ciphers(&secret, true).unwrap().0;
         let (mut first, mut second) = (Vec::new(), Vec::new());
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);
         assert_documented(&[
             (
                 "initiator to acceptor",
-                &secret.bytes("initiator to acceptor").unwrap(),
+                &secret.derive_bytes("initiator to acceptor").unwrap(),
             ),
             (
                 "acceptor to initiator",
-                &secret.bytes("acceptor to initiator").unwrap(),
+                &secret.derive_bytes("acceptor to initiator").unwrap(),
             ),
-            ("binding", &secret.bytes("binding").unwrap()),
+            ("binding", &secret.derive_bytes("binding").unwrap()),
             ("record 0", &first),
             ("record 1", &second),
         ]);
@@ -119,29 +124,32 @@ mod tests {
     #[test]
     fn only_the_two_ends_share_the_secret() {
         let [left, right, third] = std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
-        let (to_left, to_right) = (left.public, right.public);
+        let (left_public_key, right_public_key) = (left.public_key, right.public_key);
         let left_binding = left
-            .agree(&to_right, &[1; 32])
+            .agree(&right_public_key, &[1; 32])
             .unwrap()
-            .bytes("binding")
+            .derive_bytes("binding")
             .unwrap();
         let right_binding = right
-            .agree(&to_left, &[1; 32])
+            .agree(&left_public_key, &[1; 32])
             .unwrap()
-            .bytes("binding")
+            .derive_bytes("binding")
             .unwrap();
         assert_eq!(left_binding, right_binding);
         assert_ne!(
             third
-                .agree(&to_left, &[1; 32])
+                .agree(&left_public_key, &[1; 32])
                 .unwrap()
-                .bytes("binding")
+                .derive_bytes("binding")
                 .unwrap(),
             left_binding
         );
-        let zero = EphemeralKeyPair::generate()
+        let low_order_result = EphemeralKeyPair::generate()
             .unwrap()
             .agree(&[0; 32], &[1; 32]);
-        assert!(zero.is_err(), "a low-order public key should be rejected");
+        assert!(
+            low_order_result.is_err(),
+            "a low-order public key should be rejected"
+        );
     }
 }

@@ -62,7 +62,7 @@ impl Sealer {
                 out.truncate(start);
                 break;
             }
-            self.close(out, start, bytes);
+            self.finish_record(out, start, bytes);
             consumed += bytes;
         }
         consumed
@@ -71,12 +71,12 @@ impl Sealer {
     /// Finishes the record at `out[start..]`: fills in its header, encrypts it in place and appends
     /// the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
-    fn close(&mut self, out: &mut Vec<u8>, start: usize, bytes: usize) {
-        let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
-        let (header_slot, plain) = out[start..].split_at_mut(HEADER_BYTES);
+    fn finish_record(&mut self, out: &mut Vec<u8>, start: usize, bytes: usize) {
+        let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next_key_and_nonce());
+        let (header_slot, plaintext) = out[start..].split_at_mut(HEADER_BYTES);
         header_slot.copy_from_slice(&header);
         let tag = key
-            .seal_in_place_separate_tag(nonce, Aad::from(header), plain)
+            .seal_in_place_separate_tag(nonce, Aad::from(header), plaintext)
             .expect("a record is within AES-GCM's length limit");
         out.extend_from_slice(tag.as_ref());
     }
@@ -89,7 +89,7 @@ pub struct Opener {
     /// The range of `buffer` that is received but not yet decrypted.
     received: Range<usize>,
     /// The range of `buffer` that is decrypted but not yet consumed. Precedes `received`.
-    plain: Range<usize>,
+    decrypted: Range<usize>,
 }
 
 impl Opener {
@@ -100,7 +100,7 @@ impl Opener {
             keys,
             buffer,
             received: 0..0,
-            plain: 0..0,
+            decrypted: 0..0,
         }
     }
 
@@ -111,7 +111,7 @@ impl Opener {
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<&[u8]> {
-        while self.plain.is_empty() && !self.open()? {
+        while self.decrypted.is_empty() && !self.open_next_record()? {
             self.buffer.copy_within(self.received.clone(), 0);
             self.received = 0..self.received.len();
             match receive(&mut self.buffer[self.received.end..])? {
@@ -120,16 +120,16 @@ impl Opener {
                 bytes => self.received.end += bytes,
             }
         }
-        Ok(&self.buffer[self.plain.clone()])
+        Ok(&self.buffer[self.decrypted.clone()])
     }
 
     /// Marks `bytes` bytes returned by [`Opener::fill`] as consumed.
     pub fn consume(&mut self, bytes: usize) {
-        self.plain.start = (self.plain.start + bytes).min(self.plain.end);
+        self.decrypted.start = (self.decrypted.start + bytes).min(self.decrypted.end);
     }
 
     /// Decrypts the next record. Returns false if it has not been fully received.
-    fn open(&mut self) -> io::Result<bool> {
+    fn open_next_record(&mut self) -> io::Result<bool> {
         let received = &mut self.buffer[self.received.clone()];
         let Some((header, rest)) = received.split_first_chunk_mut::<HEADER_BYTES>() else {
             return Ok(false);
@@ -141,11 +141,11 @@ impl Opener {
         let Some(record) = rest.get_mut(..bytes + TAG_BYTES) else {
             return Ok(false);
         };
-        let (key, nonce) = self.keys.next();
+        let (key, nonce) = self.keys.next_key_and_nonce();
         key.open_in_place(nonce, Aad::from(*header), record)
             .map_err(|_| authentication_error())?;
         let start = self.received.start + HEADER_BYTES;
-        self.plain = start..start + bytes;
+        self.decrypted = start..start + bytes;
         self.received.start += bytes + OVERHEAD_BYTES;
         Ok(true)
     }
@@ -174,18 +174,18 @@ mod tests {
     fn open(opener: &mut Opener, mut stream: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
         let mut plaintext = Vec::new();
         loop {
-            let plain = opener.fill(|into| {
-                let bytes = chunk.min(into.len()).min(stream.len());
+            let chunk_plaintext = opener.fill(|buf| {
+                let bytes = chunk.min(buf.len()).min(stream.len());
                 let (head, tail) = stream.split_at(bytes);
-                into[..bytes].copy_from_slice(head);
+                buf[..bytes].copy_from_slice(head);
                 stream = tail;
                 Ok(bytes)
             })?;
-            if plain.is_empty() {
+            if chunk_plaintext.is_empty() {
                 return Ok(plaintext);
             }
-            plaintext.extend_from_slice(plain);
-            let bytes = plain.len();
+            plaintext.extend_from_slice(chunk_plaintext);
+            let bytes = chunk_plaintext.len();
             opener.consume(bytes);
         }
     }
@@ -194,30 +194,30 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_is_said_is_understood_however_it_is_cut(
-            parts in prop::collection::vec(0usize..40_000, 1..6), most in 1usize..100_000, piece in 1usize..200_000,
+        fn any_split_of_writes_and_reads_round_trips(
+            parts in prop::collection::vec(0usize..40_000, 1..6), limit in 1usize..100_000, chunk in 1usize..200_000,
         ) {
             let parts: Vec<Vec<u8>> = parts.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
-            let all = parts.concat();
-            let ((mut sealer, mut opener), mut stream, mut taken) = (cipher_pair(), Vec::new(), 0);
-            while taken < all.len() {
-                let rest = parts.iter().scan(taken, |skip, part| {
+            let plaintext = parts.concat();
+            let ((mut sealer, mut opener), mut stream, mut total_consumed) = (cipher_pair(), Vec::new(), 0);
+            while total_consumed < plaintext.len() {
+                let rest = parts.iter().scan(total_consumed, |skip, part| {
                     let skipped = part.len().min(*skip);
                     *skip -= skipped;
                     Some(&part[skipped..])
                 });
-                let now = sealer.seal(rest, most, &mut stream);
-                prop_assert!(now > 0 && now < most + PLAIN_BYTES_MAX);
-                taken += now;
+                let consumed = sealer.seal(rest, limit, &mut stream);
+                prop_assert!(consumed > 0 && consumed < limit + PLAIN_BYTES_MAX);
+                total_consumed += consumed;
             }
-            prop_assert_eq!(open(&mut opener, &stream, piece).unwrap(), all);
+            prop_assert_eq!(open(&mut opener, &stream, chunk).unwrap(), plaintext);
         }
 
         #[test]
-        fn any_other_bytes_end_the_stream(at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn modified_record_is_rejected(position in any::<prop::sample::Index>(), bit in 0u8..8) {
             let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut stream);
-            stream[at.index(1020)] ^= 1 << bit;
+            stream[position.index(1020)] ^= 1 << bit;
             prop_assert!(open(&mut opener, &stream, usize::MAX).is_err());
         }
     }
@@ -230,37 +230,39 @@ mod tests {
             sealer.seal([&[number as u8; 100][..]], usize::MAX, &mut record);
             record
         });
-        let reordered = |order: &[usize]| {
+        let open_in_order = |order: &[usize]| {
             let stream: Vec<u8> = order
                 .iter()
                 .flat_map(|number| records[*number].clone())
                 .collect();
             open(&mut cipher_pair().1, &stream, usize::MAX).map(|plain| plain.len())
         };
-        assert_eq!(reordered(&[0, 1, 2]).unwrap(), 300);
+        assert_eq!(open_in_order(&[0, 1, 2]).unwrap(), 300);
         for order in [&[0, 2][..], &[0, 0], &[1, 0], &[0, 1, 1]] {
             assert_eq!(
-                reordered(order).unwrap_err().kind(),
+                open_in_order(order).unwrap_err().kind(),
                 io::ErrorKind::InvalidData,
                 "{order:?}"
             );
         }
-        let truncated = open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
-        assert_eq!(truncated.kind(), io::ErrorKind::UnexpectedEof);
+        let truncation_error =
+            open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
+        assert_eq!(truncation_error.kind(), io::ErrorKind::UnexpectedEof);
     }
 
     #[test]
     fn both_ends_rotate_keys_in_step() {
         let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
-        (sealer.0.number, opener.keys.number) = (RECORDS_PER_KEY - 1, RECORDS_PER_KEY - 1);
+        (sealer.0.next_record_number, opener.keys.next_record_number) =
+            (RECORDS_PER_KEY - 1, RECORDS_PER_KEY - 1);
         for part in [b"last", b"next", b"more"] {
             sealer.seal([&part[..]], usize::MAX, &mut stream);
         }
         assert_eq!(open(&mut opener, &stream, 5).unwrap(), b"lastnextmore");
-        let (_, mut old) = cipher_pair();
-        old.keys.number = RECORDS_PER_KEY + 1;
+        let (_, mut unrotated_opener) = cipher_pair();
+        unrotated_opener.keys.next_record_number = RECORDS_PER_KEY + 1;
         assert!(
-            open(&mut old, &stream[48..], 5).is_err(),
+            open(&mut unrotated_opener, &stream[48..], 5).is_err(),
             "the first key should not decrypt the last record"
         );
     }

@@ -5,7 +5,7 @@
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
-use super::{Issuer, ProviderError, discovery};
+use super::{Issuer, ProviderError, fetch_discovery};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -53,8 +53,8 @@ impl SignInError {
     }
 }
 
-fn truncate(text: &str) -> String {
-    text.chars().take(ECHOED_LENGTH_MAX).collect()
+fn truncate(message: &str) -> String {
+    message.chars().take(ECHOED_LENGTH_MAX).collect()
 }
 
 impl From<ProviderError> for SignInError {
@@ -67,11 +67,11 @@ impl From<ProviderError> for SignInError {
                     error = error.to_string(),
                     "request to an identity provider failed"
                 );
-                let text = "The identity provider could not be reached, or sent an invalid response. See \
+                let message = "The identity provider could not be reached, or sent an invalid response. See \
                      the gateway's log for details";
-                Self(text.to_owned())
+                Self(message.to_owned())
             }
-            ProviderError::Malformed(text) => Self(text.to_owned()),
+            ProviderError::Malformed(message) => Self(message.to_owned()),
         }
     }
 }
@@ -104,10 +104,10 @@ impl SignInAttempt {
 
     /// Whether the `state` of a callback belongs to this attempt.
     pub fn matches_state(&self, state: &str) -> bool {
-        state == self.derive("state")
+        state == self.derive_value("state")
     }
 
-    fn derive(&self, purpose: &str) -> String {
+    fn derive_value(&self, purpose: &str) -> String {
         URL_SAFE_NO_PAD.encode(digest(&SHA256, format!("{purpose} {}", self.0).as_bytes()))
     }
 }
@@ -121,19 +121,19 @@ impl OAuthClient {
         attempt: &SignInAttempt,
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
-        let endpoint = discovery(issuer).await?.authorization_endpoint;
+        let endpoint = fetch_discovery(issuer).await?.authorization_endpoint;
         let endpoint = endpoint.ok_or_else(|| {
             SignInError::rejected("its discovery document has no authorization endpoint")
         })?;
         let challenge =
-            URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive("verifier").as_bytes()));
+            URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive_value("verifier").as_bytes()));
         let query = encode_form(&[
             ("response_type", "code"),
             ("scope", "openid profile email"),
             ("client_id", self.id.as_str()),
             ("redirect_uri", redirect_uri),
-            ("state", attempt.derive("state").as_str()),
-            ("nonce", attempt.derive("nonce").as_str()),
+            ("state", attempt.derive_value("state").as_str()),
+            ("nonce", attempt.derive_value("nonce").as_str()),
             ("code_challenge", challenge.as_str()),
             ("code_challenge_method", "S256"),
         ]);
@@ -155,18 +155,18 @@ impl OAuthClient {
         struct TokenResponse {
             id_token: String,
         }
-        let document = discovery(issuer).await?;
+        let document = fetch_discovery(issuer).await?;
         let endpoint = document
             .token_endpoint
             .ok_or_else(|| SignInError::rejected("its discovery document has no token endpoint"))?;
-        let verifier = attempt.derive("verifier");
+        let verifier = attempt.derive_value("verifier");
         let mut fields = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
             ("redirect_uri", redirect_uri),
             ("code_verifier", verifier.as_str()),
         ];
-        let supports = |method: &str| {
+        let supports_auth_method = |method: &str| {
             document
                 .token_endpoint_auth_methods_supported
                 .iter()
@@ -174,7 +174,9 @@ impl OAuthClient {
         };
         let mut authorization = None;
         if let Some(Token(secret)) = &self.secret {
-            if supports("client_secret_post") && !supports("client_secret_basic") {
+            if supports_auth_method("client_secret_post")
+                && !supports_auth_method("client_secret_basic")
+            {
                 fields.push(("client_secret", secret.as_str()));
             } else {
                 let credentials = format!(
@@ -206,7 +208,7 @@ impl OAuthClient {
         // the sign-in attempt.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("it returned no token that can be parsed"))?;
-        if token.claim("nonce") != Some(attempt.derive("nonce").as_str()) {
+        if token.claim("nonce") != Some(attempt.derive_value("nonce").as_str()) {
             return Err(SignInError::rejected(
                 "its token belongs to a different sign-in attempt",
             ));
@@ -216,13 +218,13 @@ impl OAuthClient {
 }
 
 /// Percent-encodes a form value.
-fn encode_form_value(text: &str) -> String {
-    percent_encode(text).replace('/', "%2F")
+fn encode_form_value(message: &str) -> String {
+    percent_encode(message).replace('/', "%2F")
 }
 
 fn encode_form(fields: &[(&str, &str)]) -> String {
-    let pair = |(name, value): &(&str, &str)| format!("{name}={}", encode_form_value(value));
-    fields.iter().map(pair).collect::<Vec<_>>().join("&")
+    let encode_pair = |(name, value): &(&str, &str)| format!("{name}={}", encode_form_value(value));
+    fields.iter().map(encode_pair).collect::<Vec<_>>().join("&")
 }
 
 #[cfg(test)]
@@ -233,18 +235,23 @@ mod tests {
     fn derived_values_are_stable_and_hide_the_secret() {
         let attempt = SignInAttempt::new();
         let restored = SignInAttempt::from_secret(attempt.secret()).unwrap();
-        assert_eq!(attempt.derive("state"), restored.derive("state"));
-        assert_ne!(attempt.derive("state"), attempt.derive("nonce"));
+        assert_eq!(
+            attempt.derive_value("state"),
+            restored.derive_value("state")
+        );
+        assert_ne!(attempt.derive_value("state"), attempt.derive_value("nonce"));
         assert_ne!(
-            attempt.derive("state"),
-            SignInAttempt::new().derive("state")
+            attempt.derive_value("state"),
+            SignInAttempt::new().derive_value("state")
         );
         assert_eq!(
-            attempt.derive("verifier").len(),
+            attempt.derive_value("verifier").len(),
             43,
             "the length that RFC 7636 requires"
         );
-        assert!(restored.matches_state(&attempt.derive("state")) && !restored.matches_state(""));
+        assert!(
+            restored.matches_state(&attempt.derive_value("state")) && !restored.matches_state("")
+        );
         assert!(
             SignInAttempt::from_secret("").is_none()
                 && SignInAttempt::from_secret(&"x".repeat(64)).is_none()

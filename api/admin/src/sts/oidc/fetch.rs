@@ -87,7 +87,7 @@ pub async fn request(
 async fn fetch_with_lookup(
     url: &str,
     issuer: Issuer<'_>,
-    resolved: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     resource: Resource<'_>,
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url
@@ -96,34 +96,36 @@ async fn fetch_with_lookup(
     let is_provider_local = issuer
         .url
         .parse()
-        .is_ok_and(|provider| is_localhost(&provider));
+        .is_ok_and(|provider_uri| is_localhost(&provider_uri));
     if !is_allowed(&uri, is_provider_local) {
         return Err(FetchError::UrlNotAllowed(url.to_owned()));
     }
     let fetch_error =
         |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
     let exchange = async {
-        let blocks_local = !issuer.allows_local && !is_provider_local;
+        let blocks_local = !issuer.allows_local_addresses && !is_provider_local;
         let addresses = if !blocks_local && is_proxied(&uri) {
             // Let the proxy resolve the name, unless it resolves to a local address.
-            let resolved = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), resolved)
+            let resolved_addresses = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), lookup)
                 .await
                 .ok()
                 .and_then(Result::ok);
-            resolved.filter(|resolved| resolved.iter().any(|address| is_local(address.ip())))
+            resolved_addresses
+                .filter(|addresses| addresses.iter().any(|address| is_local(address.ip())))
         } else {
-            let resolved = resolved.await.map_err(|error| fetch_error(&error))?;
+            let resolved_addresses = lookup.await.map_err(|error| fetch_error(&error))?;
             let is_permitted = |address: &SocketAddr| !blocks_local || !is_local(address.ip());
-            let permitted: Vec<_> = resolved
+            let permitted_addresses: Vec<_> = resolved_addresses
                 .iter()
                 .copied()
                 .filter(is_permitted)
                 .take(ADDRESSES_MAX)
                 .collect();
-            if let (None, Some(address)) = (permitted.first(), resolved.first()) {
+            if let (None, Some(address)) = (permitted_addresses.first(), resolved_addresses.first())
+            {
                 return Err(FetchError::LocalAddress(url.to_owned(), address.ip()));
             }
-            Some(permitted)
+            Some(permitted_addresses)
         };
         let client = issuer
             .build_client(&uri, addresses, CONNECT_TIMEOUT.scaled())
@@ -143,7 +145,7 @@ enum HttpError {
     #[error(transparent)]
     Issuer(#[from] IssuerError),
     #[error(transparent)]
-    Invalid(#[from] hyper::http::Error),
+    InvalidRequest(#[from] hyper::http::Error),
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("{0}")]
@@ -230,23 +232,23 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
-    fn issuer(url: &str, allows_local: bool) -> Issuer<'_> {
+    fn issuer(url: &str, allows_local_addresses: bool) -> Issuer<'_> {
         Issuer {
             url,
-            allows_local,
+            allows_local_addresses,
             config: None,
         }
     }
 
     #[test]
     fn https_is_required_except_for_local_providers() {
-        let allowed = |url: &str, is_provider_local| {
+        let is_url_allowed = |url: &str, is_provider_local| {
             url.parse()
                 .is_ok_and(|uri| is_allowed(&uri, is_provider_local))
         };
         assert!(
-            allowed("https://id.example/realms/a", false)
-                && allowed("https://id.example/realms/a", true)
+            is_url_allowed("https://id.example/realms/a", false)
+                && is_url_allowed("https://id.example/realms/a", true)
         );
         for url in [
             "http://localhost:1/",
@@ -255,7 +257,10 @@ mod tests {
             "https://127.0.0.1/",
             "https://[::ffff:127.0.0.1]/",
         ] {
-            assert!(allowed(url, true) && !allowed(url, false), "{url}");
+            assert!(
+                is_url_allowed(url, true) && !is_url_allowed(url, false),
+                "{url}"
+            );
         }
         for url in [
             "http://id.example/",
@@ -267,13 +272,16 @@ mod tests {
             "ftp://localhost/",
             "/path",
         ] {
-            assert!(!allowed(url, true) && !allowed(url, false), "{url}");
+            assert!(
+                !is_url_allowed(url, true) && !is_url_allowed(url, false),
+                "{url}"
+            );
         }
     }
 
     #[test]
     fn loopback_and_link_local_addresses_are_local() {
-        let local = |address: &str| is_local(address.parse().unwrap());
+        let is_local_address = |address: &str| is_local(address.parse().unwrap());
         for address in [
             "127.0.0.1",
             "127.9.9.9",
@@ -284,7 +292,7 @@ mod tests {
             "fe80::1",
             "::ffff:127.0.0.1",
         ] {
-            assert!(local(address), "{address}");
+            assert!(is_local_address(address), "{address}");
         }
         for address in [
             "10.0.0.1",
@@ -293,7 +301,7 @@ mod tests {
             "2001:db8::1",
             "fd00::1",
         ] {
-            assert!(!local(address), "{address}");
+            assert!(!is_local_address(address), "{address}");
         }
     }
 
@@ -301,12 +309,12 @@ mod tests {
     async fn resolved_address_is_checked_not_hostname() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap();
-        let resolved = || std::future::ready(io::Result::Ok(vec![address]));
+        let lookup = || std::future::ready(io::Result::Ok(vec![address]));
         let url = "https://id.example/keys";
         let error = fetch_with_lookup(
             url,
             issuer("https://id.example", false),
-            resolved(),
+            lookup(),
             Resource::Keys,
         )
         .await
@@ -330,7 +338,7 @@ mod tests {
             fetch_with_lookup(
                 url,
                 issuer("https://id.example", true),
-                resolved(),
+                lookup(),
                 Resource::Keys
             )
         );
@@ -348,13 +356,13 @@ mod tests {
                 "302 Found\r\nlocation: /b\r\ncontent-length: 0\r\n\r\n",
             ] {
                 let (mut client, _) = server.accept().await.unwrap();
-                let mut received = [0; 1024];
-                let read = client.read(&mut received).await.unwrap();
-                let received = String::from_utf8_lossy(&received[..read]).to_lowercase();
+                let mut buffer = [0; 1024];
+                let len = client.read(&mut buffer).await.unwrap();
+                let request_text = String::from_utf8_lossy(&buffer[..len]).to_lowercase();
                 assert!(
-                    received.starts_with("get /a?b http/1.1\r\n")
-                        && received.contains(&format!("host: {address}\r\n")),
-                    "{received}"
+                    request_text.starts_with("get /a?b http/1.1\r\n")
+                        && request_text.contains(&format!("host: {address}\r\n")),
+                    "{request_text}"
                 );
                 client
                     .write_all(format!("HTTP/1.1 {response}").as_bytes())
@@ -364,12 +372,12 @@ mod tests {
         };
         let url = format!("http://{address}/a?b");
         let client_task = async {
-            let provider = format!("http://{address}");
-            let read = || request(&url, issuer(&provider, false), Resource::Discovery);
-            (read().await, read().await)
+            let provider_url = format!("http://{address}");
+            let fetch = || request(&url, issuer(&provider_url, false), Resource::Discovery);
+            (fetch().await, fetch().await)
         };
-        let ((), (read, redirect_result)) = tokio::join!(server_task, client_task);
-        assert_eq!(read.unwrap(), "{}");
+        let ((), (first_result, redirect_result)) = tokio::join!(server_task, client_task);
+        assert_eq!(first_result.unwrap(), "{}");
         assert_eq!(
             redirect_result,
             Err(FetchError::Failed(url.clone(), "302 Found".to_owned()))

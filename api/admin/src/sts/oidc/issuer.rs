@@ -82,16 +82,16 @@ impl IdentityProviderConfig {
 
 /// The connection settings of all providers.
 pub struct Issuers {
-    allows_local: bool,
+    allows_local_addresses: bool,
     configs: Vec<IdentityProviderConfig>,
 }
 
 impl Issuers {
     /// If `allows_local_addresses` is set, providers' host names may resolve to loopback and
     /// link-local addresses.
-    pub fn new(allows_local: bool, configs: &[IdentityProviderConfig]) -> Self {
+    pub fn new(allows_local_addresses: bool, configs: &[IdentityProviderConfig]) -> Self {
         Self {
-            allows_local,
+            allows_local_addresses,
             configs: configs.to_vec(),
         }
     }
@@ -104,7 +104,7 @@ impl Issuers {
             .find(|config| config.matches_issuer(url));
         Issuer {
             url,
-            allows_local: self.allows_local,
+            allows_local_addresses: self.allows_local_addresses,
             config,
         }
     }
@@ -114,7 +114,7 @@ impl Issuers {
 #[derive(Clone, Copy)]
 pub struct Issuer<'a> {
     pub(super) url: &'a str,
-    pub(super) allows_local: bool,
+    pub(super) allows_local_addresses: bool,
     pub(super) config: Option<&'a IdentityProviderConfig>,
 }
 
@@ -130,14 +130,14 @@ impl Issuer<'_> {
         let config = self.config.filter(|_| uri.scheme_str() == Some("https"));
         let ca_file = config.and_then(|config| config.ca_file.clone());
         let connect_timeout = Some(connect_timeout);
-        let client = spawn_blocking(move || {
+        let build_task = spawn_blocking(move || {
             HttpClient::new(Options {
                 ca_file: ca_file.as_deref(),
                 addresses,
                 connect_timeout,
             })
         });
-        Ok(client.await??)
+        Ok(build_task.await??)
     }
 
     /// Returns the `Authorization` header for a GET of `uri`.

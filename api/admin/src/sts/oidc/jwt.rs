@@ -68,7 +68,7 @@ impl<'a> UnverifiedToken<'a> {
     /// key id and algorithm, in which case the provider may have newer keys.
     pub fn verify(&self, keys: &[Key]) -> Option<Result<&Claims, InvalidSignature>> {
         let matches_key_id = |key: &&Key| match (&self.header.kid, &key.id) {
-            (Some(requested), Some(id)) => requested == id,
+            (Some(token_key_id), Some(id)) => token_key_id == id,
             (Some(_), None) => false,
             (None, _) => true,
         };
@@ -127,7 +127,7 @@ struct Jwk {
 }
 
 /// Parses a JWK set, skipping keys of unsupported types and keys not meant for signatures.
-pub fn keys(document: &[u8]) -> Option<Vec<Key>> {
+pub fn parse_key_set(document: &[u8]) -> Option<Vec<Key>> {
     #[derive(Deserialize)]
     struct JwkSet {
         keys: Vec<Value>,
@@ -213,14 +213,14 @@ mod tests {
     use serde_json::json;
 
     /// The example token of RFC 7515, A.2. `RSA_MODULUS` is its public key.
-    const RS256: &str = "eyJhbGciOiJSUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ.cC4hiUPoj9Eetdgtv3hF80EGrhuB__dzERat0XF9g2VtQgr9PJbu3XOiZj5RZmh7AAuHIm4Bh-0Qc_lF5YKt_O8W2Fp5jujGbds9uJdbF9CUAr7t1dnZcAcQjbKBYNX4BAynRFdiuB--f_nZLgrnbyTyWzO75vRK5h6xBArLIARNPvkSjtQBMHlb1L07Qe7K0GarZRmB_eSN9383LcOLn6_dO--xi12jzDwusC-eOkHWEsqtFZESc6BfI7noOPqvhJ1phCnvWh6IeYI2w9QOYEUipUTI8np6LbgGY9Fs98rqVt5AXLIhWkWywlVmtVrBp0igcN_IoypGlUPQGe77Rw";
-    const N: &str = "ofgWCuLjybRlzo0tZWJjNiuSfb4p4fAkd_wWJcyQoTbji9k0l8W26mPddxHmfHQp-Vaw-4qPCJrcS2mJPMEzP1Pt0Bm4d4QlL-yRT-SFd2lZS-pCgNMsD1W_YpRPEwOWvG6b32690r2jZ47soMZo9wGzjb_7OMg0LOL-bSf63kpaSHSXndS5z5rexMdbBYUsLA9e-KXBdQOS-UTo7WTBEMa2R2CapHg665xsmtdVMTBQY4uDZlxvb3qCo5ZwKh9kG4LT6_I5IhlJH7aGhyxXFvUK-DWNmoudF8NAco9_h9iaGNj8q2ethFkMLs91kzk2PAcDTW9gb54h4FRWyuXpoQ";
+    const RS256_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ.cC4hiUPoj9Eetdgtv3hF80EGrhuB__dzERat0XF9g2VtQgr9PJbu3XOiZj5RZmh7AAuHIm4Bh-0Qc_lF5YKt_O8W2Fp5jujGbds9uJdbF9CUAr7t1dnZcAcQjbKBYNX4BAynRFdiuB--f_nZLgrnbyTyWzO75vRK5h6xBArLIARNPvkSjtQBMHlb1L07Qe7K0GarZRmB_eSN9383LcOLn6_dO--xi12jzDwusC-eOkHWEsqtFZESc6BfI7noOPqvhJ1phCnvWh6IeYI2w9QOYEUipUTI8np6LbgGY9Fs98rqVt5AXLIhWkWywlVmtVrBp0igcN_IoypGlUPQGe77Rw";
+    const RSA_MODULUS: &str = "ofgWCuLjybRlzo0tZWJjNiuSfb4p4fAkd_wWJcyQoTbji9k0l8W26mPddxHmfHQp-Vaw-4qPCJrcS2mJPMEzP1Pt0Bm4d4QlL-yRT-SFd2lZS-pCgNMsD1W_YpRPEwOWvG6b32690r2jZ47soMZo9wGzjb_7OMg0LOL-bSf63kpaSHSXndS5z5rexMdbBYUsLA9e-KXBdQOS-UTo7WTBEMa2R2CapHg665xsmtdVMTBQY4uDZlxvb3qCo5ZwKh9kG4LT6_I5IhlJH7aGhyxXFvUK-DWNmoudF8NAco9_h9iaGNj8q2ethFkMLs91kzk2PAcDTW9gb54h4FRWyuXpoQ";
 
-    fn key(jwk: Value) -> Vec<Key> {
-        keys(json!({ "keys": [jwk] }).to_string().as_bytes()).unwrap()
+    fn keys_from_jwk(jwk: Value) -> Vec<Key> {
+        parse_key_set(json!({ "keys": [jwk] }).to_string().as_bytes()).unwrap()
     }
 
-    fn token(header: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
+    fn build_token(header: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let signing_input = format!(
             "{}.{}",
@@ -232,62 +232,76 @@ mod tests {
     }
 
     /// Returns whether the signature is valid, or `None` if no key matches.
-    fn is_signed(token: &str, keys: &[Key]) -> Option<bool> {
+    fn check_signature(token: &str, keys: &[Key]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")
             .verify(keys)
-            .map(|verified| verified.is_ok())
+            .map(|result| result.is_ok())
     }
 
     #[test]
     fn rfc_example_verifies_and_altered_tokens_fail() {
-        let keys = key(json!({ "kty": "RSA", "n": N, "e": "AQAB" }));
-        assert_eq!(is_signed(RS256, &keys), Some(true));
-        assert_eq!(UnverifiedToken::parse(RS256).unwrap().issuer(), Some("joe"));
-        let (signing_input, signature) = RS256.rsplit_once('.').unwrap();
+        let keys = keys_from_jwk(json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB" }));
+        assert_eq!(check_signature(RS256_TOKEN, &keys), Some(true));
+        assert_eq!(
+            UnverifiedToken::parse(RS256_TOKEN).unwrap().issuer(),
+            Some("joe")
+        );
+        let (signing_input, signature) = RS256_TOKEN.rsplit_once('.').unwrap();
         // Tamper with the token, so that it expires a second later.
-        let tampered = format!(
+        let tampered_token = format!(
             "{}.{signature}",
             signing_input.replace("4MTkzODAs", "4MTkzODEs")
         );
-        assert_ne!(tampered, RS256);
-        assert_eq!(is_signed(&tampered, &keys), Some(false));
-        assert_eq!(is_signed(&format!("{signing_input}."), &keys), Some(false));
+        assert_ne!(tampered_token, RS256_TOKEN);
+        assert_eq!(check_signature(&tampered_token, &keys), Some(false));
         assert_eq!(
-            is_signed(
-                RS256,
-                &key(json!({ "kty": "RSA", "n": N, "e": "AQAB", "alg": "PS256" }))
+            check_signature(&format!("{signing_input}."), &keys),
+            Some(false)
+        );
+        assert_eq!(
+            check_signature(
+                RS256_TOKEN,
+                &keys_from_jwk(
+                    json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "alg": "PS256" })
+                )
             ),
             None
         );
         assert_eq!(
-            is_signed(
-                RS256,
-                &key(json!({ "kty": "RSA", "n": N, "e": "AQAB", "use": "enc" }))
+            check_signature(
+                RS256_TOKEN,
+                &keys_from_jwk(
+                    json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "use": "enc" })
+                )
             ),
             None
         );
-        assert_eq!(is_signed(RS256, &[]), None);
+        assert_eq!(check_signature(RS256_TOKEN, &[]), None);
     }
 
     #[test]
     fn elliptic_curves_verify_and_algorithm_must_match_key() {
-        let random = SystemRandom::new();
-        let pair = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
-        let pair =
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.as_ref()).unwrap();
-        let point = pair.public_key().as_ref();
+        let rng = SystemRandom::new();
+        let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng).unwrap();
+        let key_pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8.as_ref()).unwrap();
+        let point = key_pair.public_key().as_ref();
         let [x, y] = [&point[1..33], &point[33..]].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
-        let ec = key(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
-        let sign = |text: &[u8]| pair.sign(&random, text).unwrap().as_ref().to_vec();
+        let ec_keys =
+            keys_from_jwk(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
+        let sign = |message: &[u8]| key_pair.sign(&rng, message).unwrap().as_ref().to_vec();
         assert_eq!(
-            is_signed(&token(&json!({ "alg": "ES256", "kid": "1" }), sign), &ec),
+            check_signature(
+                &build_token(&json!({ "alg": "ES256", "kid": "1" }), sign),
+                &ec_keys
+            ),
             Some(true)
         );
         assert_eq!(
-            is_signed(
-                &token(&json!({ "alg": "ES256", "kid": "1" }), |_| vec![0; 64]),
-                &ec
+            check_signature(
+                &build_token(&json!({ "alg": "ES256", "kid": "1" }), |_| vec![0; 64]),
+                &ec_keys
             ),
             Some(false)
         );
@@ -296,26 +310,30 @@ mod tests {
             json!({ "alg": "none" }),
             json!({ "alg": "HS256" }),
         ] {
-            assert_eq!(is_signed(&token(&header, sign), &ec), None, "{header}");
+            assert_eq!(
+                check_signature(&build_token(&header, sign), &ec_keys),
+                None,
+                "{header}"
+            );
         }
-        let critical = token(
+        let token_with_crit = build_token(
             &json!({ "alg": "ES256", "crit": ["b64"], "b64": false }),
             sign,
         );
-        assert!(UnverifiedToken::parse(&critical).is_none());
+        assert!(UnverifiedToken::parse(&token_with_crit).is_none());
 
-        let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
-        let x = URL_SAFE_NO_PAD.encode(pair.public_key());
-        let ed = key(json!({ "kty": "OKP", "crv": "Ed25519", "x": x }));
-        let signed = token(&json!({ "alg": "EdDSA" }), |text| {
-            pair.sign(text).as_ref().to_vec()
+        let key_pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
+        let x = URL_SAFE_NO_PAD.encode(key_pair.public_key());
+        let ed25519_keys = keys_from_jwk(json!({ "kty": "OKP", "crv": "Ed25519", "x": x }));
+        let signed_token = build_token(&json!({ "alg": "EdDSA" }), |text| {
+            key_pair.sign(text).as_ref().to_vec()
         });
-        assert_eq!(is_signed(&signed, &ed), Some(true));
-        assert_eq!(is_signed(&signed, &ec), None);
-        let signed = token(&json!({ "alg": "Ed25519" }), |text| {
-            pair.sign(text).as_ref().to_vec()
+        assert_eq!(check_signature(&signed_token, &ed25519_keys), Some(true));
+        assert_eq!(check_signature(&signed_token, &ec_keys), None);
+        let signed_token = build_token(&json!({ "alg": "Ed25519" }), |text| {
+            key_pair.sign(text).as_ref().to_vec()
         });
-        assert_eq!(is_signed(&signed, &ed), Some(true));
+        assert_eq!(check_signature(&signed_token, &ed25519_keys), Some(true));
     }
 
     #[test]

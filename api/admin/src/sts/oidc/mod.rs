@@ -69,13 +69,13 @@ impl From<ProviderError> for TokenError {
     fn from(error: ProviderError) -> Self {
         match error {
             ProviderError::Unreachable(_) => Self::Unreachable,
-            ProviderError::Malformed(text) => invalid(text),
+            ProviderError::Malformed(message) => invalid_token(message),
         }
     }
 }
 
-fn invalid(text: impl Into<String>) -> TokenError {
-    TokenError::Invalid(text.into())
+fn invalid_token(message: impl Into<String>) -> TokenError {
+    TokenError::Invalid(message.into())
 }
 
 /// Error message for input that is not a JWT.
@@ -83,21 +83,21 @@ pub const INVALID_JWT_MESSAGE: &str = "The ID Token provided is not a valid JWT.
      Token)";
 
 /// Returns a token's claimed issuer, without verifying it.
-pub fn issuer(token: &str) -> Option<String> {
+pub fn claimed_issuer(token: &str) -> Option<String> {
     UnverifiedToken::parse(token)?.issuer().map(str::to_owned)
 }
 
 /// Verifies that `provider` issued the token for one of its client ids and that the token is
 /// currently valid. Returns the token's claims.
-pub async fn claims(
+pub async fn verify_token(
     token: &str,
     provider: &OidcProvider,
     now_s: u64,
     issuers: &Issuers,
 ) -> Result<Claims, TokenError> {
-    let token = UnverifiedToken::parse(token).ok_or_else(|| invalid(INVALID_JWT_MESSAGE))?;
+    let token = UnverifiedToken::parse(token).ok_or_else(|| invalid_token(INVALID_JWT_MESSAGE))?;
     if token.issuer() != Some(provider.url.as_str()) {
-        return Err(invalid(
+        return Err(invalid_token(
             "The token was issued by a different identity provider",
         ));
     }
@@ -105,27 +105,28 @@ pub async fn claims(
         KeyCache::for_provider(&provider.url),
         issuers.get(&provider.url),
     );
-    let mut keys = cache.keys(false, issuer).await?;
+    let mut keys = cache.get_or_fetch(false, issuer).await?;
     if token.verify(&keys).is_none() {
-        keys = cache.keys(true, issuer).await?;
+        keys = cache.get_or_fetch(true, issuer).await?;
     }
-    let no_key = || invalid("Couldn't retrieve verification key from your identity provider");
-    let verified = token.verify(&keys).ok_or_else(no_key)?;
-    let bad_signature = "The token's signature does not match the identity provider's key";
-    let claims = verified.map_err(|_| invalid(bad_signature))?;
+    let no_key_error =
+        || invalid_token("Couldn't retrieve verification key from your identity provider");
+    let verification = token.verify(&keys).ok_or_else(no_key_error)?;
+    let bad_signature_message = "The token's signature does not match the identity provider's key";
+    let claims = verification.map_err(|_| invalid_token(bad_signature_message))?;
     check_validity_period(claims, now_s)?;
     if !audiences(claims)
         .iter()
         .any(|audience| provider.client_ids.contains(*audience))
     {
-        return Err(invalid("Incorrect token audience"));
+        return Err(invalid_token("Incorrect token audience"));
     }
     if claims
         .get("sub")
         .and_then(Value::as_str)
         .is_none_or(str::is_empty)
     {
-        return Err(invalid("Missing a required claim: sub"));
+        return Err(invalid_token("Missing a required claim: sub"));
     }
     Ok(claims.clone())
 }
@@ -154,13 +155,14 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
         claims
             .get(name)
             .and_then(Value::as_f64)
-            .map(|timestamp_claim| timestamp_claim.max(0.0) as u64)
+            .map(|seconds| seconds.max(0.0) as u64)
     };
-    let expires = timestamp_claim("exp").ok_or_else(|| invalid("Missing a required claim: exp"))?;
-    if expires.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
+    let expires_at =
+        timestamp_claim("exp").ok_or_else(|| invalid_token("Missing a required claim: exp"))?;
+    if expires_at.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
         return Err(TokenError::Expired {
             now: now_s,
-            expires,
+            expires: expires_at,
         });
     }
     let latest_not_before = now_s.saturating_add(CLOCK_SKEW_SECONDS);
@@ -169,7 +171,7 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
         .filter_map(timestamp_claim)
         .any(|not_before| not_before > latest_not_before)
     {
-        return Err(invalid(
+        return Err(invalid_token(
             "Token is not valid yet: check the clocks of the identity provider and the gateway",
         ));
     }
@@ -185,15 +187,17 @@ struct KeyCache {
 #[derive(Default)]
 struct KeyCacheState {
     last_attempt: Option<Instant>,
-    cached: Option<(Instant, Arc<Vec<Key>>)>,
+    cached_keys: Option<(Instant, Arc<Vec<Key>>)>,
     /// The error of the last failed fetch.
     error: Option<TokenError>,
 }
 
 impl KeyCacheState {
-    fn keys(&self) -> Result<Arc<Vec<Key>>, TokenError> {
-        match &self.cached {
-            Some((timestamp, keys)) if timestamp.elapsed() < KEYS_TTL.scaled() => Ok(keys.clone()),
+    fn unexpired_keys(&self) -> Result<Arc<Vec<Key>>, TokenError> {
+        match &self.cached_keys {
+            Some((fetched_at, keys)) if fetched_at.elapsed() < KEYS_TTL.scaled() => {
+                Ok(keys.clone())
+            }
             _ => Err(self.error.clone().unwrap_or(TokenError::Unreachable)),
         }
     }
@@ -223,7 +227,7 @@ impl KeyCache {
 
     /// Returns the keys, fetching them if they are stale or `force_refresh` is set, subject to the
     /// rate limit. Concurrent callers share one fetch.
-    async fn keys(
+    async fn get_or_fetch(
         &self,
         force_refresh: bool,
         issuer: Issuer<'_>,
@@ -231,13 +235,13 @@ impl KeyCache {
         let mut state = self.state.lock().await;
         let recently_fetched = state
             .last_attempt
-            .is_some_and(|timestamp| timestamp.elapsed() < MIN_FETCH_INTERVAL.scaled());
-        if recently_fetched || !force_refresh && state.keys().is_ok() {
-            return state.keys();
+            .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_FETCH_INTERVAL.scaled());
+        if recently_fetched || !force_refresh && state.unexpired_keys().is_ok() {
+            return state.unexpired_keys();
         }
         state.last_attempt = Some(Instant::now());
         match fetch_keys(issuer).await {
-            Ok(keys) => state.cached = Some((Instant::now(), Arc::new(keys))),
+            Ok(keys) => state.cached_keys = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
                 tracing::warn!(
                     provider = self.url,
@@ -247,13 +251,13 @@ impl KeyCache {
                 state.error = Some(error.into());
             }
         }
-        state.keys()
+        state.unexpired_keys()
     }
 }
 
 /// A provider's discovery document.
 #[derive(Deserialize)]
-struct Discovery {
+struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
     /// Where users sign in.
@@ -271,21 +275,28 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator chose this URL, so it is trusted like the issuer's own.
         Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
-        None => fetch::request(&discovery(issuer).await?.jwks_uri, issuer, Resource::Keys).await?,
+        None => {
+            fetch::request(
+                &fetch_discovery(issuer).await?.jwks_uri,
+                issuer,
+                Resource::Keys,
+            )
+            .await?
+        }
     };
-    jwt::keys(&jwks).ok_or(ProviderError::Malformed(
+    jwt::parse_key_set(&jwks).ok_or(ProviderError::Malformed(
         "The provider's keys are malformed",
     ))
 }
 
-async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, ProviderError> {
+async fn fetch_discovery(issuer: Issuer<'_>) -> Result<DiscoveryDocument, ProviderError> {
     let url = issuer.url;
     let discovery_url = format!(
         "{}/.well-known/openid-configuration",
         url.trim_end_matches('/')
     );
     let document = fetch::request(&discovery_url, issuer, Resource::Discovery).await?;
-    let discovery: Discovery = serde_json::from_slice(&document)
+    let discovery: DiscoveryDocument = serde_json::from_slice(&document)
         .map_err(|_| ProviderError::Malformed("The provider's discovery document is malformed"))?;
     if discovery.issuer != url {
         return Err(ProviderError::Malformed(

@@ -2,7 +2,7 @@
 //! bucket's owner.
 
 use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
-use crate::dates::date;
+use crate::dates::datetime_from_ms;
 use crate::encryption::WriteEncryption;
 use crate::requester::LogDelivery;
 use crate::transfer::{
@@ -53,7 +53,9 @@ impl BucketLogs {
     /// the failure is an access error.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
-            streams, dropped, ..
+            streams,
+            dropped_lines: dropped,
+            ..
         } = std::mem::take(&mut *self.0.pending.lock());
         if dropped > 0 {
             tracing::warn!(
@@ -61,16 +63,16 @@ impl BucketLogs {
                 "dropped bucket access log lines: the buffer was full"
             );
         }
-        for (streams, text) in streams {
-            let Some(key) = streams.key(region, now_ms()) else {
-                self.drop_lines(&text);
+        for (stream, lines) in streams {
+            let Some(key) = stream.generate_key(region, now_ms()) else {
+                self.drop_lines(&lines);
                 continue;
             };
-            match streams.store(backend, key, &text).await {
+            match stream.store(backend, key, &lines).await {
                 Ok(()) => {}
                 Err(WriteError::Access(error)) => {
-                    self.drop_lines(&text);
-                    let (source, target) = (&streams.source, &streams.target.bucket);
+                    self.drop_lines(&lines);
+                    let (source, target) = (&stream.source_bucket, &stream.target.bucket);
                     tracing::warn!(
                         %source,
                         target,
@@ -81,11 +83,11 @@ impl BucketLogs {
                 }
                 Err(error) => {
                     tracing::info!(
-                        source = %streams.source,
+                        source = %stream.source_bucket,
                         %error,
                         "failed to deliver a bucket access log; will retry"
                     );
-                    self.append(streams, &text);
+                    self.append(stream, &lines);
                 }
             }
         }
@@ -94,8 +96,13 @@ impl BucketLogs {
 
 impl LogTarget {
     /// Generates a key for a log object of `source`. Returns `None` if the prefix is too long.
-    pub fn key(&self, source: &BucketName, region: &str, time_ms: u64) -> Option<ObjectKey> {
-        let datetime = date(time_ms);
+    pub fn generate_key(
+        &self,
+        source: &BucketName,
+        region: &str,
+        time_ms: u64,
+    ) -> Option<ObjectKey> {
+        let datetime = datetime_from_ms(time_ms);
         let (time, suffix) = (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
         let partition_prefix = match self.keys {
             LogKeyFormat::Unsaid | LogKeyFormat::Simple => String::new(),
@@ -115,10 +122,10 @@ impl LogTarget {
 }
 
 impl LogStream {
-    fn key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
+    fn generate_key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
         const DAY_MS: u64 = 86_400_000;
-        self.target.key(
-            &self.source,
+        self.target.generate_key(
+            &self.source_bucket,
             region,
             self.day.map_or(now_ms, |day| day * DAY_MS),
         )
@@ -128,11 +135,12 @@ impl LogStream {
         &self,
         backend: &dyn Backend,
         key: ObjectKey,
-        text: &str,
+        lines: &str,
     ) -> Result<(), WriteError> {
         let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
-        let target = BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
-        let encryption = WriteEncryption::for_bucket_default(backend, &target)
+        let target_bucket =
+            BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
+        let encryption = WriteEncryption::for_bucket_default(backend, &target_bucket)
             .await
             .map_err(|error| match error {
                 OpError::Write(error) => error,
@@ -141,7 +149,7 @@ impl LogStream {
         encryption.add_to_headers(&mut headers);
         let authorizer = LogDeliveryAuthorizer {
             stream: self,
-            target,
+            target_bucket,
             key: key.clone(),
         };
         let destination = Destination::Object {
@@ -149,12 +157,12 @@ impl LogStream {
             headers,
             precondition: Precondition::None,
         };
-        let mut text = TextSource {
-            remaining: text.as_bytes(),
-            size: text.len() as u64,
+        let mut body = TextSource {
+            remaining: lines.as_bytes(),
+            size: lines.len() as u64,
         };
         encryption
-            .store(backend, &authorizer, destination, &mut text)
+            .store(backend, &authorizer, destination, &mut body)
             .await
             .map(drop)
     }
@@ -164,16 +172,17 @@ impl LogStream {
 /// policy does not deny the write.
 struct LogDeliveryAuthorizer<'a> {
     stream: &'a LogStream,
-    target: BucketName,
+    target_bucket: BucketName,
     key: ObjectKey,
 }
 
 impl Authorize for LogDeliveryAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let target = config.buckets.get(&self.target);
+        let target = config.buckets.get(&self.target_bucket);
         let target = target.ok_or(AccessError::NoSuchBucket)?;
-        let is_denied = LogDelivery::evaluate(config, &self.stream.source, target, &self.key)
-            == LogDelivery::Denied;
+        let is_denied =
+            LogDelivery::evaluate(config, &self.stream.source_bucket, target, &self.key)
+                == LogDelivery::Denied;
         if target.owner == self.stream.owner && !is_denied {
             Ok(target.clone())
         } else {
@@ -182,7 +191,7 @@ impl Authorize for LogDeliveryAuthorizer<'_> {
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
-        Some(&self.target)
+        Some(&self.target_bucket)
     }
 }
 
@@ -220,19 +229,19 @@ mod tests {
 
     #[test]
     fn keys_match_aws_log_format() {
-        let key = |keys, day| {
+        let key_without_suffix = |key_format, day| {
             let target = LogTarget {
                 bucket: "logs".into(),
                 prefix: "p/".into(),
-                keys,
+                keys: key_format,
             };
             let stream = LogStream {
-                source: BucketName::new("photos").unwrap(),
+                source_bucket: BucketName::new("photos").unwrap(),
                 owner: "a".into(),
                 target,
                 day,
             };
-            let key = stream.key("us-east-1", 784_111_777_000).unwrap();
+            let key = stream.generate_key("us-east-1", 784_111_777_000).unwrap();
             let (prefix, suffix) = key.as_str().rsplit_once('-').unwrap();
             assert!(
                 suffix.len() == 16 && suffix.chars().all(|ch| ch.is_ascii_hexdigit()),
@@ -240,14 +249,17 @@ mod tests {
             );
             prefix.to_owned()
         };
-        assert_eq!(key(LogKeyFormat::Simple, None), "p/1994-11-06-08-49-37");
+        assert_eq!(
+            key_without_suffix(LogKeyFormat::Simple, None),
+            "p/1994-11-06-08-49-37"
+        );
         let partition_prefix = "p/000000000000/us-east-1/photos";
         assert_eq!(
-            key(LogKeyFormat::ByDeliveryTime, None),
+            key_without_suffix(LogKeyFormat::ByDeliveryTime, None),
             format!("{partition_prefix}/1994/11/06/1994-11-06-08-49-37")
         );
         assert_eq!(
-            key(LogKeyFormat::ByEventTime, Some(9074)),
+            key_without_suffix(LogKeyFormat::ByEventTime, Some(9074)),
             format!("{partition_prefix}/1994/11/05/1994-11-05-00-00-00")
         );
     }

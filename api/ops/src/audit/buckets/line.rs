@@ -1,8 +1,8 @@
 //! Formats a line of an S3 server access log: space-separated fields in a fixed order, with `-` for
 //! unknown values.
 
-use super::super::record::{METHOD_MAX, SHORT_TEXT_MAX, TEXT_MAX, truncate};
-use crate::dates::date;
+use super::super::record::{FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate};
+use crate::dates::datetime_from_ms;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -91,17 +91,19 @@ pub struct AccessLogEntry<'a> {
 
 impl AccessLogEntry<'_> {
     pub(super) fn format_line(&self, owner: &str, bucket: &str) -> String {
-        let time = date(self.time_ms).format(TIME_FORMAT).unwrap_or_default();
-        let number =
+        let time = datetime_from_ms(self.time_ms)
+            .format(TIME_FORMAT)
+            .unwrap_or_default();
+        let format_number =
             |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
-        let source = self
+        let client_ip = self
             .client_ip
             .map(|address| address.to_canonical().to_string());
         let (method, url, version) = self.request_line;
-        let request = format!(
+        let request_line = format!(
             "{} {} {version}",
-            truncate(method, METHOD_MAX),
-            truncate(url, TEXT_MAX)
+            truncate(method, METHOD_BYTES_MAX),
+            truncate(url, FIELD_BYTES_MAX)
         );
         let mut line = String::with_capacity(512);
         // Writing to a `String` cannot fail. Host id, access point and `aclRequired` are always
@@ -112,23 +114,23 @@ impl AccessLogEntry<'_> {
              {} {} - -",
             escape_unquoted(Some(owner)),
             escape_unquoted(Some(bucket)),
-            escape_unquoted(source.as_deref()),
+            escape_unquoted(client_ip.as_deref()),
             escape_unquoted(self.requester),
             escape_unquoted(Some(self.request_id)),
             escape_unquoted(Some(self.operation)),
             escape_unquoted(
                 self.key
                     .filter(|key| !key.is_empty())
-                    .map(|key| truncate(key, TEXT_MAX))
+                    .map(|key| truncate(key, FIELD_BYTES_MAX))
                     .as_deref()
             ),
-            escape_quoted(Some(&request)),
-            number(self.status.map(u64::from)),
+            escape_quoted(Some(&request_line)),
+            format_number(self.status.map(u64::from)),
             escape_unquoted(self.error_code),
-            number((self.bytes_sent > 0).then_some(self.bytes_sent)),
-            number(self.object_size),
+            format_number((self.bytes_sent > 0).then_some(self.bytes_sent)),
+            format_number(self.object_size),
             self.total_ms,
-            number(self.turn_around_ms),
+            format_number(self.turn_around_ms),
             escape_quoted(truncate_header(self.referer).as_deref()),
             escape_quoted(truncate_header(self.user_agent).as_deref()),
             escape_unquoted(self.version_id),
@@ -144,7 +146,7 @@ impl AccessLogEntry<'_> {
 
 /// Truncates a client-supplied header value.
 fn truncate_header(text: Option<&str>) -> Option<Cow<'_, str>> {
-    text.map(|text| truncate(text, SHORT_TEXT_MAX))
+    text.map(|text| truncate(text, SHORT_FIELD_BYTES_MAX))
 }
 
 /// Escapes a space-delimited field.
@@ -179,34 +181,34 @@ fn escape_field(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<
 }
 
 /// Returns the operation's name in Amazon's log format, such as `REST.GET.OBJECT`.
-pub fn operation(method: &str, has_key: bool, query: Option<&str>, is_copy: bool) -> String {
+pub fn operation_name(method: &str, has_key: bool, query: Option<&str>, is_copy: bool) -> String {
     if method == "OPTIONS" {
         return "REST.OPTIONS.PREFLIGHT".to_owned();
     }
-    let names = || {
+    let parameter_names = || {
         query
             .unwrap_or_default()
             .split('&')
             .map(|pair| pair.split('=').next().unwrap_or_default())
     };
-    let has_parameter = |name: &str| names().any(|known| known == name);
+    let has_parameter = |name: &str| parameter_names().any(|parameter| parameter == name);
     let resource = if has_parameter("uploadId") {
         if method == "PUT" { "PART" } else { "UPLOAD" }
     } else if has_parameter("tagging") {
         if has_key { "OBJECT_TAGGING" } else { "TAGGING" }
     } else {
-        let known = SUBRESOURCES
+        let subresource = SUBRESOURCES
             .iter()
             .find(|(name, _)| has_parameter(name))
             .map(|(_, resource)| *resource);
-        known.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
+        subresource.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
     };
     format!(
         "REST.{}.{resource}",
         if is_copy {
             "COPY".into()
         } else {
-            truncate(method, METHOD_MAX)
+            truncate(method, METHOD_BYTES_MAX)
         }
     )
 }
@@ -243,9 +245,9 @@ mod tests {
             ("GET", true, Some("tagging="), "REST.GET.OBJECT_TAGGING"),
             ("OPTIONS", true, None, "REST.OPTIONS.PREFLIGHT"),
         ] {
-            assert_eq!(operation(method, has_key, query, false), expected);
+            assert_eq!(operation_name(method, has_key, query, false), expected);
         }
-        assert_eq!(operation("PUT", true, None, true), "REST.COPY.OBJECT");
+        assert_eq!(operation_name("PUT", true, None, true), "REST.COPY.OBJECT");
     }
 
     #[test]

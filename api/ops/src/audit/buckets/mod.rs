@@ -8,7 +8,7 @@ mod delivery;
 mod line;
 
 pub use delivery::{DELIVERY_INTERVAL, run_delivery_loop};
-pub use line::{AccessLogEntry, operation};
+pub use line::{AccessLogEntry, operation_name};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ use tenfour_types::BucketName;
 use tokio::sync::Notify;
 
 /// Name of the bucket document that holds the logging configuration.
-pub const DOCUMENT: &str = "logging";
+pub const LOGGING_DOCUMENT: &str = "logging";
 /// Maximum total size of the buffered lines.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Limit per log stream, so that one busy bucket leaves space for the others.
@@ -56,7 +56,7 @@ pub enum LogKeyFormat {
 impl LogTarget {
     /// Returns the log target in a bucket's settings, if logging is configured.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
-        let text = settings.documents.get(DOCUMENT)?;
+        let text = settings.documents.get(LOGGING_DOCUMENT)?;
         Some(
             settings
                 .memo
@@ -68,7 +68,7 @@ impl LogTarget {
 /// Groups log lines: lines of the same stream are delivered in the same object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LogStream {
-    source: BucketName,
+    source_bucket: BucketName,
     owner: String,
     target: LogTarget,
     /// For `ByEventTime`: the day of the requests, counted from the Unix epoch.
@@ -85,7 +85,7 @@ struct Shared {
     /// Notified when a stream has enough lines for an object.
     flush_needed: Notify,
     /// Total number of dropped lines.
-    dropped: Arc<AtomicU64>,
+    dropped_lines: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -93,34 +93,35 @@ struct PendingLines {
     streams: BTreeMap<LogStream, String>,
     bytes: usize,
     /// Lines dropped since the last flush because the buffer was full.
-    dropped: u64,
+    dropped_lines: u64,
 }
 
 /// A handle for writing to one bucket's access log.
 pub struct BucketLog {
     logs: BucketLogs,
-    source: BucketName,
+    source_bucket: BucketName,
     owner: String,
     target: LogTarget,
 }
 
 impl BucketLogs {
     /// Creates an empty buffer that counts dropped lines in `dropped_lines`.
-    pub fn new(dropped: Arc<AtomicU64>) -> Self {
+    pub fn new(dropped_lines: Arc<AtomicU64>) -> Self {
         Self(Arc::new(Shared {
-            dropped,
+            dropped_lines,
             ..Shared::default()
         }))
     }
 
     /// Returns the bucket's log, if logging is enabled for it.
     pub fn for_bucket(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
-        let entry = config.buckets.get(bucket)?;
-        let target = (*LogTarget::from_settings(config.settings.get(&entry.id)?)?).clone()?;
+        let bucket_entry = config.buckets.get(bucket)?;
+        let target =
+            (*LogTarget::from_settings(config.settings.get(&bucket_entry.id)?)?).clone()?;
         Some(BucketLog {
             logs: self.clone(),
-            source: bucket.clone(),
-            owner: entry.owner.clone(),
+            source_bucket: bucket.clone(),
+            owner: bucket_entry.owner.clone(),
             target,
         })
     }
@@ -132,7 +133,7 @@ impl BucketLogs {
 
     fn drop_lines(&self, lines: &str) -> u64 {
         let count = lines.matches('\n').count() as u64;
-        self.0.dropped.fetch_add(count, Ordering::Relaxed);
+        self.0.dropped_lines.fetch_add(count, Ordering::Relaxed);
         count
     }
 
@@ -144,14 +145,14 @@ impl BucketLogs {
         if pending.bytes + lines.len() > BUFFER_BYTES_MAX
             || stream_bytes + lines.len() > STREAM_BYTES_MAX
         {
-            pending.dropped += self.drop_lines(lines);
+            pending.dropped_lines += self.drop_lines(lines);
             return false;
         }
         pending.bytes += lines.len();
-        let text = pending.streams.entry(stream).or_default();
-        let was_over_threshold = text.len() >= FLUSH_THRESHOLD_BYTES;
-        text.push_str(lines);
-        !was_over_threshold && text.len() >= FLUSH_THRESHOLD_BYTES
+        let stream_lines = pending.streams.entry(stream).or_default();
+        let was_over_threshold = stream_lines.len() >= FLUSH_THRESHOLD_BYTES;
+        stream_lines.push_str(lines);
+        !was_over_threshold && stream_lines.len() >= FLUSH_THRESHOLD_BYTES
     }
 }
 
@@ -161,13 +162,13 @@ impl BucketLog {
         const DAY_MS: u64 = 86_400_000;
         let day = (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
         let Self {
-            source,
+            source_bucket: source,
             owner,
             target,
             ..
         } = self;
         let stream = LogStream {
-            source: source.clone(),
+            source_bucket: source.clone(),
             owner: owner.clone(),
             target: target.clone(),
             day,
@@ -187,11 +188,11 @@ mod tests {
 
     #[test]
     fn busy_bucket_does_not_starve_others() {
-        let dropped = Arc::<AtomicU64>::default();
-        let logs = BucketLogs::new(dropped.clone());
-        let log = |name: &str| BucketLog {
+        let dropped_lines = Arc::<AtomicU64>::default();
+        let logs = BucketLogs::new(dropped_lines.clone());
+        let log_for_bucket = |name: &str| BucketLog {
             logs: logs.clone(),
-            source: BucketName::new(name).unwrap(),
+            source_bucket: BucketName::new(name).unwrap(),
             owner: "a".into(),
             target: LogTarget {
                 bucket: "logs".into(),
@@ -209,22 +210,22 @@ mod tests {
             host: Some(&long_field),
             ..AccessLogEntry::default()
         };
-        let (busy, quiet) = (log("busy"), log("quiet"));
+        let (busy_log, quiet_log) = (log_for_bucket("busy"), log_for_bucket("quiet"));
         for _ in 0..500 {
-            busy.write(&entry);
+            busy_log.write(&entry);
         }
         assert_eq!(
-            dropped.load(Ordering::Relaxed),
+            dropped_lines.load(Ordering::Relaxed),
             0,
             "500 lines must fit, however long the client's fields are"
         );
         for _ in 0..5000 {
-            busy.write(&entry);
+            busy_log.write(&entry);
         }
-        let dropped_before = dropped.load(Ordering::Relaxed);
+        let dropped_before = dropped_lines.load(Ordering::Relaxed);
         assert!(dropped_before > 0);
-        quiet.write(&entry);
-        assert_eq!(dropped.load(Ordering::Relaxed), dropped_before);
+        quiet_log.write(&entry);
+        assert_eq!(dropped_lines.load(Ordering::Relaxed), dropped_before);
         let pending = logs.0.pending.lock();
         assert!(
             pending.streams.len() == 2

@@ -38,9 +38,9 @@ pub struct HttpConditions {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SignatureType {
     /// SigV4 in the `Authorization` header.
-    Header,
+    HeaderV4,
     HeaderV2,
-    Presigned,
+    PresignedV4,
     PresignedV2,
     Form,
     Anonymous,
@@ -56,9 +56,9 @@ impl HttpConditions {
         is_rdma_control: bool,
     ) -> Self {
         let signature = match signature {
-            SignatureKind::Header(_) => SignatureType::Header,
+            SignatureKind::Header(_) => SignatureType::HeaderV4,
             SignatureKind::HeaderV2 => SignatureType::HeaderV2,
-            SignatureKind::PresignedV4 => SignatureType::Presigned,
+            SignatureKind::PresignedV4 => SignatureType::PresignedV4,
             SignatureKind::PresignedV2 => SignatureType::PresignedV2,
             SignatureKind::Form => SignatureType::Form,
             SignatureKind::Anonymous => SignatureType::Anonymous,
@@ -75,8 +75,8 @@ impl HttpConditions {
     /// Returns the signing time as the client sent it.
     fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
         Some(match self.signature {
-            SignatureType::Presigned => query.get("X-Amz-Date")?,
-            SignatureType::Header | SignatureType::HeaderV2 => self
+            SignatureType::PresignedV4 => query.get("X-Amz-Date")?,
+            SignatureType::HeaderV4 | SignatureType::HeaderV2 => self
                 .headers
                 .get("x-amz-date")
                 .or_else(|| self.headers.get(DATE))?
@@ -100,25 +100,26 @@ impl HttpConditions {
     }
 }
 
-fn signature_age(signed_at: &str) -> Option<ConditionValue> {
+fn signature_age_condition(signed_at: &str) -> Option<ConditionValue> {
     let date = dates::parse(signed_at)?;
-    let signed_ms = u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
+    let signed_at_ms =
+        u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
     Some((
         "s3:signatureAge".to_owned(),
-        now_ms().saturating_sub(signed_ms).to_string(),
+        now_ms().saturating_sub(signed_at_ms).to_string(),
     ))
 }
 
 /// Returns the condition keys for a form's signature, which is in the body. `date` is the
 /// `x-amz-date` field, which only SigV4 signs.
 pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
-    let version = (
+    let version_condition = (
         "s3:signatureversion".to_owned(),
         if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned(),
     );
-    [version]
+    [version_condition]
         .into_iter()
-        .chain(date.filter(|_| !is_v2).and_then(signature_age))
+        .chain(date.filter(|_| !is_v2).and_then(signature_age_condition))
         .collect()
 }
 
@@ -126,9 +127,9 @@ impl ConditionSource for HttpConditions {
     fn add_to(&self, context: &mut Context) {
         context.add("aws:SecureTransport", self.is_tls.to_string());
         let (auth_type, version) = match self.signature {
-            SignatureType::Header => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
+            SignatureType::HeaderV4 => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
             SignatureType::HeaderV2 => (Some("REST-HEADER"), Some("AWS")),
-            SignatureType::Presigned => (Some("REST-QUERY-STRING"), Some("AWS4-HMAC-SHA256")),
+            SignatureType::PresignedV4 => (Some("REST-QUERY-STRING"), Some("AWS4-HMAC-SHA256")),
             SignatureType::PresignedV2 => (Some("REST-QUERY-STRING"), Some("AWS")),
             SignatureType::Form => (Some("POST"), None),
             SignatureType::Anonymous => (None, None),
@@ -142,7 +143,7 @@ impl ConditionSource for HttpConditions {
         let Some(query) = Query::parse(self.uri.query()) else {
             return;
         };
-        if let Some((key, age)) = self.signed_at(&query).and_then(signature_age) {
+        if let Some((key, age)) = self.signed_at(&query).and_then(signature_age_condition) {
             context.add(&key, age);
         }
         for (name, key) in QUERY_CONDITION_KEYS
@@ -156,7 +157,7 @@ impl ConditionSource for HttpConditions {
         }
         let mut headers = self.headers.clone();
         let mut sha256 = None;
-        if self.signature == SignatureType::Presigned {
+        if self.signature == SignatureType::PresignedV4 {
             // Errors are ignored: such a request is rejected anyway.
             let _ = merge_amz_parameters(&mut headers, &query);
             sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
@@ -197,7 +198,7 @@ mod tests {
             &headers,
             &SignatureKind::PresignedV2,
         );
-        let get = |key| context.get(key).map(|values| values.join(","));
+        let joined_values_of = |key| context.get(key).map(|values| values.join(","));
         for (key, value) in [
             ("aws:SecureTransport", "true"),
             ("aws:Referer", "http://x/"),
@@ -210,26 +211,32 @@ mod tests {
             ("s3:authType", "REST-QUERY-STRING"),
             ("s3:signatureversion", "AWS"),
         ] {
-            assert_eq!(get(key).as_deref(), Some(value), "{key}");
+            assert_eq!(joined_values_of(key).as_deref(), Some(value), "{key}");
         }
-        assert_eq!((get("s3:delimiter"), get("s3:signatureAge")), (None, None));
+        assert_eq!(
+            (
+                joined_values_of("s3:delimiter"),
+                joined_values_of("s3:signatureAge")
+            ),
+            (None, None)
+        );
     }
 
     #[test]
     fn condition_keys_match_operation_header_handling() {
-        let tag = |uri, headers: &[(&str, &str)], kind| {
-            let context = context_for(uri, headers, kind);
+        let tag_value = |uri, headers: &[(&str, &str)], signature| {
+            let context = context_for(uri, headers, signature);
             context
                 .get("s3:RequestObjectTag/a")
                 .map(|values| values.join(","))
         };
         let (v2, v4) = (&SignatureKind::HeaderV2, &SignatureKind::PresignedV4);
         assert_eq!(
-            tag("/b/k", &[("x-amz-tagging", "a=ä")], v2).as_deref(),
+            tag_value("/b/k", &[("x-amz-tagging", "a=ä")], v2).as_deref(),
             Some("ä")
         );
         assert_eq!(
-            tag(
+            tag_value(
                 "/b/k",
                 &[("x-amz-tagging", ""), ("x-amz-tagging", "a=1")],
                 v2
@@ -238,12 +245,15 @@ mod tests {
             Some("1")
         );
         assert_eq!(
-            tag("/b/k?X-Amz-Tagging=a%3D1", &[("x-amz-tagging", "")], v4).as_deref(),
+            tag_value("/b/k?X-Amz-Tagging=a%3D1", &[("x-amz-tagging", "")], v4).as_deref(),
             Some("1")
         );
-        assert_eq!(tag("/b/k?tagging", &[("x-amz-tagging", "a=1")], v2), None);
         assert_eq!(
-            tag("/b", &[("x-amz-tagging", "a=1")], &SignatureKind::Form),
+            tag_value("/b/k?tagging", &[("x-amz-tagging", "a=1")], v2),
+            None
+        );
+        assert_eq!(
+            tag_value("/b", &[("x-amz-tagging", "a=1")], &SignatureKind::Form),
             None
         );
     }
@@ -251,10 +261,10 @@ mod tests {
     #[test]
     fn signed_query_parameters_count_as_headers() {
         let uri = "/b/k?X-Amz-Acl=private&X-Amz-Date=20200101T000000Z";
-        let presigned = context_for(uri, &[], &SignatureKind::PresignedV4);
-        assert_eq!(presigned.get("s3:x-amz-acl").unwrap(), ["private"]);
+        let presigned_context = context_for(uri, &[], &SignatureKind::PresignedV4);
+        assert_eq!(presigned_context.get("s3:x-amz-acl").unwrap(), ["private"]);
         assert!(
-            presigned.get("s3:signatureAge").unwrap()[0]
+            presigned_context.get("s3:signatureAge").unwrap()[0]
                 .parse::<u64>()
                 .unwrap()
                 > 86_400_000

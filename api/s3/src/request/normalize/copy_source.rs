@@ -8,17 +8,17 @@ const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
 /// Returns the replacement header, if the copy source needs rewriting.
 pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
-    let original = headers.get(COPY_SOURCE)?;
+    let original_value = headers.get(COPY_SOURCE)?;
     let encode = |byte: &u8| match byte {
         b'+' => "%20".to_owned(),
         byte if byte.is_ascii() => char::from(*byte).to_string(),
         byte => format!("%{byte:02X}"),
     };
-    let source: String = original.as_bytes().iter().map(encode).collect();
-    let rewritten = HeaderValue::from_str(&source)
+    let source: String = original_value.as_bytes().iter().map(encode).collect();
+    let rewritten_value = HeaderValue::from_str(&source)
         .ok()
-        .filter(|source| source != original)?;
-    Some((COPY_SOURCE, Some(rewritten)))
+        .filter(|source| source != original_value)?;
+    Some((COPY_SOURCE, Some(rewritten_value)))
 }
 
 #[cfg(test)]
@@ -29,8 +29,9 @@ mod tests {
     fn plus_is_decoded_as_space() {
         let rewrite = |source: &str| {
             let source = HeaderValue::from_bytes(source.as_bytes()).unwrap();
-            let (_, rewritten) = rewrite_header(&HeaderMap::from_iter([(COPY_SOURCE, source)]))?;
-            Some(rewritten?.to_str().unwrap().to_owned())
+            let (_, rewritten_value) =
+                rewrite_header(&HeaderMap::from_iter([(COPY_SOURCE, source)]))?;
+            Some(rewritten_value?.to_str().unwrap().to_owned())
         };
         assert_eq!(rewrite("/b/a+b%2Bc").as_deref(), Some("/b/a%20b%2Bc"));
         assert_eq!(

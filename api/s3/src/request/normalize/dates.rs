@@ -63,7 +63,7 @@ pub fn to_rfc3339(text: &str) -> Option<String> {
 pub fn parse(text: &str) -> Option<OffsetDateTime> {
     let http_text = text.trim().replace(" UTC", " GMT");
     let (before_fraction, rest) = http_text.split_once('.').unwrap_or((&http_text, ""));
-    let zone = rest.trim_start_matches(|digit: char| digit.is_ascii_digit());
+    let zone = rest.trim_start_matches(|character: char| character.is_ascii_digit());
     let parse_rfc2822 = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
     parse_rfc2822(&format!("{before_fraction}{zone}"))
         .or_else(|| parse_rfc2822(&reorder_obsolete_format(&http_text)?))
@@ -88,8 +88,8 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
         }
         _ => {}
     }
-    let zoned = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
-    zoned
+    let zoned_date = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
+    zoned_date
         .or_else(|_| {
             PrimitiveDateTime::parse(&text, &Iso8601::DEFAULT).map(PrimitiveDateTime::assume_utc)
         })
@@ -124,8 +124,8 @@ mod tests {
             HeaderName::from_static(name),
             HeaderValue::from_static(value),
         )]);
-        let change = rewrite_headers(&headers).pop()?.1;
-        Some(change.map(|value| value.to_str().unwrap().to_owned()))
+        let replacement = rewrite_headers(&headers).pop()?.1;
+        Some(replacement.map(|value| value.to_str().unwrap().to_owned()))
     }
 
     #[test]
@@ -175,10 +175,10 @@ mod tests {
                 "{text}"
             );
         }
-        let mut duplicated = HeaderMap::new();
+        let mut duplicate_headers = HeaderMap::new();
         for _ in 0..2 {
-            duplicated.append("expires", HeaderValue::from_static("0"));
+            duplicate_headers.append("expires", HeaderValue::from_static("0"));
         }
-        assert_eq!(rewrite_headers(&duplicated), []);
+        assert_eq!(rewrite_headers(&duplicate_headers), []);
     }
 }

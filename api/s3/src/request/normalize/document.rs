@@ -64,8 +64,8 @@ pub fn is_document(parts: &Parts) -> bool {
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
     // Other body errors are reported by the code that receives the body.
-    let received = request.input.store_all_limited(max_bytes).await;
-    let xml = received.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
+    let read_result = request.input.store_all_limited(max_bytes).await;
+    let xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
         let expected = ExpectedDigests::for_document(&request.headers, request.uri.query())
             .map_err(to_s3_error)?;
@@ -87,9 +87,9 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     if let Some(tags) = bucket_tags(&document) {
         request.extensions.insert(tags);
     }
-    if let Some((rest, blocked_types)) = split_blocked_types(&document) {
+    if let Some((remaining_document, blocked_types)) = split_blocked_types(&document) {
         request.extensions.insert(blocked_types);
-        return Ok(rest.into());
+        return Ok(remaining_document.into());
     }
     Ok(document.into())
 }
@@ -99,10 +99,10 @@ fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionType
     let text = std::str::from_utf8(document)
         .ok()
         .filter(|text| text.starts_with("<ServerSideEncryptionConfiguration>"))?;
-    let (before, rest) = text.split_once("<BlockedEncryptionTypes>")?;
-    let (blocked_types, after) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
+    let (prefix, rest) = text.split_once("<BlockedEncryptionTypes>")?;
+    let (blocked_types, suffix) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
     Some((
-        [before, after].concat(),
+        [prefix, suffix].concat(),
         BlockedEncryptionTypes(blocked_types.to_owned()),
     ))
 }
@@ -120,11 +120,11 @@ fn bucket_tags(document: &[u8]) -> Option<BucketTags> {
 }
 
 fn header_pairs(headers: &HeaderMap) -> Vec<(String, String)> {
-    let text =
+    let to_text =
         |value: &hyper::header::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     headers
         .iter()
-        .map(|(name, value)| (name.as_str().to_owned(), text(value)))
+        .map(|(name, value)| (name.as_str().to_owned(), to_text(value)))
         .collect()
 }
 

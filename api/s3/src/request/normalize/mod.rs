@@ -29,7 +29,7 @@ use s3s::route::S3Route;
 use s3s::service::S3Service;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_ops::attributes::LOCK_UNTIL;
-use tenfour_ops::headers::{USER_PREFIX, is_stored};
+use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
 /// Normalised by [`dates`], unlike the other stored headers.
@@ -63,7 +63,7 @@ const PARAMETER_REWRITES: [(&str, Rewrite); 8] = [
 ];
 
 fn lower_case(value: &str) -> Option<String> {
-    Some(value.to_ascii_lowercase()).filter(|lower| lower != value)
+    Some(value.to_ascii_lowercase()).filter(|lowercase_value| lowercase_value != value)
 }
 
 fn remove_if_empty(value: &str) -> Option<String> {
@@ -73,7 +73,7 @@ fn remove_if_empty(value: &str) -> Option<String> {
 /// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty,
 /// and dropping an empty copy source or RDMA header would make a PUT store an empty object.
 pub fn keeps_empty_value(name: &str) -> bool {
-    name.starts_with(USER_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
+    name.starts_with(USER_METADATA_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
 /// Returns the headers in the canonical form that operations and policies read, or `None` if the
@@ -108,7 +108,7 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
 #[derive(Clone)]
 struct PendingRewrites {
     /// Headers to replace, or to remove if the value is `None`.
-    headers: Vec<(HeaderName, Option<HeaderValue>)>,
+    header_rewrites: Vec<(HeaderName, Option<HeaderValue>)>,
     /// Whether the body is an XML document.
     has_document: bool,
 }
@@ -120,13 +120,13 @@ struct OriginalHeaders(HeaderMap);
 
 /// Marks a request for normalisation if S3 would accept it but s3s might not. `has_document` means
 /// that its body is XML.
-pub fn mark(parts: &mut request::Parts, has_document: bool) {
-    let mut headers = dates::rewrite_headers(&parts.headers);
-    headers.extend(copy_source::rewrite_header(&parts.headers));
-    headers.extend(unparsable_headers(&parts.headers).map(|name| (name, None)));
+pub fn mark_for_normalization(parts: &mut request::Parts, has_document: bool) {
+    let mut header_rewrites = dates::rewrite_headers(&parts.headers);
+    header_rewrites.extend(copy_source::rewrite_header(&parts.headers));
+    header_rewrites.extend(unparsable_headers(&parts.headers).map(|name| (name, None)));
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     if is_read && has_invalid_range(&parts.headers) {
-        headers.push((RANGE, None));
+        header_rewrites.push((RANGE, None));
     }
     let has_rewritable_parameter = is_read
         && parts.uri.query().is_some_and(|query| {
@@ -136,11 +136,11 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
         });
     if has_document
         || has_rewritable_parameter
-        || !headers.is_empty()
+        || !header_rewrites.is_empty()
         || canonicalize_headers(&parts.headers).is_some()
     {
         parts.extensions.insert(PendingRewrites {
-            headers,
+            header_rewrites,
             has_document,
         });
     }
@@ -156,10 +156,10 @@ fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
         let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain) || values.next().is_some()
     };
-    let stored = headers
+    let stored_header_names = headers
         .keys()
         .filter(|name| is_stored(name.as_str()) && *name != EXPIRES_HEADER);
-    stored.filter(is_unparsable).cloned()
+    stored_header_names.filter(is_unparsable).cloned()
 }
 
 /// Returns whether the request has an invalid `Range` header.
@@ -177,14 +177,14 @@ pub fn original_headers<T>(request: &S3Request<T>) -> &HeaderMap {
     request
         .extensions
         .get::<OriginalHeaders>()
-        .map_or(&request.headers, |original| &original.0)
+        .map_or(&request.headers, |original_headers| &original_headers.0)
 }
 
 /// Returns the headers as the client sent them, if the request was normalised.
 pub fn cloned_original_headers(extensions: &Extensions) -> Option<HeaderMap> {
     extensions
         .get::<OriginalHeaders>()
-        .map(|original| original.0.clone())
+        .map(|original_headers| original_headers.0.clone())
 }
 
 /// An s3s route that normalises marked requests, and forwards them to the inner service without
@@ -214,29 +214,30 @@ impl S3Route for NormalizingRoute {
             Requester::new(&credentials.access_key, credentials.secret_key.expose())
         });
         let requester = requester.unwrap_or_else(Requester::anonymous);
-        let changes = request
+        let rewrites = request
             .extensions
             .remove::<PendingRewrites>()
             .ok_or_else(|| internal_error("the request is not marked for normalization"))?;
-        let body = if changes.has_document {
+        let body = if rewrites.has_document {
             document::read(&mut request).await?
         } else {
             std::mem::take(&mut request.input)
         };
         let original_headers = canonicalize_headers(&request.headers).unwrap_or(request.headers);
-        let mut normalized = Request::new(body);
-        *normalized.method_mut() = request.method;
-        *normalized.uri_mut() = strip_signature(&request.uri)
+        let mut normalized_request = Request::new(body);
+        *normalized_request.method_mut() = request.method;
+        *normalized_request.uri_mut() = strip_signature(&request.uri)
             .ok_or_else(|| internal_error("failed to rebuild the request URI"))?;
-        *normalized.headers_mut() = apply_changes(original_headers.clone(), changes.headers);
-        *normalized.extensions_mut() = request.extensions;
-        normalized.extensions_mut().insert(requester);
-        normalized
+        *normalized_request.headers_mut() =
+            apply_header_rewrites(original_headers.clone(), rewrites.header_rewrites);
+        *normalized_request.extensions_mut() = request.extensions;
+        normalized_request.extensions_mut().insert(requester);
+        normalized_request
             .extensions_mut()
             .insert(OriginalHeaders(original_headers));
         let response = self
             .0
-            .call(normalized)
+            .call(normalized_request)
             .await
             .map_err(|_| internal_error("failed to build the response"))?;
         let (parts, body) = response.into_parts();
@@ -246,12 +247,12 @@ impl S3Route for NormalizingRoute {
     }
 }
 
-fn apply_changes(
+fn apply_header_rewrites(
     mut headers: HeaderMap,
-    changes: Vec<(HeaderName, Option<HeaderValue>)>,
+    rewrites: Vec<(HeaderName, Option<HeaderValue>)>,
 ) -> HeaderMap {
     headers.remove(AUTHORIZATION);
-    for (name, value) in changes {
+    for (name, value) in rewrites {
         match value {
             Some(value) => drop(headers.insert(name, value)),
             None => drop(headers.remove(name)),
@@ -269,8 +270,9 @@ fn rewrite_parameter(pair: &str) -> Option<String> {
         .find(|(parameter_name, _)| *parameter_name == name)?;
     let value = percent_decode(value, true)?;
     match rewrite(&value)? {
-        rewritten if rewritten.is_empty() => Some(rewritten),
-        rewritten => (rewritten != value).then(|| format!("{name}={}", percent_encode(&rewritten))),
+        rewritten_value if rewritten_value.is_empty() => Some(rewritten_value),
+        rewritten_value => (rewritten_value != value)
+            .then(|| format!("{name}={}", percent_encode(&rewritten_value))),
     }
 }
 
@@ -283,13 +285,15 @@ pub fn strip_signature(uri: &Uri) -> Option<Uri> {
             || ["Signature", "AWSAccessKeyId", "Expires"].contains(&name.as_str())
     };
     let query = uri.query().unwrap_or_default();
-    let kept = query
+    let unsigned_pairs = query
         .split('&')
         .filter(|pair| !pair.is_empty() && !is_signature(pair));
-    let kept: Vec<String> = kept
+    let normalized_pairs: Vec<String> = unsigned_pairs
         .map(|pair| rewrite_parameter(pair).unwrap_or_else(|| pair.to_owned()))
         .collect();
-    format!("{}?{}", uri.path(), kept.join("&")).parse().ok()
+    format!("{}?{}", uri.path(), normalized_pairs.join("&"))
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -302,7 +306,7 @@ mod tests {
             request = request.header(RANGE, *range);
         }
         let mut parts = request.body(()).unwrap().into_parts().0;
-        mark(&mut parts, false);
+        mark_for_normalization(&mut parts, false);
         parts.extensions.get::<PendingRewrites>().is_some()
     }
 
@@ -329,8 +333,8 @@ mod tests {
 
     #[test]
     fn signature_is_stripped_from_uri() {
-        let signed = "/b/k?X-Amz-Signature=s&response-content-type=a&X%2DAmz-Date=d&Signature=x&partNumber=1";
-        let uri = strip_signature(&signed.parse().unwrap()).unwrap();
+        let signed_uri = "/b/k?X-Amz-Signature=s&response-content-type=a&X%2DAmz-Date=d&Signature=x&partNumber=1";
+        let uri = strip_signature(&signed_uri.parse().unwrap()).unwrap();
         assert_eq!(uri, "/b/k?response-content-type=a&partNumber=1");
     }
 
@@ -345,7 +349,7 @@ mod tests {
                 .unwrap()
                 .into_parts()
                 .0;
-            mark(&mut parts, false);
+            mark_for_normalization(&mut parts, false);
             parts.extensions.get::<PendingRewrites>().is_some()
         };
         for nonstandard_date in [

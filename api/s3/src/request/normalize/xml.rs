@@ -46,19 +46,21 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
     loop {
         let event = reader.read_event();
         let offset = reader.error_position();
-        match event.map_err(|error| malformed(format!("{error}, at byte {offset}")))? {
+        match event.map_err(|error| malformed_xml(format!("{error}, at byte {offset}")))? {
             Event::Start(tag) => document.open(&tag)?,
             Event::End(tag) => document.close(tag.local_name().as_ref())?,
             Event::Empty(tag) => {
                 document.open(&tag)?;
                 document.close(tag.local_name().as_ref())?;
             }
-            Event::Text(text) => document.append_text(&text.xml10_content().map_err(malformed)?)?,
+            Event::Text(text) => {
+                document.append_text(&text.xml10_content().map_err(malformed_xml)?)?;
+            }
             Event::CData(text) => {
-                document.append_text(&text.xml10_content().map_err(malformed)?)?;
+                document.append_text(&text.xml10_content().map_err(malformed_xml)?)?;
             }
             Event::GeneralRef(entity) => {
-                document.append_text(&resolve_entity(&entity.decode().map_err(malformed)?)?)?;
+                document.append_text(&resolve_entity(&entity.decode().map_err(malformed_xml)?)?)?;
             }
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
             Event::Eof => return document.finish(),
@@ -66,7 +68,7 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
     }
 }
 
-fn malformed(reason: impl Display) -> Rejection {
+fn malformed_xml(reason: impl Display) -> Rejection {
     errors::rejection(
         S3ErrorCode::MalformedXML,
         format!("The XML you provided was not well-formed: {reason}."),
@@ -75,7 +77,7 @@ fn malformed(reason: impl Display) -> Rejection {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
 fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
-    let utf16 = |rest: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+    let decode_utf16 = |rest: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
         let (pairs, remainder) = rest.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
         String::from_utf16(&units)
@@ -84,27 +86,28 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
             .map(Cow::Owned)
     };
     let text = match xml {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => std::str::from_utf8(xml).ok().map(Cow::Borrowed),
     };
-    text.ok_or_else(|| malformed("it is not valid UTF-8"))
+    text.ok_or_else(|| malformed_xml("it is not valid UTF-8"))
 }
 
 /// Resolves one of the five predefined entities or a numeric reference, including characters that
 /// XML 1.0 excludes.
 fn resolve_entity(entity_name: &str) -> Result<Cow<'static, str>, Rejection> {
-    let number = entity_name
-        .strip_prefix('#')
-        .and_then(|number| match number.strip_prefix('x') {
-            Some(digits) => u32::from_str_radix(digits, 16).ok(),
-            None => number.parse().ok(),
-        });
-    let character = number
+    let code_point =
+        entity_name
+            .strip_prefix('#')
+            .and_then(|number| match number.strip_prefix('x') {
+                Some(digits) => u32::from_str_radix(digits, 16).ok(),
+                None => number.parse().ok(),
+            });
+    let character = code_point
         .and_then(char::from_u32)
         .map(|character| Cow::Owned(character.to_string()));
-    let resolved = character.or_else(|| resolve_xml_entity(entity_name).map(Cow::Borrowed));
-    resolved.ok_or_else(|| malformed(format!("unknown entity &{entity_name};")))
+    let resolved_text = character.or_else(|| resolve_xml_entity(entity_name).map(Cow::Borrowed));
+    resolved_text.ok_or_else(|| malformed_xml(format!("unknown entity &{entity_name};")))
 }
 
 /// Builds the normalised document from parser events.
@@ -120,7 +123,7 @@ struct DocumentWriter {
 impl DocumentWriter {
     fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Rejection> {
         if self.depth == 0 && self.output.is_some() {
-            return Err(malformed("it has more than one root element"));
+            return Err(malformed_xml("it has more than one root element"));
         }
         self.write_text()?;
         self.write(Event::Start(BytesStart::new(element_name(
@@ -150,7 +153,7 @@ impl DocumentWriter {
             .trim_matches(['\u{feff}', ' ', '\t', '\r', '\n'])
             .is_empty()
         {
-            return Err(malformed("it has text outside the root element"));
+            return Err(malformed_xml("it has text outside the root element"));
         }
         Ok(())
     }
@@ -165,9 +168,9 @@ impl DocumentWriter {
 
     fn write(&mut self, event: Event<'_>) -> Result<(), Rejection> {
         let writer = self.output.get_or_insert_with(|| Writer::new(Vec::new()));
-        writer.write_event(event).map_err(malformed)?;
+        writer.write_event(event).map_err(malformed_xml)?;
         if writer.get_ref().len() > OUTPUT_BYTES_MAX {
-            return Err(malformed("it is too long"));
+            return Err(malformed_xml("it is too long"));
         }
         Ok(())
     }
@@ -175,35 +178,37 @@ impl DocumentWriter {
     fn finish(self) -> Result<Bytes, Rejection> {
         match self.output {
             Some(writer) if self.depth == 0 => Ok(writer.into_inner().into()),
-            Some(_) => Err(malformed("the root element is not closed")),
-            None => Err(malformed("it has no root element")),
+            Some(_) => Err(malformed_xml("the root element is not closed")),
+            None => Err(malformed_xml("it has no root element")),
         }
     }
 }
 
 /// Validates an element name, and maps legacy root names to those that s3s expects.
 fn element_name(local_name: &[u8], is_root: bool) -> Result<String, Rejection> {
-    let name = std::str::from_utf8(local_name).map_err(malformed)?;
+    let name = std::str::from_utf8(local_name).map_err(malformed_xml)?;
     if name.is_empty()
         || !name
             .chars()
             .all(|ch| ch.is_alphanumeric() || "-_.".contains(ch))
     {
-        return Err(malformed(format!("invalid element name {name:?}")));
+        return Err(malformed_xml(format!("invalid element name {name:?}")));
     }
-    let renamed = LEGACY_ROOT_NAMES
+    let legacy_mapping = LEGACY_ROOT_NAMES
         .iter()
-        .find(|(old, _)| is_root && *old == name);
-    Ok(renamed.map_or(name, |(_, new)| *new).to_owned())
+        .find(|(legacy_name, _)| is_root && *legacy_name == name);
+    Ok(legacy_mapping
+        .map_or(name, |(_, current_name)| *current_name)
+        .to_owned())
 }
 
 /// Normalises a leaf element's text for s3s. Surrounding whitespace is kept only in free text, such
 /// as keys.
 fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
-    let token = text.trim();
-    let invalid = |problem: &str| {
-        Err(malformed(format!(
-            "{token:?} in <{element_name}> is {problem}"
+    let trimmed_text = text.trim();
+    let invalid_value = |problem: &str| {
+        Err(malformed_xml(format!(
+            "{trimmed_text:?} in <{element_name}> is {problem}"
         )))
     };
     match element_name {
@@ -213,10 +218,10 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
         | "BlockPublicAcls"
         | "IgnorePublicAcls"
         | "BlockPublicPolicy"
-        | "RestrictPublicBuckets" => match token.to_ascii_lowercase().as_str() {
+        | "RestrictPublicBuckets" => match trimmed_text.to_ascii_lowercase().as_str() {
             "true" | "1" => Ok("true".to_owned()),
             "false" | "0" => Ok("false".to_owned()),
-            _ => invalid("neither true nor false"),
+            _ => invalid_value("neither true nor false"),
         },
         // s3s would parse the leading digits and ignore the rest.
         "PartNumber"
@@ -228,17 +233,19 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
         | "DaysAfterInitiation"
         | "ObjectSizeGreaterThan"
         | "ObjectSizeLessThan"
-        | "MaxAgeSeconds" => match token.trim_matches('"').parse::<i64>() {
+        | "MaxAgeSeconds" => match trimmed_text.trim_matches('"').parse::<i64>() {
             Ok(number) => Ok(number.to_string()),
-            Err(_) => invalid("not a number"),
+            Err(_) => invalid_value("not a number"),
         },
         "Date" | "RetainUntilDate" => {
-            Ok(dates::to_rfc3339(token).unwrap_or_else(|| token.to_owned()))
+            Ok(dates::to_rfc3339(trimmed_text).unwrap_or_else(|| trimmed_text.to_owned()))
         }
-        "LastModifiedTime" => Ok(dates::to_http_date(token).unwrap_or_else(|| token.to_owned())),
+        "LastModifiedTime" => {
+            Ok(dates::to_http_date(trimmed_text).unwrap_or_else(|| trimmed_text.to_owned()))
+        }
         "ETag" | "VersionId" | "LocationConstraint" | "EncryptionType" | "SSEAlgorithm"
         | "Mode" | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => {
-            Ok(token.to_owned())
+            Ok(trimmed_text.to_owned())
         }
         _ => match element_name.strip_prefix("Checksum") {
             Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
@@ -248,7 +255,7 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
                      CRC64NVME, SHA1 or SHA256. Omit it."
                 ),
             )),
-            Some(_) => Ok(token.to_owned()),
+            Some(_) => Ok(trimmed_text.to_owned()),
             None => Ok(text),
         },
     }
@@ -260,9 +267,9 @@ mod tests {
     use crate::response::xml::escape_references;
     use proptest::prelude::*;
 
-    fn read(xml: impl AsRef<[u8]>) -> Result<String, String> {
-        let read = normalize(xml.as_ref()).map_err(|error| error.message().to_owned())?;
-        Ok(String::from_utf8(read.to_vec()).unwrap())
+    fn normalize_to_string(xml: impl AsRef<[u8]>) -> Result<String, String> {
+        let normalized_xml = normalize(xml.as_ref()).map_err(|error| error.message().to_owned())?;
+        Ok(String::from_utf8(normalized_xml.to_vec()).unwrap())
     }
 
     #[test]
@@ -281,7 +288,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                read(format!("<a><Key>{input}</Key></a>")),
+                normalize_to_string(format!("<a><Key>{input}</Key></a>")),
                 Ok(format!("<a><Key>{key}</Key></a>"))
             );
         }
@@ -289,28 +296,45 @@ mod tests {
 
     #[test]
     fn prefixed_and_legacy_names_are_recognized() {
-        let prefixed = "<?xml version='1.0'?>\n<s3:Delete xmlns:s3=\"x\"><s3:Quiet> 1 </s3:Quiet><s3:Object/></s3:Delete>\n";
+        let prefixed_xml = "<?xml version='1.0'?>\n<s3:Delete xmlns:s3=\"x\"><s3:Quiet> 1 </s3:Quiet><s3:Object/></s3:Delete>\n";
         let expected = "<Delete><Quiet>true</Quiet><Object></Object></Delete>";
-        assert_eq!(read(prefixed).unwrap(), expected);
-        let old = "<CompletedMultipartUpload><Part><PartNumber>\n7\n</PartNumber></Part></CompletedMultipartUpload>";
-        let new = "<CompleteMultipartUpload><Part><PartNumber>7</PartNumber></Part></CompleteMultipartUpload>";
-        assert_eq!(read(old).unwrap(), new);
+        assert_eq!(normalize_to_string(prefixed_xml).unwrap(), expected);
+        let legacy_xml = "<CompletedMultipartUpload><Part><PartNumber>\n7\n</PartNumber></Part></CompletedMultipartUpload>";
+        let expected_xml = "<CompleteMultipartUpload><Part><PartNumber>7</PartNumber></Part></CompleteMultipartUpload>";
+        assert_eq!(normalize_to_string(legacy_xml).unwrap(), expected_xml);
     }
 
     #[test]
     fn encoding_is_detected_from_bom() {
         let text = "<Key>ä😀</Key>";
-        assert_eq!(read(format!("\u{feff}{text}")).unwrap(), text);
-        let units = || std::iter::once(0xfeff).chain(text.encode_utf16());
         assert_eq!(
-            read(units().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).unwrap(),
+            normalize_to_string(format!("\u{feff}{text}")).unwrap(),
+            text
+        );
+        let utf16_units = || std::iter::once(0xfeff).chain(text.encode_utf16());
+        assert_eq!(
+            normalize_to_string(
+                utf16_units()
+                    .flat_map(u16::to_le_bytes)
+                    .collect::<Vec<u8>>()
+            )
+            .unwrap(),
             text
         );
         assert_eq!(
-            read(units().flat_map(u16::to_be_bytes).collect::<Vec<u8>>()).unwrap(),
+            normalize_to_string(
+                utf16_units()
+                    .flat_map(u16::to_be_bytes)
+                    .collect::<Vec<u8>>()
+            )
+            .unwrap(),
             text
         );
-        assert!(read(b"<Key>\xe4</Key>").unwrap_err().contains("UTF-8"));
+        assert!(
+            normalize_to_string(b"<Key>\xe4</Key>")
+                .unwrap_err()
+                .contains("UTF-8")
+        );
     }
 
     #[test]
@@ -331,14 +355,20 @@ mod tests {
             "<PartNumber/>",
         ] {
             assert!(
-                read(xml).unwrap_err().starts_with("The XML you provided"),
+                normalize_to_string(xml)
+                    .unwrap_err()
+                    .starts_with("The XML you provided"),
                 "{xml}"
             );
         }
-        let oversized = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
-        assert!(read(oversized).unwrap_err().contains("too long"));
+        let oversized_xml = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
         assert!(
-            read("<ChecksumSHA512>a</ChecksumSHA512>")
+            normalize_to_string(oversized_xml)
+                .unwrap_err()
+                .contains("too long")
+        );
+        assert!(
+            normalize_to_string("<ChecksumSHA512>a</ChecksumSHA512>")
                 .unwrap_err()
                 .contains("Omit it")
         );
@@ -348,14 +378,14 @@ mod tests {
         /// A key from a listing can be sent back in a request exactly as it appeared in the
         /// response.
         #[test]
-        fn every_text_comes_back(text in "(\\PC|\\p{Cc}|[<&>\"'\\]\u{fffe}\u{ffff}\u{2028}]){0,20}") {
-            let escaped = quick_xml::escape::escape(text.as_str());
-            let answer = format!("<Delete><Object><Key>{escaped}</Key></Object></Delete>");
-            let written = escape_references(Bytes::from(answer));
-            let read = normalize(&written).unwrap();
+        fn any_key_text_round_trips(text in "(\\PC|\\p{Cc}|[<&>\"'\\]\u{fffe}\u{ffff}\u{2028}]){0,20}") {
+            let escaped_key = quick_xml::escape::escape(text.as_str());
+            let document = format!("<Delete><Object><Key>{escaped_key}</Key></Object></Delete>");
+            let response_xml = escape_references(Bytes::from(document));
+            let normalized_xml = normalize(&response_xml).unwrap();
             let key = quick_xml::escape::minimal_escape(text.as_str());
             let expected = format!("<Delete><Object><Key>{key}</Key></Object></Delete>");
-            prop_assert_eq!(std::str::from_utf8(&read), Ok(expected.as_str()));
+            prop_assert_eq!(std::str::from_utf8(&normalized_xml), Ok(expected.as_str()));
         }
     }
 }

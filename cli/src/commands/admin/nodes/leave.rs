@@ -6,8 +6,8 @@ use anyhow::Result;
 use tenfour_daemon::connect::ClusterArguments;
 use tenfour_daemon::local::layout::{node_dir, remove_node};
 use tenfour_metadata_client::Metadata;
-use tenfour_report::node_actions::{self, NodeActionError, is_leaving, targets_of};
-use tenfour_types::{NodeId, TargetId};
+use tenfour_report::node_actions::{self, NodeActionError, is_leaving, node_disks};
+use tenfour_types::{DiskId, NodeId};
 use tokio::time::sleep;
 
 /// Removes a node that no longer holds any needed shards. With `wait`, first waits for a drain in
@@ -27,11 +27,11 @@ pub(super) async fn remove(
         println!("node {node_id} had already left the cluster; its process has been stopped");
         return Ok(());
     }
-    if wait && is_leaving(&map, node) && map.slots_referencing(&targets_of(&map, node)) > 0 {
+    if wait && is_leaving(&map, node) && map.slots_referencing(&node_disks(&map, node)) > 0 {
         wait_until_empty(metadata, node).await?;
     }
-    let targets = node_actions::close(metadata, node).await?;
-    wait_for_no_misplaced_shards(metadata, node, &targets, wait).await?;
+    let disks = node_actions::close(metadata, node).await?;
+    wait_for_no_misplaced_shards(metadata, node, &disks, wait).await?;
     println!("{}", node_actions::remove_closed(metadata, node).await?);
     if cluster.config.is_none() {
         remove_node(&cluster.data, node_id)?;
@@ -48,12 +48,12 @@ pub(super) async fn remove(
 async fn wait_for_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
-    targets: &[TargetId],
+    disks: &[DiskId],
     wait: bool,
 ) -> Result<()> {
     let mut last_reported = String::new();
     loop {
-        match node_actions::ensure_no_misplaced_shards(metadata, node, targets).await {
+        match node_actions::ensure_no_misplaced_shards(metadata, node, disks).await {
             Err(NodeActionError::NotYet { reason, .. }) if wait => {
                 if reason != last_reported {
                     eprintln!("{reason}");

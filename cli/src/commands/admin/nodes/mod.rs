@@ -13,7 +13,7 @@ use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_report::node_actions::{
-    self, describe_nodes, is_leaving, node_state, pending_slots, targets_of,
+    self, describe_nodes, is_leaving, node_disks, node_state, pending_slots,
 };
 use tenfour_report::rebalancing::{self, pending_nodes};
 use tenfour_types::{NodeId, Scaled};
@@ -109,7 +109,7 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
             which: cluster,
             wait,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             add(&metadata, &cluster, nodes, count, hold).await?;
             if wait && !hold {
                 wait_until_balanced(&metadata).await
@@ -123,7 +123,7 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
             which: cluster,
             wait,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             println!(
                 "{}",
                 node_actions::drain(&metadata, NodeId(node), force).await?
@@ -140,7 +140,7 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
             which: cluster,
             wait,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             replace(&metadata, &cluster, NodeId(old), new).await?;
             if wait {
                 wait_until_empty(&metadata, NodeId(old)).await
@@ -155,7 +155,7 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
             which: cluster,
             wait,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             if force {
                 println!(
                     "{}",
@@ -174,7 +174,7 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
             node,
             which: cluster,
         } => {
-            let metadata = connect(&cluster.section()?).await?;
+            let metadata = connect(&cluster.load_cluster_section()?).await?;
             println!(
                 "{}",
                 node_actions::return_to_service(&metadata, NodeId(node)).await?
@@ -240,14 +240,15 @@ async fn start_nodes(
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
-        let Some(unregistered) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else {
+        let Some(unregistered_node) = nodes.iter().find(|node| !map.nodes.contains_key(node))
+        else {
             return Ok(nodes);
         };
         if Instant::now() > deadline {
             bail!(
                 "node {0} has not registered after {1} s; see its log in {2}. Once it has \
                  registered, admit it with `tenfour admin node add {0}`",
-                unregistered.0,
+                unregistered_node.0,
                 READY_TIMEOUT.scaled().as_secs(),
                 cluster.data.join("logs").display()
             );
@@ -260,14 +261,14 @@ async fn replace(
     metadata: &Metadata,
     cluster: &ClusterArguments,
     old_node: NodeId,
-    new: Option<u32>,
+    new_node_id: Option<u32>,
 ) -> Result<()> {
     node_state(&*metadata.refresh_map().await?, old_node)?;
-    let new = match new {
+    let new_node = match new_node_id {
         Some(new) => NodeId(new),
         None if cluster.config.is_none() => {
             match pending_nodes(&*metadata.refresh_map().await?).first() {
-                Some(pending) => *pending,
+                Some(waiting_node) => *waiting_node,
                 None => start_nodes(metadata, cluster, 1)
                     .await?
                     .first()
@@ -280,7 +281,10 @@ async fn replace(
             old_node.0
         ),
     };
-    println!("{}", node_actions::replace(metadata, old_node, new).await?);
+    println!(
+        "{}",
+        node_actions::replace(metadata, old_node, new_node).await?
+    );
     Ok(())
 }
 
@@ -288,15 +292,15 @@ async fn replace(
 /// draining, or its drain is cancelled.
 async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_for_slots(metadata, |map| {
-        let slots = map.slots_referencing(&targets_of(map, node));
-        if slots > 0 && !is_leaving(map, node) {
+        let slot_count = map.slots_referencing(&node_disks(map, node));
+        if slot_count > 0 && !is_leaving(map, node) {
             bail!(
-                "node {0} holds {slots} slots and is not draining; drain it with `tenfour admin \
+                "node {0} holds {slot_count} slots and is not draining; drain it with `tenfour admin \
                  node drain {0}`",
                 node.0
             );
         }
-        Ok(slots)
+        Ok(slot_count)
     })
     .await?;
     println!("node {} is empty", node.0);
@@ -312,13 +316,13 @@ async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
 
 async fn wait_for_slots(
     metadata: &Metadata,
-    remaining: impl Fn(&ClusterMap) -> Result<usize>,
+    count_remaining: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {
-    let (mut last_reported, mut epoch) = (usize::MAX, None);
+    let (mut last_reported, mut last_epoch) = (usize::MAX, None);
     loop {
         let map = metadata.refresh_map().await?;
-        if epoch.replace(map.epoch) != Some(map.epoch) {
-            let remaining = remaining(&map)?;
+        if last_epoch.replace(map.epoch) != Some(map.epoch) {
+            let remaining = count_remaining(&map)?;
             if remaining == 0 {
                 return Ok(());
             }
@@ -327,7 +331,7 @@ async fn wait_for_slots(
                 last_reported = remaining;
             }
             if map.slots_moving() == 0
-                && rebalancing::fetch_rates(metadata).await?.pace.slots == Some(0)
+                && rebalancing::fetch_rates(metadata).await?.limits.slots == Some(0)
             {
                 bail!(
                     "{remaining} slots remain, but rebalancing is paused; resume it with `tenfour \

@@ -7,7 +7,7 @@ use tenfour_daemon::table;
 use tenfour_metadata_client::backup::{Backup, Chain, Chains};
 use tenfour_node::offline_recovery::FoundBackup;
 use tenfour_ops::dates::{iso_date, parse_iso_date};
-use tenfour_report::units::{ByteSize, Period, age};
+use tenfour_report::units::{ByteSize, Period, format_age_since};
 
 /// Restricts which backups may be selected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -37,32 +37,34 @@ pub(super) fn parse_time(text: &str) -> Result<u64> {
 fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
     backups
         .iter()
-        .filter_map(|backups| backups.backup.as_ref().ok())
+        .filter_map(|entry| entry.backup.as_ref().ok())
 }
 
 /// Prints the backups as a table.
-pub(super) fn print_backups(found: &[FoundBackup]) {
-    let chains = Chains::new(complete_backups(found));
-    let row = |found: &FoundBackup| match &found.backup {
+pub(super) fn print_backups(backups: &[FoundBackup]) {
+    let chains = Chains::new(complete_backups(backups));
+    let format_row = |entry: &FoundBackup| match &entry.backup {
         Ok(backup) => vec![
-            found.number.to_string(),
-            iso_date(backup.catalogue.taken_ms),
-            format!("{} ago", age(backup.catalogue.taken_ms)),
+            entry.number.to_string(),
+            iso_date(backup.catalogue.created_ms),
+            format!("{} ago", format_age_since(backup.catalogue.created_ms)),
             ByteSize(backup.catalogue.bytes()).to_string(),
             if backup.is_full() {
                 "all".to_owned()
             } else {
                 format!("changes since {}", backup.parent)
             },
-            match chains.chain_to(found.number) {
+            match chains.chain_to(entry.number) {
                 Ok(_) => "whole".to_owned(),
-                Err(missing) => format!("cannot be restored without backup {missing}"),
+                Err(missing_number) => {
+                    format!("cannot be restored without backup {missing_number}")
+                }
             },
         ],
         Err(reason) => {
             let dash = || "-".to_owned();
             vec![
-                found.number.to_string(),
+                entry.number.to_string(),
                 dash(),
                 dash(),
                 dash(),
@@ -71,7 +73,7 @@ pub(super) fn print_backups(found: &[FoundBackup]) {
             ]
         }
     };
-    let rows: Vec<Vec<String>> = found.iter().map(row).collect();
+    let rows: Vec<Vec<String>> = backups.iter().map(format_row).collect();
     table::print(&["backup", "taken", "", "size", "holds", "state"], &rows);
 }
 
@@ -88,48 +90,52 @@ pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Re
             .is_none_or(|number| number == backup.catalogue.number)
             && filter
                 .before_ms
-                .is_none_or(|before| backup.catalogue.taken_ms <= before)
+                .is_none_or(|before_ms| backup.catalogue.created_ms <= before_ms)
     };
     let chains = Chains::new(complete_backups(backups));
-    let restorable = complete_backups(backups).filter(|backup| {
+    let restorable_backups = complete_backups(backups).filter(|backup| {
         matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok()
     });
-    let restorable: Vec<&Backup> = restorable.collect();
-    let highest_numbered = restorable
+    let restorable_backups: Vec<&Backup> = restorable_backups.collect();
+    let highest_numbered_backup = restorable_backups
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
     // A full backup can have a higher number than an incremental one taken later. Within a series,
     // the applied log indexes determine the newest.
     let log_position = |backup: &Backup| {
-        let applied = backup
+        let applied_indexes = backup
             .catalogue
-            .parts
+            .snapshots
             .iter()
             .map(|part| u128::from(part.applied));
-        (applied.sum::<u128>(), backup.catalogue.number)
+        (applied_indexes.sum::<u128>(), backup.catalogue.number)
     };
     let is_same_series =
-        |one: &Backup, other: &Backup| one.series == other.series && one.series != 0;
-    let newest = highest_numbered.and_then(|highest_numbered| {
-        let same_series = restorable
+        |backup: &Backup, other: &Backup| backup.series == other.series && backup.series != 0;
+    let newest = highest_numbered_backup.and_then(|highest_numbered_backup| {
+        let same_series = restorable_backups
             .iter()
-            .filter(|backup| is_same_series(highest_numbered, backup));
+            .filter(|backup| is_same_series(highest_numbered_backup, backup));
         same_series
             .max_by_key(|backup| log_position(backup))
-            .or(Some(highest_numbered))
+            .or(Some(highest_numbered_backup))
     });
     for FoundBackup { number, backup } in backups {
         if newest.is_some_and(|newest| *number <= newest.catalogue.number) {
             continue;
         }
         match backup {
-            Err(reason) if filter.number.is_none_or(|filter| filter == *number) => {
+            Err(reason)
+                if filter
+                    .number
+                    .is_none_or(|requested_number| requested_number == *number) =>
+            {
                 eprintln!("  backup {number} cannot be used: {reason}");
             }
             Ok(backup) if matches_filter(backup) => {
-                if let Err(missing) = chains.chain_to(*number) {
+                if let Err(missing_number) = chains.chain_to(*number) {
                     eprintln!(
-                        "  backup {number} cannot be used without backup {missing}, which is \
+                        "  backup {number} cannot be used without backup {missing_number}, which is \
                          missing or damaged"
                     );
                 }
@@ -141,13 +147,13 @@ pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Re
         match (filter, backups.len()) {
             (
                 BackupFilter {
-                    number: Some(filter),
+                    number: Some(requested_number),
                     ..
                 },
                 _,
             ) => {
                 bail!(
-                    "there is no complete backup {filter} on these disks; --list shows the \
+                    "there is no complete backup {requested_number} on these disks; --list shows the \
                      available backups"
                 )
             }
@@ -157,40 +163,40 @@ pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Re
             ),
             (
                 BackupFilter {
-                    before_ms: Some(before),
+                    before_ms: Some(cutoff_ms),
                     ..
                 },
                 _,
             ) => bail!(
                 "no usable backup on these disks was taken before {}; --list shows the available \
                  backups. Nothing was changed",
-                iso_date(before)
+                iso_date(cutoff_ms)
             ),
             (_, count) => {
                 bail!("none of the {count} backups on these disks can be used. Nothing was changed")
             }
         }
     };
-    let (number, taken_ms) = (newest.catalogue.number, newest.catalogue.taken_ms);
-    let latest_of_other_series = restorable
+    let (number, taken_ms) = (newest.catalogue.number, newest.catalogue.created_ms);
+    let other_series_backups = restorable_backups
         .iter()
         .filter(|other| !is_same_series(newest, other));
-    let latest_of_other_series = latest_of_other_series
-        .max_by_key(|other| other.catalogue.taken_ms)
+    let latest_of_other_series = other_series_backups
+        .max_by_key(|other| other.catalogue.created_ms)
         .map(|other| &other.catalogue);
-    if let Some(latest_of_other_series) = latest_of_other_series
-        .filter(|latest_of_other_series| latest_of_other_series.taken_ms > taken_ms)
+    if let Some(later_backup) =
+        latest_of_other_series.filter(|catalogue| catalogue.created_ms > taken_ms)
     {
         bail!(
             "backup {number} has the highest number, but backup {} was taken later: the cluster \
              was bootstrapped again between them, or a clock was wrong. Check --list, and choose \
              one with --backup N. Nothing was changed",
-            latest_of_other_series.number
+            later_backup.number
         );
     }
     chains
         .chain_to(number)
-        .map_err(|missing| anyhow!("backup {missing} is missing"))
+        .map_err(|missing_number| anyhow!("backup {missing_number} is missing"))
 }
 
 #[cfg(test)]
@@ -202,28 +208,28 @@ mod tests {
 
     /// Runs `choose_backup` on `(number, taken_ms)` pairs; `None` means that the backup is
     /// incomplete.
-    fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
-        let found = |&(number, taken_ms): &(u64, Option<u64>)| {
-            let catalogue = |taken_ms| Catalogue {
+    fn choose_from(backups: &[(u64, Option<u64>)], requested_number: Option<u64>) -> Result<u64> {
+        let to_entry = |&(number, taken_ms): &(u64, Option<u64>)| {
+            let build_catalogue = |taken_ms| Catalogue {
                 cluster: ClusterId([1; 16]),
                 number,
-                taken_ms,
-                parts: Vec::new(),
+                created_ms: taken_ms,
+                snapshots: Vec::new(),
             };
             FoundBackup {
                 number,
                 backup: taken_ms
-                    .map(catalogue)
+                    .map(build_catalogue)
                     .map(Backup::from)
                     .ok_or(IncompleteBackup::Unfinished),
             }
         };
-        let found: Vec<FoundBackup> = backups.iter().map(found).collect();
-        let requested = BackupFilter {
-            number: requested,
+        let entries: Vec<FoundBackup> = backups.iter().map(to_entry).collect();
+        let filter = BackupFilter {
+            number: requested_number,
             before_ms: None,
         };
-        choose_backup(&found, requested).map(|chain| chain.newest().catalogue.number)
+        choose_backup(&entries, filter).map(|chain| chain.newest().catalogue.number)
     }
 
     #[test]
@@ -251,22 +257,22 @@ mod tests {
 
     /// Builds a backup of one metadata group at log index `applied`. The backup is incremental if
     /// `parent` is given.
-    fn backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
+    fn found_backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
         let part = GroupSnapshot {
             group: MetaGroupId(1),
             applied,
             first_chunk: 1,
-            chunks: 1,
+            chunk_count: 1,
             bytes: 1,
         };
         let catalogue = Catalogue {
             cluster: ClusterId([1; 16]),
             number,
-            taken_ms: applied,
-            parts: vec![part],
+            created_ms: applied,
+            snapshots: vec![part],
         };
-        let since = parent
-            .map(|(_, since)| (MetaGroupId(1), since))
+        let base_indexes = parent
+            .map(|(_, base_index)| (MetaGroupId(1), base_index))
             .into_iter()
             .collect();
         let parent = parent.map_or(0, |(parent, _)| parent);
@@ -276,7 +282,7 @@ mod tests {
                 catalogue,
                 series: 7,
                 parent,
-                since,
+                base_log_indexes: base_indexes,
             }),
         }
     }
@@ -284,13 +290,13 @@ mod tests {
     #[test]
     fn point_in_time_restore_uses_newest_complete_chain() {
         let mut backups = vec![
-            backup(6, 55, None),
-            backup(5, 60, Some((4, 40))),
-            backup(4, 40, Some((3, 30))),
-            backup(3, 30, Some((1, 10))),
-            backup(1, 10, None),
+            found_backup(6, 55, None),
+            found_backup(5, 60, Some((4, 40))),
+            found_backup(4, 40, Some((3, 30))),
+            found_backup(3, 30, Some((1, 10))),
+            found_backup(1, 10, None),
         ];
-        let choose_from = |backups: &[FoundBackup], before_ms| {
+        let choose_chain = |backups: &[FoundBackup], before_ms| {
             let chain = choose_backup(
                 backups,
                 BackupFilter {
@@ -306,21 +312,21 @@ mod tests {
             )
         };
         assert_eq!(
-            choose_from(&backups, None).unwrap(),
+            choose_chain(&backups, None).unwrap(),
             [6, 5],
             "backup 5 was taken after backup 6"
         );
-        assert_eq!(choose_from(&backups, Some(54)).unwrap(), [1, 3, 4]);
-        assert_eq!(choose_from(&backups, Some(30)).unwrap(), [1, 3]);
+        assert_eq!(choose_chain(&backups, Some(54)).unwrap(), [1, 3, 4]);
+        assert_eq!(choose_chain(&backups, Some(30)).unwrap(), [1, 3]);
         assert!(
-            choose_from(&backups, Some(9))
+            choose_chain(&backups, Some(9))
                 .unwrap_err()
                 .to_string()
                 .contains("before 1970-01-01")
         );
         backups[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
         assert_eq!(
-            choose_from(&backups, Some(54)).unwrap(),
+            choose_chain(&backups, Some(54)).unwrap(),
             [1, 3],
             "falls back to the backup before the damaged one"
         );

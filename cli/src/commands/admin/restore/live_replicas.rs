@@ -10,7 +10,7 @@ use tenfour_types::HostPort;
 
 /// The source of the restored metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RestoreSource {
+pub(super) enum SourceKind {
     Backup,
     /// This host's replica.
     Replica,
@@ -23,7 +23,7 @@ pub(super) async fn responding_replicas(
     cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
     own_address: Option<&HostPort>,
-    source: RestoreSource,
+    source: SourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
     let addresses: BTreeSet<&HostPort> = peers.values().chain(&cluster_config.metadata).collect();
     let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
@@ -41,7 +41,7 @@ pub(super) async fn responding_replicas(
 fn check_status(
     status: MetadataStatus,
     own_address: Option<&HostPort>,
-    source: RestoreSource,
+    source: SourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
     if status
         .replicas
@@ -69,32 +69,32 @@ fn check_status(
     let is_majority_with = |extra_voters: usize| {
         let mut groups = members.values().flat_map(|replica| &replica.groups);
         groups.all(|group| {
-            let responding = group
+            let responding_voters = group
                 .voters
                 .iter()
                 .filter(|voter| members.contains_key(voter))
                 .count();
-            group.voters.is_empty() || responding + extra_voters > group.voters.len() / 2
+            group.voters.is_empty() || responding_voters + extra_voters > group.voters.len() / 2
         })
     };
     let replica_ids: Vec<String> = members.keys().map(u64::to_string).collect();
     let replica_ids = replica_ids.join(" and ");
     match source {
         _ if members.is_empty() => {}
-        RestoreSource::Backup if is_majority_with(0) => bail!(
+        SourceKind::Backup if is_majority_with(0) => bail!(
             "replicas {replica_ids} are responding and form a majority, so nothing is lost. Start \
              this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
-        RestoreSource::Replica if is_majority_with(1) => bail!(
+        SourceKind::Replica if is_majority_with(1) => bail!(
             "replica {replica_ids} is responding and forms a majority with this one, so nothing is \
              lost. Start this replica unchanged"
         ),
-        RestoreSource::Backup => bail!(
+        SourceKind::Backup => bail!(
             "replica {replica_ids} is responding, and is newer than any backup. Restore from it by \
              running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To \
              restore a backup anyway, stop it first"
         ),
-        RestoreSource::Replica => {}
+        SourceKind::Replica => {}
     }
     Ok(members.into_values().collect())
 }
@@ -104,7 +104,7 @@ pub(super) fn reject_if_behind(
     survivor: &Survivor,
     responding_replicas: &[ReplicaStatus],
 ) -> Result<()> {
-    for (group, last_index) in survivor.log_ends() {
+    for (group, last_index) in survivor.last_log_indexes() {
         let is_ahead = |other: &&ReplicaStatus| {
             other.groups.iter().any(|group_status| {
                 group_status.group == group && group_status.last_log_index > last_index
@@ -129,73 +129,73 @@ mod tests {
     /// Runs `check_status` with the replicas in `responding_ids` responding, in a group of
     /// `voter_count` voters.
     fn check_with(
-        replicas: &[u64],
-        voters: u64,
-        own_address: u64,
-        source: RestoreSource,
+        responding_ids: &[u64],
+        voter_count: u64,
+        own_replica: u64,
+        source: SourceKind,
     ) -> Result<usize, String> {
         let address = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
-        let group = |voters: u64| GroupStatus {
+        let group_status = |voter_count: u64| GroupStatus {
             group: MetaGroupId(0),
             leader: None,
             term: 1,
-            voters: (1..=voters).collect(),
+            voters: (1..=voter_count).collect(),
             learners: Vec::new(),
             last_log_index: 9,
             applied_index: 9,
             purged_index: 0,
         };
-        let status = |replica, voters| {
+        let replica_status = |replica, voter_count| {
             (
                 address(replica),
                 ReplicaStatus {
                     replica,
-                    groups: vec![group(voters)],
+                    groups: vec![group_status(voter_count)],
                 },
             )
         };
         // Replica 77 has an empty directory and is waiting to join.
-        let replicas = replicas
+        let replicas = responding_ids
             .iter()
-            .map(|replica| status(*replica, voters))
-            .chain([status(77, 0)]);
+            .map(|replica| replica_status(*replica, voter_count))
+            .chain([replica_status(77, 0)]);
         let status = MetadataStatus {
             replicas: replicas.collect(),
             unreachable: Vec::new(),
         };
-        check_status(status, Some(&address(own_address)), source)
+        check_status(status, Some(&address(own_replica)), source)
             .map(|responding_replicas| responding_replicas.len())
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn restore_is_rejected_while_a_majority_survives() {
-        assert_eq!(check_with(&[], 3, 1, RestoreSource::Backup), Ok(0));
+        assert_eq!(check_with(&[], 3, 1, SourceKind::Backup), Ok(0));
         assert!(
-            check_with(&[2, 3], 3, 1, RestoreSource::Backup)
+            check_with(&[2, 3], 3, 1, SourceKind::Backup)
                 .unwrap_err()
                 .contains("form a majority")
         );
         assert!(
-            check_with(&[2], 3, 1, RestoreSource::Backup)
+            check_with(&[2], 3, 1, SourceKind::Backup)
                 .unwrap_err()
                 .contains("--from-replica")
         );
-        let with_learner = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
+        let learner_error = check_with(&[2, 4], 3, 1, SourceKind::Backup).unwrap_err();
         assert!(
-            with_learner.contains("--from-replica"),
-            "a non-voter does not count towards a majority: {with_learner}"
+            learner_error.contains("--from-replica"),
+            "a non-voter does not count towards a majority: {learner_error}"
         );
         assert!(
-            check_with(&[2], 3, 1, RestoreSource::Replica)
+            check_with(&[2], 3, 1, SourceKind::Replica)
                 .unwrap_err()
                 .contains("Start this replica unchanged")
         );
         assert!(
-            check_with(&[1], 3, 1, RestoreSource::Replica)
+            check_with(&[1], 3, 1, SourceKind::Replica)
                 .unwrap_err()
                 .contains("stop it first")
         );
-        assert_eq!(check_with(&[2], 5, 1, RestoreSource::Replica), Ok(1));
+        assert_eq!(check_with(&[2], 5, 1, SourceKind::Replica), Ok(1));
     }
 }

@@ -13,7 +13,7 @@ mod report;
 
 use anyhow::{Context, Result, anyhow, bail};
 use choice::{BackupFilter, choose_backup, parse_time, print_backups};
-use live_replicas::RestoreSource;
+use live_replicas::SourceKind;
 use report::{MismatchLog, print_comparison, print_key_status};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,12 +23,12 @@ use tenfour_daemon::config::ClusterSection;
 use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
-    Comparison, ReplicaLocation, RestoreError, RestoreFrom, RestoreInput, Restored, Survivor,
-    is_uninitialised, is_vacant, restore, resume,
+    ComparisonTotals, ReplicaLocation, RestoreError, RestoreInput, RestoreSource, StagedRestore,
+    Survivor, find_interrupted, is_uninitialised, is_vacant, restore,
 };
 use tenfour_metadata_client::backup::{GroupSnapshot, StoredShard};
 use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
-use tenfour_report::units::{ByteSize, age};
+use tenfour_report::units::{ByteSize, format_age_since};
 use tenfour_types::HostPort;
 use tokio::runtime::Handle;
 
@@ -117,7 +117,7 @@ struct RestoreJob {
     master_keys: Option<MasterKeys>,
     /// Instructions to print after the restore.
     next_steps: String,
-    lock: Option<StoppedCluster>,
+    local_cluster_lock: Option<StoppedCluster>,
 }
 
 /// Runs `tenfour admin restore-metadata`.
@@ -134,11 +134,11 @@ impl RestoreJob {
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
         // With `--from-replica`, do not resume an interrupted restore from a backup: its state is
         // older than the replica's.
-        let may_resume = |interrupted: &Restored| {
-            arguments.from_replica.is_none() || interrupted.is_from_replica()
+        let may_resume = |interrupted_restore: &StagedRestore| {
+            arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
         if !arguments.list
-            && let Some(restored) = resume(&self.replicas)?.filter(may_resume)
+            && let Some(restored) = find_interrupted(&self.replicas)?.filter(may_resume)
             && !self.is_superseded(&restored)?
         {
             println!(
@@ -158,7 +158,7 @@ impl RestoreJob {
         let disks = self
             .open_disks()?
             .context("restoring a backup requires access to the disks")?;
-        let backups = disks.backups();
+        let backups = disks.list_backups();
         if arguments.list {
             print_backups(&backups);
             return Ok(());
@@ -175,13 +175,13 @@ impl RestoreJob {
         }
         let catalogue = &chain.newest().catalogue;
         let open_snapshot: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
-            &mut |number, part| Ok(disks.snapshot(number, part));
-        let state = RestoreFrom::Backup {
+            &mut |number, part| Ok(disks.snapshot_reader(number, part));
+        let restore_from = RestoreSource::Backup {
             chain: &chain,
-            open: open_snapshot,
+            open_snapshot,
         };
         let build_result = self
-            .build_replicas(state, &self.joining_replicas, Some(&disks))
+            .build_replicas(restore_from, &self.joining_replicas, Some(&disks))
             .map_err(|error| match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
                     "a backup is damaged. Nothing was changed; choose an earlier one with \
@@ -194,7 +194,7 @@ impl RestoreJob {
         println!(
             "restored the metadata from backup {}, taken {} ago ({})",
             catalogue.number,
-            age(catalogue.taken_ms),
+            format_age_since(catalogue.created_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
         );
         print_comparison(&comparison, "the backup", &mismatch_log);
@@ -205,17 +205,17 @@ impl RestoreJob {
 
     /// Returns whether a backup was taken after an interrupted restore built its replicas. If so,
     /// the cluster has run since then, and those replicas are stale.
-    fn is_superseded(&self, interrupted: &Restored) -> Result<bool> {
-        let completed_ms = interrupted.completed_ms()?;
+    fn is_superseded(&self, interrupted_restore: &StagedRestore) -> Result<bool> {
+        let completed_ms = interrupted_restore.completed_ms()?;
         // If the disks cannot be read, finish the interrupted restore.
         let Ok(Some(disks)) = self.open_disks() else {
             return Ok(false);
         };
-        let backups = disks.backups();
-        let mut complete = backups
+        let backups = disks.list_backups();
+        let mut complete_backups = backups
             .iter()
-            .filter_map(|backups| backups.backup.as_ref().ok());
-        Ok(complete.any(|backup| backup.catalogue.taken_ms > completed_ms))
+            .filter_map(|entry| entry.backup.as_ref().ok());
+        Ok(complete_backups.any(|backup| backup.catalogue.created_ms > completed_ms))
     }
 
     fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
@@ -232,29 +232,29 @@ impl RestoreJob {
             "failed to open the replica's store; the replica must be stopped (`systemctl stop \
              tenfour@meta`)",
         )?;
-        let others = self.replicas_to_rejoin(&survivor)?;
+        let joining_replicas = self.replicas_to_rejoin(&survivor)?;
         let (disks, known_backups) = (self.open_disks()?, survivor.backups()?);
         let backups = disks
             .as_ref()
-            .map(|disks| disks.backups())
+            .map(|disks| disks.list_backups())
             .unwrap_or_default();
-        let complete = backups
+        let catalogues = backups
             .iter()
-            .filter_map(|backups| Some(&backups.backup.as_ref().ok()?.catalogue));
-        if let Some(newer) = complete
-            .max_by_key(|complete| complete.number)
-            .filter(|complete| complete.number > known_backups.last_started)
+            .filter_map(|entry| Some(&entry.backup.as_ref().ok()?.catalogue));
+        if let Some(newer_backup) = catalogues
+            .max_by_key(|catalogue| catalogue.number)
+            .filter(|catalogue| catalogue.number > known_backups.last_started)
         {
             bail!(
                 "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica \
                  to restore that backup, or add --skip-disks to use the replica anyway",
-                newer.number,
-                age(newer.taken_ms)
+                newer_backup.number,
+                format_age_since(newer_backup.created_ms)
             );
         }
-        let state = RestoreFrom::Replica(&survivor);
+        let restore_from = RestoreSource::Replica(&survivor);
         let (restored, comparison, mismatch_log) =
-            self.build_replicas(state, &others, disks.as_ref())?;
+            self.build_replicas(restore_from, &joining_replicas, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
         println!(
@@ -264,7 +264,7 @@ impl RestoreJob {
         if let Some(backup) = known_backups.newest() {
             println!(
                 "the newest backup known to the replica was taken {} ago",
-                age(backup.taken_ms)
+                format_age_since(backup.taken_ms)
             );
         }
         if disks.is_some() {
@@ -279,15 +279,15 @@ impl RestoreJob {
     /// the configuration file may be out of date. Fails if running replicas form a majority with
     /// the survivor, or are ahead of it.
     fn replicas_to_rejoin(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
-        if self.lock.is_some() {
+        if self.local_cluster_lock.is_some() {
             return Ok(BTreeMap::new());
         }
-        let mut others = survivor.other_members()?;
+        let mut other_members = survivor.other_members()?;
         let live_check = live_replicas::responding_replicas(
             &self.section,
-            &others,
+            &other_members,
             None,
-            RestoreSource::Replica,
+            SourceKind::Replica,
         );
         live_replicas::reject_if_behind(survivor, &Handle::current().block_on(live_check)?)?;
         let is_built = |id: &u64, address: &HostPort| {
@@ -297,52 +297,58 @@ impl RestoreJob {
                     .values()
                     .any(|location| location.address == *address)
         };
-        others.retain(|id, address| !is_built(id, address));
-        Ok(others)
+        other_members.retain(|id, address| !is_built(id, address));
+        Ok(other_members)
     }
 
     /// Builds the replicas. Also returns the comparison with the disks, and the path of the file
     /// that lists the mismatches.
     fn build_replicas(
         &self,
-        state: RestoreFrom<'_>,
-        others: &BTreeMap<u64, HostPort>,
+        state: RestoreSource<'_>,
+        joining_replicas: &BTreeMap<u64, HostPort>,
         disks: Option<&Arc<RecoveryDisks>>,
-    ) -> Result<(Restored, Comparison, PathBuf)> {
+    ) -> Result<(StagedRestore, ComparisonTotals, PathBuf)> {
         let used_ids = disks.map(|disks| disks.used_ids()).unwrap_or_default();
         let mut mismatch_log = MismatchLog::create(&self.report_path)?;
         let mut shards = disks.map(|disks| disks.shards());
-        let source = RestoreInput {
-            state,
-            others,
-            in_use: &used_ids,
+        let restore_input = RestoreInput {
+            source: state,
+            other_replicas: joining_replicas,
+            used_ids: &used_ids,
             shards: shards
                 .as_mut()
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
             on_mismatch: &mut |mismatch| mismatch_log.record(&mismatch),
         };
-        let (restored, comparison) = restore(&self.replicas, source)?;
+        let (restored, comparison) = restore(&self.replicas, restore_input)?;
         Ok((restored, comparison, mismatch_log.finish()?))
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
-        let (cluster, key) = (self.section.cluster_id()?, self.section.cluster_key()?);
-        let (disks, failed) = match &self.disk_source {
+        let (cluster, cluster_key) = (self.section.cluster_id()?, self.section.cluster_key()?);
+        let (disks, failures) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
             DiskSource::Directories(dirs) => {
-                let (disks, failed) = RecoveryDisks::open(cluster, key, dirs);
-                let describe =
+                let (disks, failures) = RecoveryDisks::open(cluster, cluster_key, dirs);
+                let describe_failure =
                     |(dir, error): (PathBuf, _)| (dir.display().to_string(), format!("{error}"));
-                (disks, failed.into_iter().map(describe).collect::<Vec<_>>())
+                (
+                    disks,
+                    failures
+                        .into_iter()
+                        .map(describe_failure)
+                        .collect::<Vec<_>>(),
+                )
             }
             DiskSource::Nodes(addresses) => Handle::current()
-                .block_on(RecoveryDisks::from_nodes(cluster, key, addresses))
+                .block_on(RecoveryDisks::from_nodes(cluster, cluster_key, addresses))
                 .context("failed to connect to the nodes")?,
         };
-        for (location, reason) in &failed {
+        for (location, reason) in &failures {
             eprintln!("  skipped: {location}: {reason}");
         }
-        if disks.count() == 0 {
+        if disks.disk_count() == 0 {
             match &self.disk_source {
                 DiskSource::Nodes(addresses) => bail!(
                     "none of the {} nodes returned its disks' contents; check that they are \
@@ -353,7 +359,7 @@ impl RestoreJob {
                 _ => bail!(
                     "none of the {} disk directories can be read; check that the cluster is \
                      stopped",
-                    failed.len()
+                    failures.len()
                 ),
             }
         }
@@ -374,7 +380,7 @@ impl RestoreJob {
     /// Fails unless `dir` holds only the uninitialized store that a replica creates when it starts
     /// on a host without metadata.
     fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
-        if self.lock.is_none() && is_uninitialised(dir)? {
+        if self.local_cluster_lock.is_none() && is_uninitialised(dir)? {
             Ok(())
         } else {
             Err(metadata_exists_error(dir))
@@ -383,22 +389,22 @@ impl RestoreJob {
 
     /// Moves the completed replicas into place. Existing data is moved aside only at this point,
     /// and only if it is an uninitialized store or `replace` is set.
-    fn publish(&self, restored: Restored, replace: bool) -> Result<()> {
+    fn publish(&self, restored: StagedRestore, replace: bool) -> Result<()> {
         for dir in restored.occupied_dirs()? {
             if !replace {
                 self.check_no_metadata_in(dir)?;
             }
-            let seconds = SystemTime::now()
+            let unix_seconds = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)?
                 .as_secs();
-            let moved_to = restored.move_aside(dir, seconds)?;
+            let new_path = restored.move_aside(dir, unix_seconds)?;
             println!(
                 "  moved the contents of {} to {}",
                 dir.display(),
-                moved_to.display()
+                new_path.display()
             );
         }
-        Ok(restored.publish()?)
+        Ok(restored.install()?)
     }
 }
 

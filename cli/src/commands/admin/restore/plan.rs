@@ -1,7 +1,7 @@
 //! Builds the `RestoreJob` for a single-machine cluster, or for a metadata host of a multi-host
 //! cluster.
 
-use super::live_replicas::{self, RestoreSource};
+use super::live_replicas::{self, SourceKind};
 use super::{DiskSource, RestoreArguments, RestoreJob};
 use anyhow::{Context, Result, bail};
 use rustix::process::geteuid;
@@ -16,26 +16,29 @@ use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_daemon::mounts::{require_declared_mounts, require_mounted};
 use tenfour_metadata::restore::ReplicaLocation;
 use tenfour_node::offline_recovery::{NodeAddress, discover};
-use tenfour_node::store::topology_of;
+use tenfour_node::store::read_topology_in;
 use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_types::HostPort;
 use tenfour_types::shard_service::Topology;
 
 /// Plans the restore of a cluster created by `tenfour up`.
 pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJob> {
-    let root = &arguments.data;
-    let section = cluster_section_of(root)?;
-    check_file_owner(&root.join("cluster.toml"))?;
-    let stopped = StoppedCluster::lock(root)?;
-    let replicas = stopped.replicas().into_iter().map(|(id, address, dir)| {
-        (
-            id,
-            ReplicaLocation {
-                address: address.into(),
-                dir,
-            },
-        )
-    });
+    let data_dir = &arguments.data;
+    let section = cluster_section_of(data_dir)?;
+    check_file_owner(&data_dir.join("cluster.toml"))?;
+    let stopped_cluster = StoppedCluster::lock(data_dir)?;
+    let replicas = stopped_cluster
+        .replicas()
+        .into_iter()
+        .map(|(id, address, dir)| {
+            (
+                id,
+                ReplicaLocation {
+                    address: address.into(),
+                    dir,
+                },
+            )
+        });
     let replicas: BTreeMap<_, _> = replicas.collect();
     if arguments.from_replica.is_some() && !arguments.replace {
         ensure_no_intact_majority(replicas.values().map(|location| &*location.dir))?;
@@ -47,16 +50,19 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
         disk_source: if arguments.skip_disks {
             DiskSource::Skipped
         } else {
-            DiskSource::Directories(stopped.disk_dirs())
+            DiskSource::Directories(stopped_cluster.disk_dirs())
         },
-        report_path: root.join("restored-metadata.txt"),
+        report_path: data_dir.join("restored-metadata.txt"),
         master_keys: Some(
-            last_gateway_keys(root)
-                .and_then(|keys| keys.master_keys())
+            last_gateway_keys(data_dir)
+                .and_then(|keys| keys.load_master_keys())
                 .unwrap_or_default(),
         ),
-        next_steps: format!("start the cluster: tenfour up --data {}", root.display()),
-        lock: Some(stopped),
+        next_steps: format!(
+            "start the cluster: tenfour up --data {}",
+            data_dir.display()
+        ),
+        local_cluster_lock: Some(stopped_cluster),
     })
 }
 
@@ -66,27 +72,28 @@ pub(super) async fn for_multi_host_cluster(
     arguments: &RestoreArguments,
     path: &Path,
 ) -> Result<RestoreJob> {
-    let mut file: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
-    file.cluster.add_known_replicas(path);
-    file.cluster.apply_to_process();
+    let mut meta_config: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
+    meta_config.cluster.add_known_replicas(path);
+    meta_config.cluster.apply_to_process();
     let parse_peer = |(id, address): (&String, &HostPort)| {
         let id: u64 = id
             .parse()
             .with_context(|| format!("peers: invalid replica id {id:?}"))?;
         Ok((id, address.clone()))
     };
-    let configured_peers = file
+    let configured_peers = meta_config
         .peers
         .iter()
         .map(parse_peer)
         .collect::<Result<BTreeMap<u64, HostPort>>>()?;
     let own_address = configured_peers
-        .get(&file.id)
+        .get(&meta_config.id)
         .cloned()
-        .unwrap_or_else(|| file.listen.clone());
-    let (disk_source, topology) = find_disks(arguments, path, &file.cluster).await?;
+        .unwrap_or_else(|| meta_config.listen.clone());
+    let (disk_source, topology) = find_disks(arguments, path, &meta_config.cluster).await?;
     // Probe both current and configured addresses for replicas that are still running.
-    file.cluster
+    meta_config
+        .cluster
         .metadata
         .extend(configured_peers.values().cloned());
     if topology.is_none() && !arguments.skip_disks {
@@ -102,14 +109,14 @@ pub(super) async fn for_multi_host_cluster(
         .filter(|replicas| !replicas.is_empty())
         .unwrap_or(configured_peers);
     let mut job = RestoreJob {
-        section: file.cluster,
+        section: meta_config.cluster,
         replicas: BTreeMap::new(),
         joining_replicas: BTreeMap::new(),
         disk_source,
         report_path: "restored-metadata.txt".into(),
         master_keys: None,
         next_steps: String::new(),
-        lock: None,
+        local_cluster_lock: None,
     };
     if arguments.list {
         return Ok(job);
@@ -119,7 +126,7 @@ pub(super) async fn for_multi_host_cluster(
         std::fs::create_dir_all(output_dir)
             .with_context(|| format!("failed to create {}", output_dir.display()))?;
         let hosts = format_replicas(&peers);
-        let locate = |(id, address)| {
+        let to_location = |(id, address)| {
             (
                 id,
                 ReplicaLocation {
@@ -128,7 +135,7 @@ pub(super) async fn for_multi_host_cluster(
                 },
             )
         };
-        job.replicas = peers.into_iter().map(locate).collect();
+        job.replicas = peers.into_iter().map(to_location).collect();
         job.report_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
             "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its \
@@ -144,18 +151,18 @@ pub(super) async fn for_multi_host_cluster(
              directories, to be copied to their machines"
         );
     }
-    check_file_owner(&file.folder)?;
-    require_mounted(&file.folder)?;
+    check_file_owner(&meta_config.folder)?;
+    require_mounted(&meta_config.folder)?;
     let source = if arguments.from_replica.is_some() {
-        RestoreSource::Replica
+        SourceKind::Replica
     } else {
-        RestoreSource::Backup
+        SourceKind::Backup
     };
     live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), source).await?;
-    job.report_path = file.folder.with_file_name("restored-metadata.txt");
+    job.report_path = meta_config.folder.with_file_name("restored-metadata.txt");
     job.joining_replicas = peers
         .into_iter()
-        .filter(|(id, address)| *id != file.id && *address != own_address)
+        .filter(|(id, address)| *id != meta_config.id && *address != own_address)
         .collect();
     if arguments.from_replica.is_none() && !job.joining_replicas.is_empty() {
         println!(
@@ -164,10 +171,10 @@ pub(super) async fn for_multi_host_cluster(
         );
     }
     job.replicas = BTreeMap::from([(
-        file.id,
+        meta_config.id,
         ReplicaLocation {
             address: own_address,
-            dir: file.folder,
+            dir: meta_config.folder,
         },
     )]);
     job.next_steps =
@@ -189,7 +196,7 @@ async fn find_disks(
         let stored_topologies = arguments
             .targets
             .iter()
-            .filter_map(|dir| topology_of(dir, section.cluster_id().ok()?));
+            .filter_map(|dir| read_topology_in(dir, section.cluster_id().ok()?));
         let topology = stored_topologies.max_by_key(|topology| topology.changed_ms);
         let disk_source = if arguments.skip_disks {
             DiskSource::Skipped
@@ -198,33 +205,33 @@ async fn find_disks(
         };
         return Ok((disk_source, topology));
     }
-    let seeds = match nodes(arguments, path) {
+    let seeds = match seed_nodes(arguments, path) {
         Err(_) if arguments.skip_disks => Vec::new(),
         seeds => seeds?,
     };
-    let (cluster, key) = (section.cluster_id()?, section.cluster_key()?);
-    let discovered = discover(cluster, &key, seeds)
+    let (cluster, cluster_key) = (section.cluster_id()?, section.cluster_key()?);
+    let discovery = discover(cluster, &cluster_key, seeds)
         .await
         .context("failed to connect to the nodes")?;
     Ok((
         if arguments.skip_disks {
             DiskSource::Skipped
         } else {
-            DiskSource::Nodes(discovered.nodes)
+            DiskSource::Nodes(discovery.nodes)
         },
-        discovered.topology,
+        discovery.topology,
     ))
 }
 
 /// Returns one replica per address. A replica that is rebuilding a lost store is a member under
 /// both its old id and a new, higher id; the new id is returned.
 fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
-    let by_address: BTreeMap<HostPort, u64> = topology
+    let id_by_address: BTreeMap<HostPort, u64> = topology
         .replicas
         .into_iter()
         .map(|(id, address)| (address, id))
         .collect();
-    by_address
+    id_by_address
         .into_iter()
         .map(|(address, id)| (id, address))
         .collect()
@@ -247,13 +254,13 @@ fn check_file_owner(path: &Path) -> Result<()> {
     let Some((existing_ancestor, file_metadata)) = existing_ancestor else {
         return Ok(());
     };
-    let (owner, user) = (file_metadata.uid(), geteuid().as_raw());
+    let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
     // If the directory does not exist yet, any user with permission may create it, except root:
     // root can write anywhere, so its permission does not prove that the service runs as root.
-    if owner != user && (existing_ancestor == path || user == 0) {
+    if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(
-            "{} is owned by user {owner}, who could not start the metadata service if user {user} \
-             restored it; run this as user {owner}",
+            "{} is owned by user {owner_uid}, who could not start the metadata service if user {current_uid} \
+             restored it; run this as user {owner_uid}",
             existing_ancestor.display()
         );
     }
@@ -262,13 +269,13 @@ fn check_file_owner(path: &Path) -> Result<()> {
 
 /// Returns the seed nodes for discovery: those given by `--nodes`, or else all nodes in a
 /// configuration file for all hosts.
-fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> {
+fn seed_nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> {
     if !arguments.nodes.is_empty() {
-        let resolve = |name: &String| {
-            let endpoints = endpoints(std::slice::from_ref(name))?;
+        let resolve_node = |name: &String| {
+            let endpoints = resolve_endpoints(std::slice::from_ref(name))?;
             Ok(NodeAddress::new(name.clone(), endpoints))
         };
-        return arguments.nodes.iter().map(resolve).collect();
+        return arguments.nodes.iter().map(resolve_node).collect();
     }
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
@@ -278,32 +285,32 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> 
             path.display()
         );
     }
-    let shared = SharedConfig::read(table)?;
+    let shared_config = SharedConfig::from_table(table)?;
     let mut addresses = Vec::new();
-    for host in shared
+    for host in shared_config
         .hosts
         .iter()
         .filter(|host| host.roles().any(|role| role == "node"))
     {
-        let file: NodeFile = shared.process_config(host, "node")?.try_into()?;
+        let node_config: NodeFile = shared_config.process_config(host, "node")?.try_into()?;
         // Only the host itself knows which interfaces `auto` selects.
-        let listen =
-            file.listen.iter().map(
-                |resolve| match resolve.strip_prefix("auto:").map(str::parse) {
-                    Some(Ok(port)) => host.endpoint(port),
-                    _ => resolve.clone(),
-                },
-            );
+        let listen_addresses = node_config.listen.iter().map(|address| {
+            match address.strip_prefix("auto:").map(str::parse) {
+                Some(Ok(port)) => host.endpoint(port),
+                _ => address.clone(),
+            }
+        });
         // An unresolvable node is reported like an unresponsive one.
-        let endpoints = endpoints(&listen.collect::<Vec<_>>()).unwrap_or_default();
+        let endpoints =
+            resolve_endpoints(&listen_addresses.collect::<Vec<_>>()).unwrap_or_default();
         addresses.push(NodeAddress::new(host.name.clone(), endpoints));
     }
     Ok(addresses)
 }
 
-fn endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
+fn resolve_endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
     Ok(Fabric::Auto
-        .endpoints(addresses)?
+        .listen_endpoints(addresses)?
         .into_iter()
         .map(|resolved| resolved.endpoint)
         .collect())

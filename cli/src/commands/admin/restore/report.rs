@@ -7,13 +7,13 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use tenfour_daemon::report::keys;
 use tenfour_kms::master::MasterKeys;
-use tenfour_metadata::restore::{Comparison, Mismatch};
+use tenfour_metadata::restore::{ComparisonTotals, Mismatch};
 use tenfour_report::units::ByteSize;
 
 /// The file that lists mismatched stripes.
 pub(super) struct MismatchLog {
     path: PathBuf,
-    out: BufWriter<File>,
+    writer: BufWriter<File>,
 }
 
 impl MismatchLog {
@@ -28,7 +28,7 @@ impl MismatchLog {
                 Ok(file) => {
                     return Ok(Self {
                         path,
-                        out: BufWriter::new(file),
+                        writer: BufWriter::new(file),
                     });
                 }
                 Err(error) => last_error = Some(error),
@@ -42,14 +42,14 @@ impl MismatchLog {
     /// Appends a line for `mismatch`. A write error does not stop the restore; `finish` reports it.
     pub(super) fn record(&mut self, mismatch: &Mismatch) {
         let _ = match mismatch {
-            Mismatch::Unreadable(stripe) => writeln!(self.out, "unreadable {stripe}"),
-            Mismatch::Newer(stripe) => writeln!(self.out, "newer {stripe}"),
+            Mismatch::Unreadable(stripe) => writeln!(self.writer, "unreadable {stripe}"),
+            Mismatch::NewerThanBackup(stripe) => writeln!(self.writer, "newer {stripe}"),
         };
     }
 
     /// Flushes the file and returns its path.
     pub(super) fn finish(mut self) -> Result<PathBuf> {
-        self.out
+        self.writer
             .flush()
             .context("failed to write the complete list of stripes")?;
         Ok(self.path)
@@ -58,12 +58,16 @@ impl MismatchLog {
 
 /// Prints how the disks differ from the restored state. `state_name` describes that state, such as
 /// `the backup`.
-pub(super) fn print_comparison(comparison: &Comparison, state_name: &str, mismatch_log: &Path) {
-    let Comparison {
-        stripes,
-        unreadable,
+pub(super) fn print_comparison(
+    comparison: &ComparisonTotals,
+    state_name: &str,
+    mismatch_log: &Path,
+) {
+    let ComparisonTotals {
+        stripe_count: stripes,
+        unreadable_stripes: unreadable,
         moved_shards,
-        newer,
+        newer_stripes: newer,
         newer_bytes,
         ..
     } = comparison;
@@ -88,8 +92,8 @@ pub(super) fn print_comparison(comparison: &Comparison, state_name: &str, mismat
 }
 
 /// Prints whether the encryption keys were restored and can be unwrapped.
-pub(super) fn print_key_status(comparison: &Comparison, master_keys: Option<&MasterKeys>) {
-    if let Some(keys) = keys::describe_restored(&comparison.config, master_keys) {
-        println!("{keys}");
+pub(super) fn print_key_status(comparison: &ComparisonTotals, master_keys: Option<&MasterKeys>) {
+    if let Some(key_status) = keys::describe_restored(&comparison.config, master_keys) {
+        println!("{key_status}");
     }
 }

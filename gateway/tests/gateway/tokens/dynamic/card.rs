@@ -1,7 +1,8 @@
 //! Tests that run with the mock RDMA card; see the parent module.
 
 use super::super::{
-    DC_TOKEN, TOKEN_HEADER, create_upload, outcome, put, read_over_http, send_ok, with_bucket,
+    DC_TOKEN, TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok,
+    with_bucket,
 };
 use super::CLIENT_PATH_ENV;
 use crate::support::client::{TestRequest, TestResponse};
@@ -41,7 +42,7 @@ async fn start(tokens: TokenConfig) -> ModelServer {
         ModelServer::with_model(
             model,
             HttpConfig {
-                tokens,
+                rdma_tokens: tokens,
                 ..HttpConfig::default()
             },
         )
@@ -51,7 +52,7 @@ async fn start(tokens: TokenConfig) -> ModelServer {
 }
 
 /// Waits until all client sessions and their memory are released.
-async fn wait_until_empty(server: &ModelServer) {
+async fn wait_until_idle(server: &ModelServer) {
     for _ in 0..3000 {
         if server.tokens.session_count() == 0 && server.tokens.used_bytes() == 0 {
             return;
@@ -99,7 +100,7 @@ impl Client {
     }
 
     /// Sends a command. Returns the number of initiators created and of initiator resets so far.
-    fn command(&mut self, instruction: &str) -> (u32, u32) {
+    fn send_command(&mut self, instruction: &str) -> (u32, u32) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
@@ -128,7 +129,7 @@ impl Client {
     }
 }
 
-fn get(path: &str, token: &str) -> TestRequest {
+fn get_request(path: &str, token: &str) -> TestRequest {
     TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, token)
 }
 
@@ -145,7 +146,7 @@ fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
 
 /// Asserts that the descriptor is declined in a way that makes clients fall back to HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
-    let declined = put("/photos/new", token).send(server.address).await;
+    let declined = put_request("/photos/new", token).send(server.address).await;
     assert_eq!(
         outcome(&declined),
         (501, "RDMANotSupported".into(), Some("501")),
@@ -162,7 +163,7 @@ async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
         server,
     )
     .await;
-    let response = send_ok(get("/photos/old", token), server).await;
+    let response = send_ok(get_request("/photos/old", token), server).await;
     assert_eq!(
         (
             response.text().as_str(),
@@ -178,8 +179,8 @@ async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
     );
 }
 
-async fn assert_all_ok(server: &ModelServer, calls: Vec<TestRequest>) {
-    let responses = join_all(calls.iter().map(|call| call.send(server.address))).await;
+async fn assert_all_ok(server: &ModelServer, requests: Vec<TestRequest>) {
+    let responses = join_all(requests.iter().map(|request| request.send(server.address))).await;
     assert!(
         responses
             .iter()
@@ -195,7 +196,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
             Client::with_memory(&vec![0; size + 5]),
         );
         assert_served(
-            &send_ok(put(&path, &source.token), server).await,
+            &send_ok(put_request(&path, &source.token), server).await,
             "200",
             size,
         );
@@ -204,7 +205,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
             "PUT of {size} bytes"
         );
         assert_served(
-            &send_ok(get(&path, &receiver.token), server).await,
+            &send_ok(get_request(&path, &receiver.token), server).await,
             "200",
             size,
         );
@@ -216,7 +217,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
         source.stop();
         receiver.stop();
     }
-    wait_until_empty(server).await;
+    wait_until_idle(server).await;
 }
 
 mod ethernet {
@@ -265,14 +266,14 @@ mod ethernet {
         // Test ranges, parts, and a subrange of a larger registration in the format of older
         // clients.
         assert_served(
-            &send_ok(put("/photos/k", &client.token), &server).await,
+            &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
             11,
         );
         let receiver = Client::with_memory(&[b'.'; 8]);
         assert_served(
             &send_ok(
-                get("/photos/k", &receiver.token).header("range", "bytes=6-"),
+                get_request("/photos/k", &receiver.token).header("range", "bytes=6-"),
                 &server,
             )
             .await,
@@ -281,13 +282,18 @@ mod ethernet {
         );
         assert_eq!(receiver.memory(), b"world...");
         assert_eq!(
-            outcome(&get("/photos/k", &receiver.token).send(server.address).await).1,
+            outcome(
+                &get_request("/photos/k", &receiver.token)
+                    .send(server.address)
+                    .await
+            )
+            .1,
             "InvalidRDMAToken"
         );
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let part = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
+        let subrange_token = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
         assert_served(
-            &send_ok(put("/photos/part", &part), &server).await,
+            &send_ok(put_request("/photos/part", &subrange_token), &server).await,
             "200",
             4,
         );
@@ -296,23 +302,27 @@ mod ethernet {
             b"worl"
         );
         let id = create_upload(&server, "/photos/parts").await;
-        let stored = send_ok(
-            put(
+        let response = send_ok(
+            put_request(
                 &format!("/photos/parts?partNumber=1&uploadId={id}"),
                 &client.token,
             ),
             &server,
         )
         .await;
-        assert_served(&stored, "200", 11);
-        let wrong = put("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
-        assert_eq!(outcome(&wrong.send(server.address).await).1, "BadDigest");
+        assert_served(&response, "200", 11);
+        let bad_checksum_put =
+            put_request("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
+        assert_eq!(
+            outcome(&bad_checksum_put.send(server.address).await).1,
+            "BadDigest"
+        );
         // A request body takes precedence over the descriptor.
-        let body_and_token = TestRequest::new("PUT", "/photos/both", ALICE)
+        let request_with_body = TestRequest::new("PUT", "/photos/both", ALICE)
             .header(TOKEN_HEADER, &client.token)
             .body("by http");
         assert_eq!(
-            send_ok(body_and_token, &server).await.headers["x-amz-rdma-reply"],
+            send_ok(request_with_body, &server).await.headers["x-amz-rdma-reply"],
             "501"
         );
         assert_eq!(
@@ -321,7 +331,7 @@ mod ethernet {
         );
         client.stop();
         receiver.stop();
-        wait_until_empty(&server).await;
+        wait_until_idle(&server).await;
         server.stop().await;
     }
 
@@ -330,11 +340,11 @@ mod ethernet {
     async fn unregistered_memory_is_rejected_and_initiator_recovers() {
         let server = start(TokenConfig::default()).await;
         let mut client = Client::with_memory(&pattern(1, 100_000));
-        let before = client.command("count");
+        let counts_before = client.send_command("count");
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let shifted = client.token_with(0, &format!("{:016x}", base_address + 1));
-        let longer = client.token_with(1, "000186a1");
-        let (other_key, other_target) = (
+        let shifted_token = client.token_with(0, &format!("{:016x}", base_address + 1));
+        let oversized_token = client.token_with(1, "000186a1");
+        let (wrong_rkey_token, wrong_dct_token) = (
             client.token_with(2, "0badc0de"),
             client.token_with(4, "0c0ffe"),
         );
@@ -343,10 +353,15 @@ mod ethernet {
             &server,
         )
         .await;
-        for token in [&shifted, &longer, &other_key, &other_target] {
-            let failed = put("/photos/old", token).send(server.address).await;
+        for token in [
+            &shifted_token,
+            &oversized_token,
+            &wrong_rkey_token,
+            &wrong_dct_token,
+        ] {
+            let response = put_request("/photos/old", token).send(server.address).await;
             assert_eq!(
-                outcome(&failed),
+                outcome(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
@@ -357,41 +372,46 @@ mod ethernet {
             );
         }
         assert_served(
-            &send_ok(put("/photos/k", &client.token), &server).await,
+            &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
             100_000,
         );
-        for token in [&shifted, &other_key, &other_target] {
-            let failed = get("/photos/k", token).send(server.address).await;
+        for token in [&shifted_token, &wrong_rkey_token, &wrong_dct_token] {
+            let response = get_request("/photos/k", token).send(server.address).await;
             assert_eq!(
-                outcome(&failed),
+                outcome(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
         }
-        client.command("close");
+        client.send_command("close");
         assert_eq!(
-            outcome(&get("/photos/k", &client.token).send(server.address).await).0,
+            outcome(
+                &get_request("/photos/k", &client.token)
+                    .send(server.address)
+                    .await
+            )
+            .0,
             500
         );
         // Each failure resets an initiator. An initiator that has just finished may not be back in
         // the pool in time for the next request.
-        let after = client.command("count");
+        let counts_after = client.send_command("count");
         assert!(
-            after.1 - before.1 == 8 && after.0 - before.0 <= 2,
-            "{before:?} {after:?}"
+            counts_after.1 - counts_before.1 == 8 && counts_after.0 - counts_before.0 <= 2,
+            "{counts_before:?} {counts_after:?}"
         );
-        let other = Client::with_memory(&pattern(2, 5000));
+        let other_client = Client::with_memory(&pattern(2, 5000));
         assert_served(
-            &send_ok(put("/photos/k", &other.token), &server).await,
+            &send_ok(put_request("/photos/k", &other_client.token), &server).await,
             "200",
             5000,
         );
         // The client's DC target does not respond if its DC key differs from the gateway's.
-        let wrong_key = Client::start(b"hello", "0x1234");
+        let wrong_key_client = Client::start(b"hello", "0x1234");
         assert_eq!(
             outcome(
-                &put("/photos/k", &wrong_key.token)
+                &put_request("/photos/k", &wrong_key_client.token)
                     .send(server.address)
                     .await
             )
@@ -404,14 +424,18 @@ mod ethernet {
         })
         .await;
         assert_served(
-            &send_ok(put("/photos/k", &wrong_key.token), &custom_key_server).await,
+            &send_ok(
+                put_request("/photos/k", &wrong_key_client.token),
+                &custom_key_server,
+            )
+            .await,
             "200",
             5,
         );
-        for client in [client, other, wrong_key] {
+        for client in [client, other_client, wrong_key_client] {
             client.stop();
         }
-        wait_until_empty(&server).await;
+        wait_until_idle(&server).await;
         custom_key_server.stop().await;
         server.stop().await;
     }
@@ -420,29 +444,32 @@ mod ethernet {
     #[ignore = "needs the mock card, which other tests start"]
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let server = start(TokenConfig::default()).await;
-        let mut stalled = Client::with_memory(&pattern(1, 3 << 20));
+        let mut stalled_client = Client::with_memory(&pattern(1, 3 << 20));
         let (sender, receiver) = (
             Client::with_memory(&pattern(2, 1 << 20)),
             Client::with_memory(&vec![0; 1 << 20]),
         );
         assert_served(
-            &send_ok(put("/photos/large", &stalled.token), &server).await,
+            &send_ok(put_request("/photos/large", &stalled_client.token), &server).await,
             "200",
             3 << 20,
         );
-        stalled.command("stall");
-        let (address, token) = (server.address, stalled.token.clone());
-        let (stalled_put, stalled_get) = (put("/photos/k", &token), get("/photos/large", &token));
+        stalled_client.send_command("stall");
+        let (address, token) = (server.address, stalled_client.token.clone());
+        let (stalled_put, stalled_get) = (
+            put_request("/photos/k", &token),
+            get_request("/photos/large", &token),
+        );
         let stalled_requests = tokio::spawn(async move {
             tokio::join!(stalled_put.send(address), stalled_get.send(address))
         });
         assert_served(
-            &send_ok(put("/photos/k", &sender.token), &server).await,
+            &send_ok(put_request("/photos/k", &sender.token), &server).await,
             "200",
             1 << 20,
         );
         assert_served(
-            &send_ok(get("/photos/k", &receiver.token), &server).await,
+            &send_ok(get_request("/photos/k", &receiver.token), &server).await,
             "200",
             1 << 20,
         );
@@ -458,23 +485,27 @@ mod ethernet {
         );
         assert!(read_over_http(&server, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
         // A client that disconnects receives no more data, and holds no memory.
-        wait_until_empty(&server).await;
-        let mut abandoned = TcpStream::connect(address).unwrap();
-        abandoned
-            .write_all(get("/photos/large", &token).head(address).as_bytes())
+        wait_until_idle(&server).await;
+        let mut abandoned_stream = TcpStream::connect(address).unwrap();
+        abandoned_stream
+            .write_all(
+                get_request("/photos/large", &token)
+                    .head_text(address)
+                    .as_bytes(),
+            )
             .unwrap();
         while server.tokens.used_bytes() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        drop(abandoned);
-        wait_until_empty(&server).await;
-        stalled.command("go");
+        drop(abandoned_stream);
+        wait_until_idle(&server).await;
+        stalled_client.send_command("go");
         assert_served(
-            &send_ok(put("/photos/k", &stalled.token), &server).await,
+            &send_ok(put_request("/photos/k", &stalled_client.token), &server).await,
             "200",
             3 << 20,
         );
-        for client in [stalled, sender, receiver] {
+        for client in [stalled_client, sender, receiver] {
             client.stop();
         }
         server.stop().await;
@@ -489,18 +520,19 @@ mod ethernet {
             .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
-            let puts = puts.map(|(i, client)| put(&format!("/photos/{i}"), &client.token));
+            let puts = puts.map(|(i, client)| put_request(&format!("/photos/{i}"), &client.token));
             assert_all_ok(&server, puts.collect()).await;
             // Each client reads its neighbour's object.
             let gets = clients.iter().enumerate();
-            let gets = gets.map(|(i, client)| get(&format!("/photos/{}", i ^ 1), &client.token));
+            let gets =
+                gets.map(|(i, client)| get_request(&format!("/photos/{}", i ^ 1), &client.token));
             assert_all_ok(&server, gets.collect()).await;
         }
         for (i, client) in clients.into_iter().enumerate() {
             assert!(client.memory() == pattern(i as u64 ^ 1, 700_000), "{i}");
             client.stop();
         }
-        wait_until_empty(&server).await;
+        wait_until_idle(&server).await;
         server.stop().await;
     }
 
@@ -510,8 +542,8 @@ mod ethernet {
         let server = start(TokenConfig::default()).await;
         let client = Client::with_memory(b"hello");
         // An InfiniBand target.
-        let by_lid = client.token_with(3, "0005").replace(":1:", ":0:");
-        assert_declined(&server, &by_lid, "Ethernet").await;
+        let lid_token = client.token_with(3, "0005").replace(":1:", ":0:");
+        assert_declined(&server, &lid_token, "Ethernet").await;
         assert_declined(&server, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
         // An unreachable address.
         assert_declined(
@@ -523,12 +555,12 @@ mod ethernet {
         // A zero-length region.
         assert_declined(&server, &client.token_with(1, "00000000"), "no memory").await;
         assert_served(
-            &send_ok(put("/photos/k", &client.token), &server).await,
+            &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
             5,
         );
         client.stop();
-        wait_until_empty(&server).await;
+        wait_until_idle(&server).await;
         server.stop().await;
     }
 }
@@ -542,9 +574,9 @@ mod infiniband {
         let server = start(TokenConfig::default()).await;
         round_trip_objects(&server, &[5, 2 << 20]).await;
         let client = Client::with_memory(b"hello");
-        let without_gid = client.token_with(5, "0");
+        let token_without_gid = client.token_with(5, "0");
         assert_served(
-            &send_ok(put("/photos/k", &without_gid), &server).await,
+            &send_ok(put_request("/photos/k", &token_without_gid), &server).await,
             "200",
             5,
         );
@@ -562,7 +594,7 @@ mod lacking {
     async fn every_descriptor_is_declined() {
         let server = start(TokenConfig::default()).await;
         assert_declined(&server, DC_TOKEN, "mlx5").await;
-        wait_until_empty(&server).await;
+        wait_until_idle(&server).await;
         server.stop().await;
     }
 }
@@ -571,13 +603,13 @@ mod lacking {
 mod cuobject {
     use super::*;
 
-    struct Library {
+    struct CuObjectClient {
         process: Child,
         stdout: BufReader<ChildStdout>,
         memory: NamedTempFile,
     }
 
-    impl Library {
+    impl CuObjectClient {
         fn start(bytes: &[u8]) -> Self {
             let mut memory = NamedTempFile::new().unwrap();
             memory.write_all(bytes).unwrap();
@@ -597,7 +629,7 @@ mod cuobject {
             }
         }
 
-        fn command(&mut self, instruction: &str) -> String {
+        fn send_command(&mut self, instruction: &str) -> String {
             writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
             let mut line = String::new();
             self.stdout.read_line(&mut line).unwrap();
@@ -606,19 +638,21 @@ mod cuobject {
 
         /// Makes the library PUT or GET all of its memory, sending one HTTP request per chunk.
         /// Returns the library's final result.
-        async fn call(&mut self, server: &ModelServer, instruction: &str) -> String {
-            let mut line = self.command(instruction);
+        async fn transfer(&mut self, server: &ModelServer, instruction: &str) -> String {
+            let mut line = self.send_command(instruction);
             while !line.starts_with('=') {
-                let chunk: Vec<&str> = line.split(' ').collect();
+                let fields: Vec<&str> = line.split(' ').collect();
                 let (token, offset, size) =
-                    (chunk[0], chunk[1].parse::<usize>().unwrap(), chunk[2]);
+                    (fields[0], fields[1].parse::<usize>().unwrap(), fields[2]);
                 let bytes: usize = size.parse().unwrap();
                 let response = match instruction {
-                    "put" => send_ok(put(&format!("/photos/{offset}"), token), server).await,
-                    _ => send_ok(get(&format!("/photos/{offset}"), token), server).await,
+                    "put" => {
+                        send_ok(put_request(&format!("/photos/{offset}"), token), server).await
+                    }
+                    _ => send_ok(get_request(&format!("/photos/{offset}"), token), server).await,
                 };
                 assert_served(&response, "200", bytes);
-                line = self.command(size);
+                line = self.send_command(size);
             }
             line
         }
@@ -626,20 +660,20 @@ mod cuobject {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs NVIDIA's library and the mock card: tools/check-cuobject"]
-    async fn the_library_puts_and_gets_by_rdma() {
+    async fn cuobject_puts_and_gets_over_rdma() {
         let server = start(TokenConfig::default()).await;
         let bytes = pattern(3, 3_000_000);
-        let mut sender = Library::start(&bytes);
-        assert_eq!(sender.call(&server, "put").await, "= 3000000");
-        let mut receiver = Library::start(&vec![0; bytes.len()]);
-        assert_eq!(receiver.call(&server, "get").await, "= 3000000");
-        assert_eq!(receiver.command("save"), "=");
+        let mut sender = CuObjectClient::start(&bytes);
+        assert_eq!(sender.transfer(&server, "put").await, "= 3000000");
+        let mut receiver = CuObjectClient::start(&vec![0; bytes.len()]);
+        assert_eq!(receiver.transfer(&server, "get").await, "= 3000000");
+        assert_eq!(receiver.send_command("save"), "=");
         assert!(std::fs::read(receiver.memory.path()).unwrap() == bytes);
         for mut library in [sender, receiver] {
             drop(library.process.stdin.take());
             assert!(library.process.wait().unwrap().success());
         }
-        wait_until_empty(&server).await;
+        wait_until_idle(&server).await;
         server.stop().await;
     }
 }

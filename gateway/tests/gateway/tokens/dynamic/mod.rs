@@ -13,13 +13,13 @@ use tempfile::TempDir;
 const CLIENT_PATH_ENV: &str = "TENFOUR_DC_CLIENT";
 
 fn compile(output_path: &Path, arguments: &[&str]) {
-    let sources = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway/tokens/dynamic");
+    let source_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway/tokens/dynamic");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
-    let common = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
+    let common_flags = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
     let mut command = Command::new(compiler);
     let output = command
-        .current_dir(sources)
-        .args(common)
+        .current_dir(source_dir)
+        .args(common_flags)
         .arg(output_path)
         .args(arguments)
         .output()
@@ -36,7 +36,7 @@ fn run_with_mock_card(kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
     let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };
     let library = path_in_dir("libmlx5.so.1");
-    let text = library.to_str().unwrap();
+    let library_path = library.to_str().unwrap();
     compile(
         &library,
         &[
@@ -47,19 +47,19 @@ fn run_with_mock_card(kind: &str, module: &str) {
             "-lpthread",
         ],
     );
-    compile(&path_in_dir("client"), &["client.c", text]);
+    compile(&path_in_dir("client"), &["client.c", library_path]);
     std::fs::write(path_in_dir("fabric"), "").unwrap();
-    let mut tests = Command::new(std::env::current_exe().unwrap());
-    tests.args([
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args([
         "--ignored",
         "--test-threads=1",
         &format!("tokens::dynamic::card::{module}::"),
     ]);
-    tests
+    command
         .env("LD_PRELOAD", &library)
         .env("TENFOUR_FABRIC", path_in_dir("fabric"))
         .env("TENFOUR_CARD", kind);
-    let output = tests
+    let output = command
         .env(CLIENT_PATH_ENV, path_in_dir("client"))
         .output()
         .unwrap();

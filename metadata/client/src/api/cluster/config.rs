@@ -94,11 +94,11 @@ pub struct ConfigBatch {
 }
 
 /// The most recently derived value of a type, and the config that it was derived from.
-type Latest<T> = Mutex<(Config, Arc<T>)>;
+type LatestDerived<T> = Mutex<(Config, Arc<T>)>;
 
 impl Config {
     /// Returns a bucket's settings, or the defaults if it has none.
-    pub fn settings_of(&self, bucket: BucketId) -> Arc<BucketSettings> {
+    pub fn bucket_settings(&self, bucket: BucketId) -> Arc<BucketSettings> {
         self.settings.get(&bucket).cloned().unwrap_or_default()
     }
 
@@ -133,12 +133,12 @@ impl Config {
         update: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
     ) -> Arc<T> {
         self.memo.get_or_init_shared(|| {
-            let latest = self.lineage.get_or_init(Latest::<T>::default);
+            let latest_derived = self.lineage.get_or_init(LatestDerived::<T>::default);
             // Concurrent callers wait here, and then find nothing left to update.
-            let mut latest = latest.lock();
-            let value = update(&latest.1, &latest.0);
+            let mut latest_derived = latest_derived.lock();
+            let value = update(&latest_derived.1, &latest_derived.0);
             // Store the config without its lineage, which would otherwise form a reference cycle.
-            *latest = (
+            *latest_derived = (
                 Self {
                     lineage: Arc::default(),
                     ..self.clone()
@@ -170,14 +170,14 @@ impl Config {
         let index = self.derive(|index: &Arc<DocumentIndex>, previous_config| {
             let mut index = DocumentIndex::clone(index);
             for (bucket, old, new) in previous_config.settings.diff(&self.settings) {
-                let [old, new]: [BTreeSet<&str>; 2] = [old, new].map(|settings| {
+                let [old_names, new_names]: [BTreeSet<&str>; 2] = [old, new].map(|settings| {
                     settings
                         .into_iter()
                         .flat_map(|bucket_settings| bucket_settings.document_names())
                         .collect()
                 });
-                for name in old.symmetric_difference(&new) {
-                    set_member(&mut index.0, name, *bucket, new.contains(name));
+                for name in old_names.symmetric_difference(&new_names) {
+                    set_member(&mut index.0, name, *bucket, new_names.contains(name));
                 }
             }
             Arc::new(index)
@@ -206,18 +206,18 @@ impl Config {
 }
 
 /// Named sets, none of which is empty.
-type Sets<T> = SharedMap<String, SharedMap<T, ()>>;
+type NamedSets<T> = SharedMap<String, SharedMap<T, ()>>;
 
 #[derive(Clone, Default)]
 struct BucketIndex {
     by_id: SharedMap<BucketId, BucketName>,
-    by_owner: Sets<BucketName>,
+    by_owner: NamedSets<BucketName>,
 }
 
 #[derive(Clone, Default)]
-struct DocumentIndex(Sets<BucketId>);
+struct DocumentIndex(NamedSets<BucketId>);
 
-fn set_member<T: Ord>(sets: &mut Sets<T>, name: &str, member: T, is_member: bool) {
+fn set_member<T: Ord>(sets: &mut NamedSets<T>, name: &str, member: T, is_member: bool) {
     let Some(set) = sets.get_mut(name) else {
         sets.set(name.to_owned(), is_member.then(|| [(member, ())].into()));
         return;

@@ -10,7 +10,7 @@ pub struct Location {
     /// The group's voters.
     pub replicas: BTreeSet<u64>,
     /// Index of the membership entry in the group's log.
-    pub since: u64,
+    pub membership_index: u64,
 }
 
 /// A group that moves from one replica to another.
@@ -28,9 +28,9 @@ pub struct Locations {
     /// As reported by the groups themselves; a missing group has not reported yet.
     pub groups: BTreeMap<MetaGroupId, Location>,
     /// The move in progress; at most one at a time.
-    pub current: Option<GroupMove>,
+    pub current_move: Option<GroupMove>,
     /// Whether groups move automatically to replicas that host fewer groups.
-    pub is_spread: bool,
+    pub is_auto_spread_enabled: bool,
 }
 
 impl Locations {
@@ -44,7 +44,8 @@ impl Locations {
     /// Whether the group is known to be hosted only by other replicas, and is not moving to this
     /// one.
     pub fn is_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
-        let is_incoming = |current: &GroupMove| current.group == group && current.to == replica;
-        !self.may_host(group, replica) && !self.current.as_ref().is_some_and(is_incoming)
+        let is_incoming =
+            |group_move: &GroupMove| group_move.group == group && group_move.to == replica;
+        !self.may_host(group, replica) && !self.current_move.as_ref().is_some_and(is_incoming)
     }
 }

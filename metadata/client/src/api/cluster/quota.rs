@@ -6,7 +6,7 @@ use std::fmt;
 
 /// Name of the quota document in a bucket's settings. A user's quota is the identity document
 /// `quota/ACCESS-KEY`.
-const DOCUMENT: &str = "quota";
+const DOCUMENT_NAME: &str = "quota";
 
 /// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -20,11 +20,11 @@ pub struct Quota {
 }
 
 impl Quota {
-    pub const BUCKET_DOCUMENT: &str = DOCUMENT;
+    pub const BUCKET_DOCUMENT: &str = DOCUMENT_NAME;
 
     /// Returns the name of a user's quota document.
     pub fn user_document(access_key: &str) -> String {
-        format!("{DOCUMENT}/{access_key}")
+        format!("{DOCUMENT_NAME}/{access_key}")
     }
 
     pub fn from_settings(settings: &BucketSettings) -> Self {
@@ -40,7 +40,7 @@ impl Quota {
         let documents = identities.documents.range(Self::user_document("")..);
         documents.map_while(|(name, text)| {
             Some((
-                name.strip_prefix(DOCUMENT)?.strip_prefix('/')?,
+                name.strip_prefix(DOCUMENT_NAME)?.strip_prefix('/')?,
                 Self::parse(text),
             ))
         })

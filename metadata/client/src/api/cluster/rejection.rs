@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::limits::{
     ACCESS_KEY_BYTES_MAX, BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX,
 };
-use tenfour_types::{MetaGroupId, NodeId, TargetId};
+use tenfour_types::{DiskId, MetaGroupId, NodeId};
 use thiserror::Error;
 
 /// A rejected command; nothing was changed.
@@ -37,18 +37,18 @@ pub enum ClusterRejection {
     NoSuchLease,
     /// The disk is unknown, or belongs to another node.
     #[error("disk {0} is unknown, or belongs to another node")]
-    TargetRejected(TargetId),
+    DiskRejected(DiskId),
     #[error("placement groups already exist")]
-    GroupsExist,
+    PlacementGroupsExist,
     #[error("no disks are registered")]
-    NoTargets,
+    NoDisks,
     #[error("the cluster is already bootstrapped, or has not been bootstrapped yet")]
-    Bootstrapped,
+    WrongBootstrapState,
     /// The number of placement groups or metadata groups is zero or too large.
     #[error("the number of groups is out of range")]
-    GroupCount,
+    InvalidGroupCount,
     #[error("an access key must have 1 to {} bytes", ACCESS_KEY_BYTES_MAX)]
-    AccessKeyLength,
+    InvalidAccessKeyLength,
     #[error("another backup of the metadata has just been started")]
     BackupAlreadyStarted,
     #[error("a newer backup of the metadata finished first")]
@@ -59,7 +59,7 @@ pub enum ClusterRejection {
     #[error("no other node is left to take over its shards")]
     LastNode,
     #[error("node {} is not a new node waiting to be admitted; only such a node can replace another", .0.0)]
-    NotWaiting(NodeId),
+    NotAwaitingAdmission(NodeId),
     /// The node is in service, and may receive shards at any time.
     #[error("node {} is in service; drain it first", .0.0)]
     NotDrained(NodeId),
@@ -75,7 +75,7 @@ pub enum ClusterRejection {
     #[error("the cluster map has changed")]
     StaleMap,
     #[error("versioning cannot be suspended in a bucket with object lock")]
-    VersioningNeeded,
+    CannotSuspendVersioning,
     #[error("object lock requires versioning; enable versioning first")]
     VersioningOff,
     #[error("settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \

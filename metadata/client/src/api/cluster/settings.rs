@@ -38,12 +38,14 @@ impl BucketSettings {
     }
 
     /// The size of the documents that count against the limits of the bucket and its owner.
-    pub fn limited_bytes(&self) -> usize {
-        let limited = self
+    pub fn size_limited_bytes(&self) -> usize {
+        let limited_documents = self
             .documents
             .iter()
             .filter(|(name, _)| SIZE_LIMITED_DOCUMENTS.contains(&name.as_str()));
-        limited.map(|(name, text)| name.len() + text.len()).sum()
+        limited_documents
+            .map(|(name, text)| name.len() + text.len())
+            .sum()
     }
 }
 

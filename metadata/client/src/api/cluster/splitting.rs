@@ -14,7 +14,7 @@ pub const OBJECTS_MAX_DEFAULT: u64 = 20_000_000;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Grouping {
     /// The config version of the last split; 0 if there was none.
-    pub since: ConfigVersion,
+    pub last_split_version: ConfigVersion,
     /// The parent of each group that was created by a split.
     pub parents: BTreeMap<MetaGroupId, MetaGroupId>,
 }
@@ -51,7 +51,7 @@ pub struct Split {
     pub child: MetaGroupId,
     pub phase: SplitPhase,
     /// The replicas that have an up-to-date copy.
-    pub copied: BTreeSet<u64>,
+    pub replicas_with_copy: BTreeSet<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ mod tests {
         let parents = [(3, 1), (4, 2), (5, 3), (6, 1)]
             .map(|(child, parent)| (MetaGroupId(child), MetaGroupId(parent)));
         let grouping = Grouping {
-            since: ConfigVersion(9),
+            last_split_version: ConfigVersion(9),
             parents: parents.into(),
         };
         let with_descendants = |group| {

@@ -58,12 +58,12 @@ pub enum IndexRejection {
     NoSuchVersion,
     /// The version is a delete marker, to which the request does not apply.
     #[error("the version is a delete marker")]
-    IsMarker,
+    IsDeleteMarker,
     /// The group's share of the bucket's quota cannot accommodate this additional usage.
     #[error("the bucket's quota is exceeded")]
     QuotaExceeded(Usage),
     /// The key moved to another group in a split. Refresh the config, and send the same command
     /// there.
     #[error("the key has moved to another metadata group in a split")]
-    Moved,
+    KeyMoved,
 }

@@ -8,14 +8,14 @@ use super::versions::{EventPage, VersionPage};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_types::{
-    Attributes, BucketId, ChecksumKind, ConfigVersion, ETag, Extent, GroupId, Headers, Manifest,
-    Override, StripeId, StripeRow, UploadId,
+    Attributes, BucketId, ChecksumKind, ConfigVersion, ETag, Extent, Headers, Manifest, Override,
+    PlacementGroupId, StripeId, StripeRow, UploadId,
 };
 
 /// The response to an [`IndexQuery`](super::IndexQuery), with the versions of the state that
 /// produced it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct IndexResponseAt {
+pub struct VersionedIndexResponse {
     /// The last config version that the group has committed in a fence. If it is newer than the
     /// caller's, the caller must authorize the request again.
     pub config: ConfigVersion,
@@ -40,7 +40,7 @@ pub enum IndexResponse {
     List(ListPage),
     Uploads(Vec<UploadView>),
     /// `None` if the upload does not exist.
-    Parts(Option<PartView>),
+    Parts(Option<UploadPartsPage>),
     IsEmpty(bool),
     /// For `Stripes` and `StripesWithOverrides`.
     Stripes(Vec<StripeRow>),
@@ -50,7 +50,7 @@ pub enum IndexResponse {
     /// `None` until the secondary index is complete.
     StripesAt(Option<StripePage<StripeRow>>),
     /// `None` until the secondary index is complete.
-    StripeIds(Option<StripePage<(StripeId, GroupId)>>),
+    StripeIds(Option<StripePage<(StripeId, PlacementGroupId)>>),
     Versions(VersionPage),
     /// Milliseconds since the Unix epoch; 0 if not known yet.
     Time(u64),
@@ -91,7 +91,7 @@ pub enum StripeState {
     Garbage,
     /// The stripe has a row. Its shards are on its placement group's disks, except for `overrides`.
     Referenced {
-        group: GroupId,
+        group: PlacementGroupId,
         overrides: Vec<Override>,
     },
     /// The stripe's lease is newer than any that this group knows, or it belongs to another group.
@@ -114,7 +114,7 @@ pub struct ObjectView {
     /// The manifest, with an empty body: `segments` locate the data instead.
     pub manifest: Manifest,
     /// Number of parts, for a multipart object.
-    pub parts: Option<u32>,
+    pub part_count: Option<u32>,
     /// The first `SEGMENTS_MAX` segments that overlap the requested range.
     pub segments: Vec<Segment>,
     /// Not sent by replicas at feature level 2.
@@ -203,7 +203,7 @@ pub struct UploadView {
 
 /// An upload and some of its parts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PartView {
+pub struct UploadPartsPage {
     pub upload: UploadView,
     /// The upload's parts, ordered by number, without their extents.
     pub parts: Vec<Part>,

@@ -24,7 +24,7 @@ impl Usage {
         Self { objects: 0, bytes }
     }
 
-    pub const fn plus(self, other: Self) -> Self {
+    pub const fn saturating_add(self, other: Self) -> Self {
         Self {
             objects: self.objects.saturating_add(other.objects),
             bytes: self.bytes.saturating_add(other.bytes),
@@ -32,7 +32,7 @@ impl Usage {
     }
 
     /// Subtracts `other`, saturating at zero.
-    pub const fn minus(self, other: Self) -> Self {
+    pub const fn saturating_sub(self, other: Self) -> Self {
         Self {
             objects: self.objects.saturating_sub(other.objects),
             bytes: self.bytes.saturating_sub(other.bytes),

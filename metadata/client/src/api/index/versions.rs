@@ -27,7 +27,7 @@ pub struct NewVersion {
 
 /// Conditions for deleting a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Conditions {
+pub struct DeleteConditions {
     pub object: Precondition,
     /// Required modification time, in seconds since the Unix epoch.
     pub modified_s: Option<u64>,
@@ -64,9 +64,9 @@ pub struct EventNotification {
     pub user: String,
     /// The client's address.
     pub address: String,
-    pub request: String,
+    pub request_id: String,
     /// Milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    pub timestamp_ms: u64,
     /// The bucket's name, stored because the bucket may be deleted before delivery.
     pub bucket: String,
     pub owner: String,
@@ -129,7 +129,7 @@ pub struct EventPage {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Backlog {
     /// Number of pending events.
-    pub waiting: u64,
+    pub pending: u64,
     /// Number of events dropped because the backlog was full, or the target rejected them
     /// permanently.
     pub dropped: u64,

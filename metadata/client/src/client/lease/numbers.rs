@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 /// Allocates sequence numbers, and keeps a reference count for each undecided one.
 #[derive(Default)]
 pub(super) struct SequenceTracker {
-    last: u64,
+    last_allocated: u64,
     ref_counts: BTreeMap<u64, usize>,
 }
 
 impl SequenceTracker {
     pub(super) fn allocate(&mut self) -> u64 {
-        self.last += 1;
-        self.ref_counts.insert(self.last, 1);
-        self.last
+        self.last_allocated += 1;
+        self.ref_counts.insert(self.last_allocated, 1);
+        self.last_allocated
     }
     /// Adds a reference to `number`.
-    pub(super) fn share(&mut self, number: u64) {
+    pub(super) fn add_ref(&mut self, number: u64) {
         *self.ref_counts.entry(number).or_default() += 1;
     }
     /// Removes a reference. The number is decided when none is left.
-    pub(super) fn close(&mut self, number: u64) {
+    pub(super) fn release(&mut self, number: u64) {
         if let Some(ref_count) = self.ref_counts.get_mut(&number) {
             *ref_count -= 1;
             if *ref_count == 0 {
@@ -32,11 +32,11 @@ impl SequenceTracker {
     pub(super) fn watermark(&self) -> u64 {
         self.ref_counts
             .first_key_value()
-            .map_or(self.next(), |(number, _)| *number)
+            .map_or(self.peek_next(), |(number, _)| *number)
     }
     /// Returns the next number to be allocated.
-    pub(super) fn next(&self) -> u64 {
-        self.last + 1
+    pub(super) fn peek_next(&self) -> u64 {
+        self.last_allocated + 1
     }
 }
 
@@ -45,19 +45,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn number_stays_open_until_all_shares_are_decided() {
-        let mut numbers = SequenceTracker::default();
+    fn watermark_waits_for_all_references_to_be_released() {
+        let mut tracker = SequenceTracker::default();
         assert_eq!(
-            (numbers.allocate(), numbers.allocate(), numbers.watermark()),
+            (tracker.allocate(), tracker.allocate(), tracker.watermark()),
             (1, 2, 1)
         );
-        numbers.share(1);
-        numbers.close(2);
-        numbers.close(1);
-        assert_eq!(numbers.watermark(), 1);
-        numbers.close(1);
-        assert_eq!(numbers.watermark(), 3);
-        numbers.close(1);
-        assert_eq!(numbers.watermark(), 3);
+        tracker.add_ref(1);
+        tracker.release(2);
+        tracker.release(1);
+        assert_eq!(tracker.watermark(), 1);
+        tracker.release(1);
+        assert_eq!(tracker.watermark(), 3);
+        tracker.release(1);
+        assert_eq!(tracker.watermark(), 3);
     }
 }

@@ -24,7 +24,7 @@ impl CommandTicket {
     }
     fn close(&self) {
         let mut state = self.lease.shared.state.lock();
-        state.commands.close(self.id.sequence);
+        state.commands.release(self.id.sequence);
         state.has_new_decisions = true;
     }
 }
@@ -55,7 +55,7 @@ impl StripeTicket {
     /// decided once all its tickets are. Must be called before this ticket is decided.
     pub fn share(&self) -> Self {
         let mut state = self.lease.shared.state.lock();
-        state.stripes.share(self.id.counter);
+        state.stripes.add_ref(self.id.counter);
         drop(state);
         Self {
             id: self.id,
@@ -85,7 +85,7 @@ impl StripeTicket {
     fn close(&mut self) {
         self.state = TicketState::Closed;
         let mut state = self.lease.shared.state.lock();
-        state.stripes.close(self.id.counter);
+        state.stripes.release(self.id.counter);
         state.has_new_decisions = true;
     }
 }
@@ -128,7 +128,7 @@ impl Clone for ReadTicket {
             lease,
         } = self;
         let mut state = lease.shared.state.lock();
-        state.reads.share(*number);
+        state.reads.add_ref(*number);
         state.group(*group).pin(*applied);
         drop(state);
         Self {
@@ -143,7 +143,7 @@ impl Clone for ReadTicket {
 impl Drop for ReadTicket {
     fn drop(&mut self) {
         let mut state = self.lease.shared.state.lock();
-        state.reads.close(self.number);
+        state.reads.release(self.number);
         state.group(self.group).unpin(self.applied);
         state.has_new_decisions = true;
     }

@@ -7,7 +7,8 @@ mod plan;
 
 use crate::api::cluster::{ClusterCommand, ClusterRejection, Quota};
 use crate::api::index::{
-    BucketUsage, IndexQuery, IndexResponse, IndexResponseAt, QuotaShare, USAGE_BUCKETS_MAX, Usage,
+    BucketUsage, IndexQuery, IndexResponse, QuotaShare, USAGE_BUCKETS_MAX, Usage,
+    VersionedIndexResponse,
 };
 use crate::client::{Metadata, MetadataError, invalid_response};
 use plan::{GroupQuota, Step};
@@ -70,11 +71,13 @@ impl Metadata {
             let Some(groups) = self.usage_by_group(batch).await? else {
                 return Ok(None);
             };
-            let sum = |index: usize| {
+            let total_for_bucket = |index: usize| {
                 let per_group = groups.iter().filter_map(|(_, usage)| usage.get(index));
-                per_group.fold(Usage::default(), |sum, usage| sum.plus(usage.used))
+                per_group.fold(Usage::default(), |sum, usage| {
+                    sum.saturating_add(usage.used)
+                })
             };
-            totals.extend((0..batch.len()).map(sum));
+            totals.extend((0..batch.len()).map(total_for_bucket));
         }
         Ok(Some(totals))
     }
@@ -86,30 +89,34 @@ impl Metadata {
         let query = IndexQuery::Usage {
             buckets: buckets.to_vec(),
         };
-        let usage = |(group, response): (MetaGroupId, IndexResponseAt)| match response.response {
-            IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
-            _ => Err(invalid_response()),
-        };
-        let groups = self.query_all(&query).await?.into_iter().map(usage);
+        let extract_usage =
+            |(group, response): (MetaGroupId, VersionedIndexResponse)| match response.response {
+                IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
+                _ => Err(invalid_response()),
+            };
+        let groups = self.query_all(&query).await?.into_iter().map(extract_usage);
         let groups = groups.collect::<Result<Vec<_>, MetadataError>>()?;
         Ok(groups.into_iter().collect())
     }
 
     /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns
     /// `None` until all rows are counted.
-    async fn last_allocation(&self, bucket: BucketId) -> Result<Option<Allocation>, MetadataError> {
-        let mut waited = Duration::ZERO;
+    async fn latest_allocation(
+        &self,
+        bucket: BucketId,
+    ) -> Result<Option<Allocation>, MetadataError> {
+        let mut elapsed = Duration::ZERO;
         loop {
             let Some(groups) = self.usage_by_group(&[bucket]).await? else {
                 return Ok(None);
             };
             let allocation = Allocation::new(groups);
-            if allocation.is_converged || waited >= CONVERGENCE_TIMEOUT {
+            if allocation.is_converged || elapsed >= CONVERGENCE_TIMEOUT {
                 return Ok(Some(allocation));
             }
-            let backoff = INITIAL_BACKOFF.max(waited / 4);
+            let backoff = INITIAL_BACKOFF.max(elapsed / 4);
             tokio::time::sleep(backoff.scaled()).await;
-            waited += backoff;
+            elapsed += backoff;
         }
     }
 
@@ -120,11 +127,11 @@ impl Metadata {
         &self,
         bucket: BucketId,
         mut quota: Quota,
-        need: Option<(MetaGroupId, Usage)>,
+        request: Option<(MetaGroupId, Usage)>,
     ) -> Result<QuotaCheck, MetadataError> {
-        let (requesting_group, need) = need.unwrap_or_default();
+        let (requesting_group, extra_usage) = request.unwrap_or_default();
         for _ in 0..STEPS_MAX {
-            let Some(allocation) = self.last_allocation(bucket).await? else {
+            let Some(allocation) = self.latest_allocation(bucket).await? else {
                 return Ok(QuotaCheck::NotCounted);
             };
             let Allocation {
@@ -146,46 +153,49 @@ impl Metadata {
                     .await?;
                 continue;
             }
-            let used = groups
-                .iter()
-                .fold(Usage::default(), |sum, (_, usage)| sum.plus(usage.used));
+            let used = groups.iter().fold(Usage::default(), |sum, (_, usage)| {
+                sum.saturating_add(usage.used)
+            });
             let index = groups
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
-            let plan = |quota, part: fn(&BucketUsage) -> GroupQuota, need| {
-                let parts: Vec<GroupQuota> = groups.iter().map(|(_, usage)| part(usage)).collect();
-                plan::next_step(quota, &parts, (index, need))
+            let plan_step = |quota, select_quota: fn(&BucketUsage) -> GroupQuota, amount| {
+                let group_quotas: Vec<GroupQuota> = groups
+                    .iter()
+                    .map(|(_, usage)| select_quota(usage))
+                    .collect();
+                plan::next_step(quota, &group_quotas, (index, amount))
             };
-            let objects = |usage: &BucketUsage| GroupQuota {
+            let object_quota = |usage: &BucketUsage| GroupQuota {
                 used: usage.used.objects,
                 share: usage.share.objects,
             };
-            let bytes = |usage: &BucketUsage| GroupQuota {
+            let byte_quota = |usage: &BucketUsage| GroupQuota {
                 used: usage.used.bytes,
                 share: usage.share.bytes,
             };
             let steps = (
-                plan(quota.objects, objects, need.objects),
-                plan(quota.bytes, bytes, need.bytes),
+                plan_step(quota.objects, object_quota, extra_usage.objects),
+                plan_step(quota.bytes, byte_quota, extra_usage.bytes),
             );
-            let (objects, bytes) = match steps {
+            let (objects_step, bytes_step) = match steps {
                 (Step::Full, _) | (_, Step::Full) => return Ok(QuotaCheck::Full(used)),
                 (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(used)),
                 steps => steps,
             };
-            let share = |step: &Step, index: usize, current_share: Option<u64>| match step {
+            let share_after = |step: &Step, index: usize, current_share: Option<u64>| match step {
                 Step::Allocate(shares) => shares.get(index).copied().flatten(),
                 Step::Settled | Step::Full => current_share,
             };
             let shares = groups.iter().enumerate().map(|(index, (group, usage))| {
                 let QuotaShare {
-                    objects: known_objects,
-                    bytes: known_bytes,
+                    objects: objects_share,
+                    bytes: bytes_share,
                 } = usage.share;
                 let share = QuotaShare {
-                    objects: share(&objects, index, known_objects),
-                    bytes: share(&bytes, index, known_bytes),
+                    objects: share_after(&objects_step, index, objects_share),
+                    bytes: share_after(&bytes_step, index, bytes_share),
                 };
                 (*group, share)
             });
@@ -211,7 +221,7 @@ impl Metadata {
         shares: Vec<(MetaGroupId, QuotaShare)>,
     ) -> Result<bool, MetadataError> {
         match self
-            .cluster(ClusterCommand::DistributeQuota {
+            .cluster_command(ClusterCommand::DistributeQuota {
                 bucket,
                 quota: *quota,
                 revision,
@@ -221,7 +231,8 @@ impl Metadata {
         {
             Ok(_) => Ok(true),
             Err(ClusterRejection::QuotaChanged) => {
-                *quota = Quota::from_settings(&self.refresh_config().await?.settings_of(bucket));
+                *quota =
+                    Quota::from_settings(&self.refresh_config().await?.bucket_settings(bucket));
                 Ok(true)
             }
             Err(ClusterRejection::NoSuchBucket) => Ok(false),

@@ -15,7 +15,7 @@
 //! A confirmation renews no lease, so a leader with a hung disk is still replaced. All unusual
 //! cases fall back to openraft.
 
-use super::{GroupLiveness, has_majority, is_leader, is_stable};
+use super::{GroupLiveness, has_majority, has_stable_membership, is_leader};
 use crate::raft::network::encode;
 use crate::raft_types::Vote;
 use futures::StreamExt as _;
@@ -31,13 +31,13 @@ impl GroupLiveness {
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
-        let committed = self
+        let committed_log_id = self
             .network
             .log
             .committed()
-            .filter(|last| last.leader_id == vote.leader_id);
-        let Some(committed) =
-            committed.filter(|_| is_leader(&metrics) && is_stable(membership, metrics.id))
+            .filter(|log_id| log_id.leader_id == vote.leader_id);
+        let Some(committed_log_id) = committed_log_id
+            .filter(|_| is_leader(&metrics) && has_stable_membership(membership, metrics.id))
         else {
             return false;
         };
@@ -69,7 +69,7 @@ impl GroupLiveness {
         }
         self.applied
             .clone()
-            .wait_for(|applied| *applied >= committed.index)
+            .wait_for(|applied| *applied >= committed_log_id.index)
             .await
             .is_ok()
     }
@@ -81,9 +81,9 @@ impl GroupLiveness {
             .await
             .ok()
             .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS)?;
-        let (group, time_limit) = (self.network.group, self.heartbeat_interval);
+        let (group, probe_timeout) = (self.network.group, self.heartbeat_interval);
         let response = connection
-            .request_with_timeout(time_limit, Kind::ConfirmLeader, group, encode(&vote))
+            .request_with_timeout(probe_timeout, Kind::ConfirmLeader, group, encode(&vote))
             .await
             .ok()?;
         (response.kind == Kind::Done && response.decode() == Some(true)).then_some(id)

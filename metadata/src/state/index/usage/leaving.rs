@@ -4,8 +4,8 @@
 //! The invariant is the same as for the group's own usage, restricted to these keys.
 
 use super::{
-    CountProgress, UsageByBucket, UsageRow, count_uploads, count_versions, progress_with_tag,
-    successor,
+    CountProgress, UsageByBucket, UsageRow, count_uploads, count_versions, load_progress,
+    successor_key,
 };
 use crate::state::index::IndexTxn;
 use crate::state::index::slots::LeavingKeys;
@@ -18,7 +18,7 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::BucketId;
 
 fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
-    progress_with_tag(table, tag::LEAVING_COUNTED)
+    load_progress(table, tag::LEAVING_COUNT_PROGRESS)
 }
 
 /// Whether all leaving rows have been counted.
@@ -27,12 +27,12 @@ pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, Tab
 }
 
 /// Starts counting from zero.
-pub(in crate::state::index) fn begin(table: &mut dyn TableMut) -> Result<(), TableError> {
+pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     rows::put(
         table,
         Space::State,
-        keys::state(tag::LEAVING_COUNTED),
+        keys::state(tag::LEAVING_COUNT_PROGRESS),
         &CountProgress::Versions(Vec::new()),
     )
 }
@@ -45,7 +45,7 @@ pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), Tab
             &keys::state_number(tag::LEAVING_USAGE, bucket.0),
         );
     }
-    table.remove(Space::State, &keys::state(tag::LEAVING_COUNTED));
+    table.remove(Space::State, &keys::state(tag::LEAVING_COUNT_PROGRESS));
     Ok(())
 }
 
@@ -58,7 +58,7 @@ fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> 
     Ok(rows::get(table, Space::State, &key)?.unwrap_or_default())
 }
 
-fn change(
+fn adjust_usage(
     table: &mut dyn TableMut,
     bucket: BucketId,
     removed: Usage,
@@ -67,27 +67,30 @@ fn change(
     if removed == added {
         return Ok(());
     }
-    let stored = load(table, bucket)?;
-    let changed = BucketUsage {
-        used: stored.used.plus(added).minus(removed),
-        ..stored
+    let stored_usage = load(table, bucket)?;
+    let new_usage = BucketUsage {
+        used: stored_usage
+            .used
+            .saturating_add(added)
+            .saturating_sub(removed),
+        ..stored_usage
     };
     rows::put(
         table,
         Space::State,
         keys::state_number(tag::LEAVING_USAGE, bucket.0),
-        &changed,
+        &new_usage,
     )
 }
 
-fn is_leaving(leaving: &LeavingKeys, row: UsageRow<'_>) -> bool {
+fn is_leaving(leaving_keys: &LeavingKeys, row: UsageRow<'_>) -> bool {
     let bucket_and_key = match row {
         UsageRow::Version(key) => keys::parse_bucket_and_key(key),
         UsageRow::Upload(key) => {
             keys::bucket_of_upload(key).zip(keys::parse_upload(key).map(|(key, _)| key))
         }
     };
-    bucket_and_key.is_some_and(|(bucket, key)| leaving.has_key(bucket, &key))
+    bucket_and_key.is_some_and(|(bucket, key)| leaving_keys.has_key(bucket, &key))
 }
 
 /// Records a change in a row's usage, if its key is leaving.
@@ -95,18 +98,18 @@ pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
     row: UsageRow<'_>,
-    before: Usage,
-    after: Usage,
+    old_usage: Usage,
+    new_usage: Usage,
 ) -> Result<(), TableError> {
-    let Some(leaving) = LeavingKeys::load(table)? else {
+    let Some(leaving_keys) = LeavingKeys::load(table)? else {
         return Ok(());
     };
-    if !is_leaving(&leaving, row)
+    if !is_leaving(&leaving_keys, row)
         || !count_progress(table)?.is_some_and(|progress| progress.covers(row))
     {
         return Ok(());
     }
-    change(table, bucket, before, after)
+    adjust_usage(table, bucket, old_usage, new_usage)
 }
 
 /// Records that a version moved to another row key.
@@ -117,21 +120,21 @@ pub(super) fn record_move(
     bytes: u64,
 ) -> Result<(), TableError> {
     if LeavingKeys::load(table)?
-        .is_none_or(|leaving| !is_leaving(&leaving, UsageRow::Version(from)))
+        .is_none_or(|leaving_keys| !is_leaving(&leaving_keys, UsageRow::Version(from)))
     {
         return Ok(());
     }
     let Some(progress) = count_progress(table)? else {
         return Ok(());
     };
-    let usage = |key| {
+    let counted_usage = |key| {
         if progress.covers(UsageRow::Version(key)) {
             Usage::object(bytes)
         } else {
             Usage::default()
         }
     };
-    change(table, bucket, usage(from), usage(to))
+    adjust_usage(table, bucket, counted_usage(from), counted_usage(to))
 }
 
 /// Counts the next batch of rows.
@@ -140,51 +143,60 @@ pub(in crate::state::index) fn backfill(
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let (Some(leaving), Some(progress)) = (
+    let (Some(leaving_keys), Some(progress)) = (
         LeavingKeys::load(group.table)?,
         count_progress(group.table)?,
     ) else {
         return Ok(Ok(IndexDone::Done));
     };
-    let filter = |row: UsageRow<'_>| is_leaving(&leaving, row);
-    let (batch_usage, up_to): (UsageByBucket, CountProgress) = match progress {
+    let filter = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
+    let (batch_usage, new_progress): (UsageByBucket, CountProgress) = match progress {
         CountProgress::Versions(up_to) => {
-            count_versions(group.table, &successor(up_to), limit, &filter)?
+            count_versions(group.table, &successor_key(up_to), limit, &filter)?
         }
         CountProgress::Uploads(up_to) => {
-            count_uploads(group.table, &successor(up_to), limit, &filter)?
+            count_uploads(group.table, &successor_key(up_to), limit, &filter)?
         }
         CountProgress::All => return Ok(Ok(IndexDone::Done)),
     };
     for (bucket, usage) in batch_usage {
-        change(group.table, bucket, Usage::default(), usage)?;
+        adjust_usage(group.table, bucket, Usage::default(), usage)?;
     }
     rows::put(
         group.table,
         Space::State,
-        keys::state(tag::LEAVING_COUNTED),
-        &up_to,
+        keys::state(tag::LEAVING_COUNT_PROGRESS),
+        &new_progress,
     )?;
     Ok(Ok(IndexDone::Done))
 }
 
 /// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for
 /// `adopt_child_usage`. The two shares add up to the original one.
-pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(), TableError> {
-    for (bucket, stored) in super::all_usage(table, tag::USAGE)? {
+pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(), TableError> {
+    for (bucket, stored_usage) in super::all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
-        let staying = stored.used.minus(leaving_usage);
-        let (objects, child_objects) =
-            split_share(stored.share.objects, staying.objects, leaving_usage.objects);
-        let (bytes, child_bytes) =
-            split_share(stored.share.bytes, staying.bytes, leaving_usage.bytes);
+        let parent_usage = stored_usage.used.saturating_sub(leaving_usage);
+        let (parent_objects, child_objects) = split_share(
+            stored_usage.share.objects,
+            parent_usage.objects,
+            leaving_usage.objects,
+        );
+        let (parent_bytes, child_bytes) = split_share(
+            stored_usage.share.bytes,
+            parent_usage.bytes,
+            leaving_usage.bytes,
+        );
         super::save(
             table,
             bucket,
             &BucketUsage {
-                used: staying,
-                share: QuotaShare { objects, bytes },
-                ..stored
+                used: parent_usage,
+                share: QuotaShare {
+                    objects: parent_objects,
+                    bytes: parent_bytes,
+                },
+                ..stored_usage
             },
         )?;
         let share = QuotaShare {
@@ -194,7 +206,7 @@ pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(),
         let child_usage = BucketUsage {
             used: leaving_usage,
             share,
-            ..stored
+            ..stored_usage
         };
         rows::put(
             table,
@@ -203,23 +215,29 @@ pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(),
             &child_usage,
         )?;
     }
-    table.remove(Space::State, &keys::state(tag::LEAVING_COUNTED));
+    table.remove(Space::State, &keys::state(tag::LEAVING_COUNT_PROGRESS));
     Ok(())
 }
 
 /// Splits a quota share: each group gets its current usage, as far as the share allows, plus half
 /// of the remainder.
-fn split_share(share: Option<u64>, staying: u64, leaving: u64) -> (Option<u64>, Option<u64>) {
+fn split_share(
+    share: Option<u64>,
+    parent_used: u64,
+    child_used: u64,
+) -> (Option<u64>, Option<u64>) {
     let Some(share) = share else {
         return (None, None);
     };
-    let free = share.saturating_sub(staying.saturating_add(leaving));
-    let parent_share = share.min(staying) + free / 2;
+    let unused_share = share.saturating_sub(parent_used.saturating_add(child_used));
+    let parent_share = share.min(parent_used) + unused_share / 2;
     (Some(parent_share), Some(share - parent_share))
 }
 
 /// In the child's tables, replaces the parent's usage with the usage that `split_usage` stored.
-pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(), TableError> {
+pub(in crate::state::index) fn adopt_child_usage(
+    table: &mut dyn TableMut,
+) -> Result<(), TableError> {
     for (bucket, _) in super::all_usage(table, tag::USAGE)? {
         table.remove(Space::State, &keys::state_number(tag::USAGE, bucket.0));
     }
@@ -232,13 +250,13 @@ pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(),
 /// Restarts the usage count from zero, for a split whose leaving keys were not counted in advance.
 pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
-    for (bucket, stored) in super::all_usage(table, tag::USAGE)? {
+    for (bucket, stored_usage) in super::all_usage(table, tag::USAGE)? {
         super::save(
             table,
             bucket,
             &BucketUsage {
                 used: Usage::default(),
-                ..stored
+                ..stored_usage
             },
         )?;
     }
@@ -256,7 +274,7 @@ mod tests {
 
     #[test]
     fn split_shares_add_up_to_the_original() {
-        for (share, staying, leaving) in [
+        for (share, parent_used, child_used) in [
             (100, 30, 20),
             (100, 0, 0),
             (10, 30, 20),
@@ -264,11 +282,11 @@ mod tests {
             (51, 25, 25),
             (u64::MAX, 1, 1),
         ] {
-            let (first, second) = split_share(Some(share), staying, leaving);
-            assert_eq!(first.unwrap() + second.unwrap(), share);
+            let (parent_share, child_share) = split_share(Some(share), parent_used, child_used);
+            assert_eq!(parent_share.unwrap() + child_share.unwrap(), share);
             assert!(
-                share < staying + leaving
-                    || (first.unwrap() >= staying && second.unwrap() >= leaving)
+                share < parent_used + child_used
+                    || (parent_share.unwrap() >= parent_used && child_share.unwrap() >= child_used)
             );
         }
         assert_eq!(split_share(None, 1, 1), (None, None));

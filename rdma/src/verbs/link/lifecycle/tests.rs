@@ -40,13 +40,13 @@ async fn idle_end_detects_loss_of_peer_host() {
     )
     .unwrap();
     let endpoint = Endpoint::Verbs(listener.local_address());
-    let accepted = async {
+    let accept_task = async {
         let request = listener.accept().await.unwrap();
         let (session, setup, pending) =
-            handshake(server.local(), server.devices().unwrap(), request, &key)
+            handshake(server.local_end(), server.devices().unwrap(), request, &key)
                 .await
                 .unwrap();
-        let link = accept(server.local(), pending, session, setup, Vec::new())
+        let link = accept(server.local_end(), pending, session, setup, Vec::new())
             .await
             .unwrap();
         (
@@ -54,14 +54,14 @@ async fn idle_end_detects_loss_of_peer_host() {
                 server
                     .reserve_connection()
                     .unwrap()
-                    .open(Link::Verbs(link.clone())),
+                    .register_link(Link::Verbs(link.clone())),
             ),
             link,
         )
     };
     let (client_connection, (_peer, link)) = tokio::join!(
         client.connect(&endpoint, ConnectOptions::default()),
-        accepted
+        accept_task
     );
     let client_connection = client_connection.unwrap();
     let buffer = client.pool().try_lease(4096).unwrap();
@@ -109,7 +109,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         .await
         .unwrap();
     let endpoint = listener.local_endpoint();
-    let accepted = async {
+    let accept_task = async {
         listener
             .accept()
             .await
@@ -120,7 +120,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     };
     let (sender, receiver) = tokio::join!(
         local.connect(&endpoint, ConnectOptions::default()),
-        accepted
+        accept_task
     );
     let sender = sender.unwrap();
     let Link::Verbs(link) = receiver.link() else {
@@ -132,7 +132,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         sender.send(Bytes::new()).await.unwrap();
     }
     link.cq_reservation.queue.poll_all();
-    while std::mem::replace(&mut link.state.lock().posting, true) {
+    while std::mem::replace(&mut link.state.lock().is_posting, true) {
         sleep(Duration::from_millis(1)).await;
     }
     let mut pending_sends = Vec::new();
@@ -142,18 +142,18 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     while link.state.lock().owed_credits < DATA_RECEIVES {
         sleep(Duration::from_millis(1)).await;
     }
-    assert!(link.state.lock().credits_queued && !link.pair.receives.has_space());
+    assert!(link.state.lock().credits_queued && !link.pair.receive_queue.has_space());
     // Let the connection's task handle all pending notifications.
     sleep(Duration::from_millis(500)).await;
-    link.state.lock().posting = false;
-    link.pump();
+    link.state.lock().is_posting = false;
+    link.post_queued();
     for _ in 0..330 {
         receiver
             .recv()
             .await
             .expect("the sender should get credits rather than time out");
     }
-    for sent in pending_sends {
-        sent.await.unwrap();
+    for send in pending_sends {
+        send.await.unwrap();
     }
 }

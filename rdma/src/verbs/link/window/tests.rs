@@ -33,7 +33,7 @@ async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
         .await
         .unwrap();
     let endpoint = listener.local_endpoint();
-    let accepted = async {
+    let accept_task = async {
         listener
             .accept()
             .await
@@ -42,11 +42,11 @@ async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
             .await
             .unwrap()
     };
-    let (connected, accepted) = tokio::join!(
+    let (local_end, accepted) = tokio::join!(
         local.connect(&endpoint, ConnectOptions::default()),
-        accepted
+        accept_task
     );
-    ([local, remote], [connected.unwrap(), accepted])
+    ([local, remote], [local_end.unwrap(), accepted])
 }
 
 fn filled_buffer(domain: &Domain, byte: u8) -> Buffer {
@@ -65,11 +65,11 @@ async fn transfer(
     let grant = local_end
         .grant_write(filled_buffer(local, 0), 0..BYTES, WHILE_CONNECTED)
         .unwrap();
-    let written = remote_end
+    let write = remote_end
         .post_write(filled_buffer(remote, byte).freeze(), grant.remote(), None)
         .await
         .unwrap();
-    written.await.unwrap();
+    write.await.unwrap();
     assert!(grant.seal().await.iter().all(|actual| *actual == byte));
     let grant = local_end
         .grant_read(
@@ -93,7 +93,7 @@ async fn transfers_issue_no_firmware_commands() {
     let (domains, ends) = connect(Tunables::default()).await;
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
     transfer(&domains, &ends, 1).await;
-    let before = FIRMWARE_COMMANDS.load(Ordering::Relaxed);
+    let commands_before = FIRMWARE_COMMANDS.load(Ordering::Relaxed);
     // More rounds than a window has distinct keys.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
@@ -101,13 +101,13 @@ async fn transfers_issue_no_firmware_commands() {
             .await
             .expect("transfer timed out");
     }
-    assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), before);
-    let free = || {
+    assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), commands_before);
+    let is_all_freed = || {
         domains
             .iter()
             .all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes())
     };
-    while !free() {
+    while !is_all_freed() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -116,27 +116,31 @@ async fn transfers_issue_no_firmware_commands() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn old_key_cannot_access_next_grant() {
     let (domains, [local_end, remote_end]) = connect(Tunables::default()).await;
-    let old = local_end
+    let old_grant = local_end
         .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
         .unwrap();
-    let remote = old.remote();
-    drop(old);
-    let next: Vec<_> = (0..32)
+    let remote = old_grant.remote();
+    drop(old_grant);
+    let new_grants: Vec<_> = (0..32)
         .map(|_| {
             local_end
                 .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
                 .unwrap()
         })
         .collect();
-    assert!(next.iter().all(|grant| grant.remote().key != remote.key));
-    let written = remote_end
+    assert!(
+        new_grants
+            .iter()
+            .all(|grant| grant.remote().key != remote.key)
+    );
+    let write = remote_end
         .post_write(filled_buffer(&domains[1], 9).freeze(), remote, None)
         .await;
-    let rejected = timeout(Duration::from_secs(60), async { written?.await })
+    let result = timeout(Duration::from_secs(60), async { write?.await })
         .await
         .expect("the write should complete or fail in time");
-    assert!(rejected.is_err());
-    for grant in next {
+    assert!(result.is_err());
+    for grant in new_grants {
         assert!(grant.seal().await.iter().all(|actual| *actual == 0));
     }
 }
@@ -162,23 +166,23 @@ async fn packets_use_initiators_traffic_class() {
 #[tokio::test]
 #[ignore = "needs a dedicated machine: tools/with-rxe"]
 async fn pool_uses_reserved_huge_pages() {
-    let pages = "/proc/sys/vm/nr_hugepages";
-    std::fs::write(pages, "4").unwrap();
+    let nr_hugepages_path = "/proc/sys/vm/nr_hugepages";
+    std::fs::write(nr_hugepages_path, "4").unwrap();
     assert_eq!(
-        std::fs::read_to_string(pages).unwrap().trim(),
+        std::fs::read_to_string(nr_hugepages_path).unwrap().trim(),
         "4",
         "the machine should have memory for 4 huge pages"
     );
     let domain = open("huge", &ClusterKey::generate(), Tunables::default());
-    let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (_, pool_mapping) = maps
+    let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+    let (_, pool_mapping) = smaps
         .split_once("tenfour-huge")
         .expect("the pool should be mapped");
-    let size = pool_mapping
+    let page_size = pool_mapping
         .lines()
         .find_map(|line| line.strip_prefix("KernelPageSize:"))
         .unwrap();
-    assert_eq!(size.trim(), "2048 kB");
+    assert_eq!(page_size.trim(), "2048 kB");
     drop(domain);
-    std::fs::write(pages, "0").unwrap();
+    std::fs::write(nr_hugepages_path, "0").unwrap();
 }

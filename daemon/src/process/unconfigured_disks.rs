@@ -4,50 +4,48 @@
 //! Such disks are reported lost only after the same timeout as missing disks: the configuration may
 //! be wrong, and a lost disk is never trusted again.
 
-use super::targets::ConfiguredTarget;
+use super::disks::ConfiguredDisk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_node::Node;
-use tenfour_placement::{ClusterMap, Target, TargetState};
-use tenfour_types::shard_service::TargetStatus;
-use tenfour_types::{NodeId, Scaled, TargetId};
+use tenfour_placement::{ClusterMap, Disk, DiskState};
+use tenfour_types::shard_service::DiskStatus;
+use tenfour_types::{DiskId, NodeId, Scaled};
 
 /// Returns the disks that the configuration covers, by id or by directory. A replacement disk's id
 /// is recorded only in its directory, so while a `replace_lost` directory is unreadable, all disks
 /// are included.
 pub fn configured_ids(
-    targets: &[ConfiguredTarget<'_>],
+    disks: &[ConfiguredDisk<'_>],
     node: &Node,
     map: &ClusterMap,
-) -> BTreeSet<TargetId> {
-    let lost = node.poisoned().borrow().clone();
-    let is_unreadable = |target: &ConfiguredTarget<'_>| {
-        target.section.replace_lost
-            && node.target(target.id).is_none()
-            && !lost.contains(&target.id)
+) -> BTreeSet<DiskId> {
+    let lost_disks = node.watch_poisoned_disks().borrow().clone();
+    let is_unreadable = |disk: &ConfiguredDisk<'_>| {
+        disk.section.replace_lost && node.disk(disk.id).is_none() && !lost_disks.contains(&disk.id)
     };
     let possible_replacements = map
-        .targets
+        .disks
         .keys()
-        .filter(|_| targets.iter().any(is_unreadable))
+        .filter(|_| disks.iter().any(is_unreadable))
         .copied();
-    targets
+    disks
         .iter()
-        .map(|target| target.id)
-        .chain(node.misplaced())
+        .map(|disk| disk.id)
+        .chain(node.misplaced_disks())
         .chain(possible_replacements)
         .collect()
 }
 
 /// Records when each unconfigured disk was first noticed.
-pub struct UnconfiguredTargets {
+pub struct UnconfiguredDisks {
     node: NodeId,
-    missing_since: BTreeMap<TargetId, Instant>,
+    missing_since: BTreeMap<DiskId, Instant>,
     timeout: Duration,
 }
 
-impl UnconfiguredTargets {
+impl UnconfiguredDisks {
     /// Creates a tracker that reports disks as lost after `timeout`.
     pub fn new(node: NodeId, timeout: Duration) -> Self {
         Self {
@@ -59,19 +57,21 @@ impl UnconfiguredTargets {
 
     /// Returns the unconfigured disks whose timeout has expired. `map` must include the node's
     /// current registration.
-    pub fn lost(&mut self, map: &ClusterMap, configured: &BTreeSet<TargetId>) -> Vec<TargetId> {
+    pub fn lost_disks(
+        &mut self,
+        map: &ClusterMap,
+        configured_ids: &BTreeSet<DiskId>,
+    ) -> Vec<DiskId> {
         let Self {
             node,
             missing_since,
             timeout,
         } = self;
-        missing_since.retain(|id, _| !configured.contains(id));
-        let is_unconfigured = |(id, target): &(&TargetId, &Target)| {
-            target.node == *node
-                && target.state != TargetState::Poisoned
-                && !configured.contains(id)
+        missing_since.retain(|id, _| !configured_ids.contains(id));
+        let is_unconfigured = |(id, disk): &(&DiskId, &Disk)| {
+            disk.node == *node && disk.state != DiskState::Poisoned && !configured_ids.contains(id)
         };
-        let mut is_lost = |id: &TargetId| {
+        let mut is_lost = |id: &DiskId| {
             let first_noticed = missing_since.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
@@ -85,7 +85,7 @@ impl UnconfiguredTargets {
             });
             first_noticed.elapsed() >= timeout.scaled()
         };
-        map.targets
+        map.disks
             .iter()
             .filter(is_unconfigured)
             .map(|(id, _)| *id)
@@ -97,16 +97,16 @@ impl UnconfiguredTargets {
     pub fn offline_disks(&self) -> impl Iterator<Item = OfflineDisk> {
         let reason = "not listed in the node's configuration";
         self.missing_since.keys().map(move |id| OfflineDisk {
-            target: *id,
-            why: reason.to_owned(),
+            disk: *id,
+            reason: reason.to_owned(),
             ..OfflineDisk::default()
         })
     }
 
     /// Returns an unhealthy status for each unconfigured disk, whether or not it is lost yet.
-    pub fn statuses(&self) -> impl Iterator<Item = TargetStatus> {
-        let missing_status = |target: &TargetId| TargetStatus {
-            target: *target,
+    pub fn statuses(&self) -> impl Iterator<Item = DiskStatus> {
+        let missing_status = |disk_id: &DiskId| DiskStatus {
+            disk: *disk_id,
             healthy: false,
             shards: 0,
             used_bytes: 0,
@@ -120,50 +120,50 @@ impl UnconfiguredTargets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TargetSection;
+    use crate::config::DiskSection;
     use tenfour_node::store::SUPERBLOCK;
-    use tenfour_node::{NodeConfig, TargetConfig};
+    use tenfour_node::{DiskConfig, NodeConfig};
     use tenfour_rdma::{ClusterKey, Endpoint};
     use tenfour_report::units::ByteSize;
     use tenfour_types::ClusterId;
 
     #[test]
     fn old_id_of_renumbered_disk_is_lost_after_timeout() {
-        let target = |node, state| Target {
+        let disk = |node, state| Disk {
             node: NodeId(node),
             weight: 1,
             state,
         };
         let map = ClusterMap {
-            targets: BTreeMap::from([
-                (TargetId(1), target(1, TargetState::Up)),
-                (TargetId(2), target(2, TargetState::Up)),
-                (TargetId(3), target(1, TargetState::Poisoned)),
-                (TargetId(15), target(1, TargetState::Held)),
+            disks: BTreeMap::from([
+                (DiskId(1), disk(1, DiskState::Up)),
+                (DiskId(2), disk(2, DiskState::Up)),
+                (DiskId(3), disk(1, DiskState::Poisoned)),
+                (DiskId(15), disk(1, DiskState::Held)),
             ]),
             ..ClusterMap::default()
         };
-        let configured_ids = BTreeSet::from([TargetId(15)]);
-        let mut unconfigured = UnconfiguredTargets::new(NodeId(1), Duration::from_secs(3600));
-        assert_eq!(unconfigured.lost(&map, &configured_ids), []);
-        let reported: Vec<_> = unconfigured
+        let configured_ids = BTreeSet::from([DiskId(15)]);
+        let mut tracker = UnconfiguredDisks::new(NodeId(1), Duration::from_secs(3600));
+        assert_eq!(tracker.lost_disks(&map, &configured_ids), []);
+        let statuses: Vec<_> = tracker
             .statuses()
-            .map(|status| (status.target, status.healthy))
+            .map(|status| (status.disk, status.healthy))
             .collect();
         assert_eq!(
-            reported,
-            [(TargetId(1), false)],
+            statuses,
+            [(DiskId(1), false)],
             "the unconfigured disk is reported unhealthy immediately"
         );
         assert_eq!(
-            UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_ids),
-            [TargetId(1)]
+            UnconfiguredDisks::new(NodeId(1), Duration::ZERO).lost_disks(&map, &configured_ids),
+            [DiskId(1)]
         );
-        let all_ids = map.targets.keys().copied().collect();
+        let all_ids = map.disks.keys().copied().collect();
         assert_eq!(
             (
-                unconfigured.lost(&map, &all_ids),
-                unconfigured.statuses().count()
+                tracker.lost_disks(&map, &all_ids),
+                tracker.statuses().count()
             ),
             (vec![], 0),
             "the disk is listed in the configuration again"
@@ -171,50 +171,53 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unreadable_directory_may_hold_any_replacement_target() {
+    async fn unreadable_directory_may_hold_any_replacement_disk() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let target = |id, name: &str, create| {
+        let disk_config = |id, name: &str, create| {
             let dir = temp_dir.path().join(name);
-            TargetConfig {
-                id: TargetId(id),
+            DiskConfig {
+                id: DiskId(id),
                 dir,
                 capacity_bytes: 128 << 20,
-                create,
+                may_create: create,
             }
         };
         let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
         config.fabric = vec![Endpoint::Shm(temp_dir.path().join("fabric.sock")).into()];
-        config.targets = vec![target(1, "unread", false), target(2, "good", true)];
-        std::fs::create_dir_all(config.targets[0].dir.join(SUPERBLOCK)).unwrap();
-        std::fs::create_dir(&config.targets[1].dir).unwrap();
+        config.disks = vec![
+            disk_config(1, "unread", false),
+            disk_config(2, "good", true),
+        ];
+        std::fs::create_dir_all(config.disks[0].dir.join(SUPERBLOCK)).unwrap();
+        std::fs::create_dir(&config.disks[1].dir).unwrap();
         let node = Node::start(config).await.unwrap();
-        let assigned = Target {
+        let assigned_disk = Disk {
             node: NodeId(1),
             weight: 1,
-            state: TargetState::Up,
+            state: DiskState::Up,
         };
         let map = ClusterMap {
-            targets: BTreeMap::from([(TargetId(1_000_000), assigned)]),
+            disks: BTreeMap::from([(DiskId(1_000_000), assigned_disk)]),
             ..ClusterMap::default()
         };
-        for (replace_lost, lost) in [(true, vec![]), (false, vec![TargetId(1_000_000)])] {
+        for (replace_lost, expected_lost) in [(true, vec![]), (false, vec![DiskId(1_000_000)])] {
             let (dir, capacity) = (temp_dir.path().join("unread"), ByteSize(128 << 20));
-            let section = TargetSection {
+            let section = DiskSection {
                 id: 1,
                 folder: dir,
                 capacity,
                 replace_lost,
             };
-            let targets = [ConfiguredTarget {
+            let disks = [ConfiguredDisk {
                 section: &section,
-                id: TargetId(1),
+                id: DiskId(1),
                 is_blocked: false,
             }];
-            let configured_target_ids = configured_ids(&targets, &node, &map);
+            let configured_disk_ids = configured_ids(&disks, &node, &map);
             assert_eq!(
-                UnconfiguredTargets::new(NodeId(1), Duration::ZERO)
-                    .lost(&map, &configured_target_ids),
-                lost
+                UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
+                    .lost_disks(&map, &configured_disk_ids),
+                expected_lost
             );
         }
         node.shutdown().await;

@@ -4,9 +4,9 @@
 //! Invariant: a job that gets no response because its thread is gone was not executed.
 
 use super::appender::commit::{Durable, StoreOutcome};
-use super::reader::{FetchRange, Fetched};
-use super::record::{RecordMemory, ShardKey, Verified};
-use super::{ReadOptions, Target};
+use super::reader::{FetchRange, FetchedBlocks};
+use super::record::{RecordMemory, ShardKey, VerifiedRecord};
+use super::{DiskStore, ReadOptions};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 /// Number of checks for a stalled disk per stall timeout.
 const POLLS_PER_TIMEOUT: u32 = 8;
 
-impl<M: RecordMemory> Target<M> {
+impl<M: RecordMemory> DiskStore<M> {
     /// Awaits `operation`, but returns [`ShardError::Overloaded`] once the disk has spent
     /// `stall_timeout` on a single I/O. Jobs that were already submitted may still complete.
     pub async fn with_stall_timeout<T>(
@@ -37,14 +37,14 @@ impl<M: RecordMemory> Target<M> {
     }
 
     /// Calls [`Self::store`] and waits until the record is durable.
-    pub async fn store_async(&self, record: Verified<M>) -> Result<Durable, ShardError> {
+    pub async fn store_async(&self, record: VerifiedRecord<M>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         // A send error means that the caller has gone away.
         self.store(
             record,
             Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))),
         );
-        receiver.await.unwrap_or(Err(ShardError::TargetOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOut))
     }
 
     /// Calls [`Self::fetch_with`] and waits for the blocks.
@@ -53,13 +53,13 @@ impl<M: RecordMemory> Target<M> {
         options: ReadOptions,
         range: FetchRange,
         memory: M,
-    ) -> Result<Fetched<M>, ShardError> {
+    ) -> Result<FetchedBlocks<M>, ShardError> {
         let (sender, receiver) = oneshot::channel();
         let forward = |result: Result<_, (M, ShardError)>| {
             drop(sender.send(result.map_err(|(_, error)| error)));
         };
         self.fetch_with(options, range, memory, Box::new(forward));
-        receiver.await.unwrap_or(Err(ShardError::TargetOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOut))
     }
 
     /// Calls [`Self::verify`] and waits for the result.
@@ -71,14 +71,14 @@ impl<M: RecordMemory> Target<M> {
                 let _ = sender.send(result);
             }),
         );
-        receiver.await.unwrap_or(Err(ShardError::TargetOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOut))
     }
 
     /// Calls [`Self::delete`] and waits until the tombstones are durable.
     pub async fn delete_async(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         self.delete(keys, Box::new(|result| drop(sender.send(result))));
-        receiver.await.unwrap_or(Err(ShardError::TargetOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOut))
     }
 
     /// Runs an operation that may block on the disk in the blocking thread pool.
@@ -86,10 +86,10 @@ impl<M: RecordMemory> Target<M> {
         self: &Arc<Self>,
         operation: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, ShardError> {
-        let target = Arc::clone(self);
-        tokio::task::spawn_blocking(move || operation(&target)).await.map_err(|error| {
+        let store = Arc::clone(self);
+        tokio::task::spawn_blocking(move || operation(&store)).await.map_err(|error| {
             tracing::error!(target_id = %self.id(), %error, "a blocking disk operation panicked");
-            ShardError::TargetOut
+            ShardError::DiskOut
         })
     }
 }

@@ -6,7 +6,7 @@
 //! directory. The same applies if the superblock is damaged, in which case the remaining files are
 //! moved aside.
 
-use crate::config::{NodeFile, TargetSection};
+use crate::config::{DiskSection, NodeFile};
 use crate::files::filesystem_size_bytes;
 use crate::mounts::require_mounted;
 use anyhow::{Context, Result, bail};
@@ -16,31 +16,31 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::ClusterDone;
-use tenfour_node::TargetConfig;
-use tenfour_node::store::{SUPERBLOCK, superblock_of};
+use tenfour_metadata_client::api::cluster::ClusterSuccess;
+use tenfour_node::DiskConfig;
+use tenfour_node::store::{SUPERBLOCK, read_superblock_in};
 use tenfour_placement::ClusterMap;
 use tenfour_report::units::ByteSize;
-use tenfour_types::{NodeId, TargetId};
+use tenfour_types::{DiskId, NodeId};
 
 /// A configured directory, and the id of the disk that it holds or will hold.
-pub struct ConfiguredTarget<'a> {
-    pub section: &'a TargetSection,
-    pub id: TargetId,
+pub struct ConfiguredDisk<'a> {
+    pub section: &'a DiskSection,
+    pub id: DiskId,
     /// The directory is a mount point whose leftover files could not be moved aside at startup, so
     /// no replacement disk can be created in it.
     pub(super) is_blocked: bool,
 }
 
-impl ConfiguredTarget<'_> {
+impl ConfiguredDisk<'_> {
     /// Returns the disk's configuration for starting the node. The disk is initialized only if its
     /// id is not in the cluster map, and so was never in use.
-    pub fn config(&self, map: &ClusterMap) -> TargetConfig {
-        TargetConfig {
+    pub fn to_disk_config(&self, map: &ClusterMap) -> DiskConfig {
+        DiskConfig {
             id: self.id,
             dir: self.section.folder.clone(),
             capacity_bytes: self.section.capacity.0,
-            create: !map.targets.contains_key(&self.id),
+            may_create: !map.disks.contains_key(&self.id),
         }
     }
 
@@ -55,7 +55,7 @@ impl ConfiguredTarget<'_> {
         let dir = &self.section.folder;
         let is_obstructed = || self.is_blocked && has_leftovers(dir).unwrap_or(true);
         self.section.replace_lost
-            && matches!(superblock_of(dir), Ok(None))
+            && matches!(read_superblock_in(dir), Ok(None))
             && !is_obstructed()
             && require_mounted(dir).is_ok()
     }
@@ -63,34 +63,34 @@ impl ConfiguredTarget<'_> {
 
 /// Resolves each configured directory to a disk id, requesting ids for replacement disks from the
 /// metadata service. Skips new disks that appear not to be mounted.
-pub async fn configured_targets<'a>(
+pub async fn resolve_configured_disks<'a>(
     file: &'a NodeFile,
     map: &ClusterMap,
     metadata: &Metadata,
-) -> Result<Vec<ConfiguredTarget<'a>>> {
+) -> Result<Vec<ConfiguredDisk<'a>>> {
     if file.targets.is_empty() {
         bail!("the node has no [[target]]");
     }
-    let (mut targets, mut unmounted_error) = (Vec::with_capacity(file.targets.len()), None);
+    let (mut disks, mut unmounted_error) = (Vec::with_capacity(file.targets.len()), None);
     for section in &file.targets {
-        let target = resolve(file, section, map, metadata).await?;
-        if !map.targets.contains_key(&target.id)
+        let disk = resolve_disk(file, section, map, metadata).await?;
+        if !map.disks.contains_key(&disk.id)
             && let Err(error) = check_new_disk(section)
         {
-            tracing::error!(target_id = %target.id, "failed to create a new disk: {error:#}");
+            tracing::error!(target_id = %disk.id, "failed to create a new disk: {error:#}");
             unmounted_error = Some(error);
             continue;
         }
-        targets.push(target);
+        disks.push(disk);
     }
     match unmounted_error {
-        Some(error) if targets.is_empty() => Err(error),
-        _ => Ok(targets),
+        Some(error) if disks.is_empty() => Err(error),
+        _ => Ok(disks),
     }
 }
 
 /// Fails if a new disk appears not to be mounted.
-fn check_new_disk(section: &TargetSection) -> Result<()> {
+fn check_new_disk(section: &DiskSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;
     }
@@ -124,45 +124,45 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     Ok(())
 }
 
-async fn resolve<'a>(
+async fn resolve_disk<'a>(
     file: &NodeFile,
-    section: &'a TargetSection,
+    section: &'a DiskSection,
     map: &ClusterMap,
     metadata: &Metadata,
-) -> Result<ConfiguredTarget<'a>> {
-    let (node, configured_id) = (NodeId(file.id), TargetId(section.id));
-    let target = |id| ConfiguredTarget {
+) -> Result<ConfiguredDisk<'a>> {
+    let (node, configured_id) = (NodeId(file.id), DiskId(section.id));
+    let disk_with_id = |id| ConfiguredDisk {
         section,
         id,
         is_blocked: false,
     };
     if !section.replace_lost {
-        return Ok(target(configured_id));
+        return Ok(disk_with_id(configured_id));
     }
     let dir = section.folder.display();
-    match superblock_of(&section.folder) {
+    match read_superblock_in(&section.folder) {
         Ok(Some(superblock))
             if superblock.cluster == file.cluster.cluster_id()? && superblock.node == node =>
         {
-            return Ok(target(superblock.target));
+            return Ok(disk_with_id(superblock.disk_id));
         }
         // Replace the disk only if it is mounted; otherwise wait for the mount.
         Ok(None)
-            if map.targets.contains_key(&configured_id)
+            if map.disks.contains_key(&configured_id)
                 && require_mounted(&section.folder).is_ok() => {}
         // Any problem is reported when the disk is opened.
-        _ => return Ok(target(configured_id)),
+        _ => return Ok(disk_with_id(configured_id)),
     }
-    let command = ClusterCommand::ReplaceTarget {
+    let command = ClusterCommand::ReplaceDisk {
         node,
-        target: configured_id,
+        disk: configured_id,
     };
     match metadata
-        .cluster(command)
+        .cluster_command(command)
         .await
         .context("failed to get an id for the replacement of a lost disk")?
     {
-        Ok(ClusterDone::Target(id)) => match move_aside(&section.folder) {
+        Ok(ClusterSuccess::Disk(id)) => match move_aside(&section.folder) {
             Ok(()) => {
                 tracing::warn!(
                     configured = %configured_id,
@@ -170,7 +170,7 @@ async fn resolve<'a>(
                     folder = %dir,
                     "the directory's contents were lost; initialising it as a new disk"
                 );
-                Ok(target(id))
+                Ok(disk_with_id(id))
             }
             Err(error)
                 if matches!(
@@ -183,9 +183,9 @@ async fn resolve<'a>(
                     "the disk is lost, and stays out of service until the leftovers in its \
                      directory, a mount point, are moved away or deleted"
                 );
-                Ok(ConfiguredTarget {
+                Ok(ConfiguredDisk {
                     is_blocked: true,
-                    ..target(configured_id)
+                    ..disk_with_id(configured_id)
                 })
             }
             Err(error) => {
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn capacity_is_checked_only_for_new_targets() {
+    fn capacity_is_checked_only_for_new_disks() {
         let (temp_dir, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
         let dir = temp_dir.path().join("target");
         assert!(check_capacity(&dir, capacity).is_err());
@@ -256,23 +256,23 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("target");
         move_aside(&dir).unwrap();
-        let generations = ["target.lost", "target.lost-2", "target.lost-3"];
-        for generation in generations {
+        let lost_dir_names = ["target.lost", "target.lost-2", "target.lost-3"];
+        for lost_dir_name in lost_dir_names {
             fs::create_dir(&dir).unwrap();
-            fs::write(dir.join(SUPERBLOCK), generation).unwrap();
+            fs::write(dir.join(SUPERBLOCK), lost_dir_name).unwrap();
             move_aside(&dir).unwrap();
             assert!(dir.exists(), "a partly created new disk is not moved");
             fs::create_dir(dir.join("lost+found")).unwrap();
             move_aside(&dir).unwrap();
             assert!(dir.exists(), "an empty file system is not moved");
-            fs::write(dir.join("segment-1"), generation).unwrap();
+            fs::write(dir.join("segment-1"), lost_dir_name).unwrap();
             move_aside(&dir).unwrap();
             assert!(!dir.exists());
         }
-        for generation in generations {
+        for lost_dir_name in lost_dir_names {
             assert_eq!(
-                fs::read_to_string(temp_dir.path().join(generation).join("segment-1")).unwrap(),
-                generation
+                fs::read_to_string(temp_dir.path().join(lost_dir_name).join("segment-1")).unwrap(),
+                lost_dir_name
             );
         }
     }
