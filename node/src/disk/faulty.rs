@@ -268,6 +268,15 @@ impl Disk for FaultyDisk {
     fn open(&self, name: &str) -> io::Result<FaultyFile> {
         self.state.lock().find_inode(name).map(FaultyFile)
     }
+    fn truncate(&self, file: &FaultyFile, bytes: u64) -> io::Result<()> {
+        let (mut state, length) = (self.state.lock(), bytes as usize);
+        let file = state.files.get_mut(&file.0).ok_or_else(eio)?;
+        // A file system may make the new length durable at any time.
+        file.written.truncate(length);
+        file.durable.truncate(length);
+        file.dirty.retain(|offset| *offset < length);
+        Ok(())
+    }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
         let state = self.state.lock();
         state

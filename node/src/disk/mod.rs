@@ -38,6 +38,8 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Returns a file's length in bytes.
     fn length(&self, file: &Self::File) -> io::Result<u64>;
+    /// Shortens a file to `bytes`. The new length is durable after [`Engine::flush`].
+    fn truncate(&self, file: &Self::File, bytes: u64) -> io::Result<()>;
     /// Keeps other processes from opening this disk until the file is closed.
     fn lock(&self, file: &Self::File) -> io::Result<()>;
     /// Returns the names of the directory's files and subdirectories.

@@ -81,6 +81,9 @@ impl Disk for RealDisk {
     fn length(&self, file: &RealFile) -> io::Result<u64> {
         Ok(file.0.metadata()?.len())
     }
+    fn truncate(&self, file: &RealFile, bytes: u64) -> io::Result<()> {
+        file.0.set_len(bytes)
+    }
     fn lock(&self, file: &RealFile) -> io::Result<()> {
         file.0.try_lock().map_err(io::Error::from)
     }

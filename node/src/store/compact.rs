@@ -18,6 +18,7 @@ use super::appender::{AppendJob, MoveBatch, MovedRecord};
 use super::index::IndexRow;
 use super::queue::Queue;
 use super::record::{RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, VerifiedRecord};
+use super::release::RELEASE_DELAY;
 use super::scan::{Entry, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use super::shared::Shared;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
+use tenfour_types::Scaled;
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
@@ -43,6 +45,8 @@ pub(super) struct Compactor<D: Disk, M> {
     /// rebuilt index would resurrect the old copies once the new ones are deleted. The victim's own
     /// tombstones are not included, since the next scan finds them again.
     pending_tombstones: Vec<Tombstone>,
+    /// Since when a dead segment has needed only a checkpoint to become free.
+    awaits_checkpoint_since: Option<Instant>,
 }
 
 struct Attempt {
@@ -75,6 +79,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             queue,
             attempts: HashMap::new(),
             pending_tombstones: Vec::new(),
+            awaits_checkpoint_since: None,
         })
     }
 
@@ -84,6 +89,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 self.backfill();
                 continue;
             }
+            self.request_overdue_checkpoint();
             let victims = self.select_victims();
             for header in victims {
                 if let Err(error) = self.compact_segment(&header) {
@@ -95,6 +101,28 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     break;
                 }
             }
+        }
+    }
+
+    /// Has the appender take a checkpoint if dead segments have long been waiting for one. An idle
+    /// disk would otherwise never return their space to the file system.
+    fn request_overdue_checkpoint(&mut self) {
+        if !self.shared.space.lock().awaits_checkpoint() {
+            self.awaits_checkpoint_since = None;
+            return;
+        }
+        let since = self
+            .awaits_checkpoint_since
+            .get_or_insert_with(Instant::now);
+        if since.elapsed() >= RELEASE_DELAY.scaled() {
+            self.awaits_checkpoint_since = None;
+            // An empty batch of moves ends with a checkpoint. If the queue is full, the disk is
+            // busy, and takes checkpoints anyway.
+            let (sender, _) = sync_channel(1);
+            drop(
+                self.queue
+                    .push(AppendJob::Move(MoveBatch::default(), sender)),
+            );
         }
     }
 

@@ -98,3 +98,9 @@ pub(super) fn is_out_of_descriptors(error: &(dyn Error + 'static)) -> bool {
     matches!(code, Some(libc::EMFILE | libc::ENFILE))
         || error.source().is_some_and(is_out_of_descriptors)
 }
+
+/// Returns whether the file system, or the user's quota on it, is full.
+pub(super) fn is_no_space(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}

@@ -4,15 +4,16 @@
 //! Invariants: space is written and flushed, both file and directory, before the appender gets it;
 //! and no segment generation starts that a checkpoint could miss (`generation_journal`).
 
-use super::errors::is_out_of_descriptors;
+use super::errors::{is_no_space, is_out_of_descriptors};
 use super::generation_journal::{self, GenerationJournal};
 use super::index::FrozenRows;
 use super::rebuild::RebuildLimiter;
+use super::release::SegmentReleaser;
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 use super::shared::Shared;
 use super::space::{State, WriteHead};
 use crate::disk::{AlignedBuffer, Disk, Engine, write_zeroes};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::bugs::{Bug, is_planted};
@@ -43,6 +44,7 @@ pub(super) struct Maintenance<D: Disk> {
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_header_check: u32,
+    releaser: SegmentReleaser,
 }
 
 enum Task {
@@ -78,6 +80,7 @@ impl<D: Disk> Maintenance<D> {
             rebuild_limiter,
             journal,
             next_header_check,
+            releaser: SegmentReleaser::default(),
         })
     }
 
@@ -178,6 +181,7 @@ impl<D: Disk> Maintenance<D> {
     fn periodic_check(&mut self) -> io::Result<()> {
         self.shared.check_dir().map_err(io::Error::other)?;
         self.check_header()?;
+        self.releaser.run(&self.shared, &mut self.engine)?;
         self.shared.update_free_segments()
     }
 
@@ -317,7 +321,9 @@ impl<D: Disk> Maintenance<D> {
                 self.mark_full(wants_spare);
                 return Ok(());
             }
-            let recycled_number = recyclable_segments.first().copied();
+            // Prefer a segment whose space is still allocated.
+            let is_released = |number: &u32| state.released_segments.contains(number);
+            let recycled_number = recyclable_segments.iter().copied().min_by_key(is_released);
             let unused_number = (0..)
                 .find(|number| !state.segments.contains_key(number))
                 .unwrap_or(u32::MAX);
@@ -434,7 +440,8 @@ impl<D: Disk> Maintenance<D> {
     /// segments.
     fn publish_segment(&self, header: SegmentHeader, head: WriteHead<D::File>, free_segments: u64) {
         let mut state = self.shared.space.lock();
-        let is_new = !state.start_generation(header);
+        let was_released = state.released_segments.remove(&header.number);
+        let is_new = !state.start_generation(header) || was_released;
         state.creatable_files -= u64::from(is_new).min(state.creatable_files);
         state.cache_file(header.number, Arc::clone(&head.file));
         state.next_head = Some(head);
@@ -543,13 +550,6 @@ fn zero_step<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<Task> {
         start: start_offset,
         end: end_offset,
     })
-}
-
-fn is_no_space(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
 }
 
 #[cfg(test)]

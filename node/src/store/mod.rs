@@ -28,6 +28,7 @@ mod reader;
 mod rebuild;
 pub mod record;
 mod redo;
+mod release;
 mod replay;
 mod scan;
 mod segment;

@@ -23,7 +23,7 @@ impl<F> Space<F> {
     /// capacity if the disk is short of space.
     pub(in crate::store) fn bytes_for_shards(&self) -> u64 {
         let state = self.lock();
-        let existing_segments = state.segments.len() as u64;
+        let existing_segments = (state.segments.len() - state.released_segments.len()) as u64;
         let creatable_segments = self
             .segments_max()
             .saturating_sub(existing_segments)
@@ -57,10 +57,13 @@ impl<F> State<F> {
         space: &Space<F>,
         recyclable_segments: &[u32],
     ) -> u64 {
+        let is_released = |number: &&u32| self.released_segments.contains(number);
+        let released_count = recyclable_segments.iter().filter(is_released).count() as u64;
         let creatable_segments = space
             .segments_max()
             .saturating_sub(self.segments.len() as u64);
-        recyclable_segments.len() as u64 + creatable_segments.min(self.creatable_files)
+        recyclable_segments.len() as u64 - released_count
+            + (creatable_segments + released_count).min(self.creatable_files)
     }
 
     /// Raises `free_segment_count` if more segments have become free. The count drops only when a

@@ -30,6 +30,9 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) generations: HashSet<u64>,
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
+    /// Free segments that were truncated to their headers. Reusing one takes as much space as a new
+    /// file.
+    pub(in crate::store) released_segments: BTreeSet<u32>,
     /// Live records and live bytes over all segments.
     pub(super) live_totals: (u64, u64),
     pub(in crate::store) active_head: Option<WriteHead<F>>,
@@ -163,6 +166,7 @@ impl<F> State<F> {
                 )
             }),
             segments,
+            released_segments: BTreeSet::new(),
             active_head: None,
             next_head: None,
             is_full: false,
@@ -237,10 +241,9 @@ impl<F> State<F> {
         let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
         };
-        let filled_segments = self
-            .segments
-            .len()
-            .saturating_sub(1 + usize::from(self.next_head.is_some()));
+        let filled_segments = self.segments.len().saturating_sub(
+            1 + usize::from(self.next_head.is_some()) + self.released_segments.len(),
+        );
         let used_bytes = head.end_offset.saturating_add(
             head.limit_offset
                 .saturating_mul(u32::try_from(filled_segments).unwrap_or(u32::MAX)),

@@ -6,7 +6,7 @@ use crate::support::{
     verify, wait,
 };
 use std::time::Duration;
-use tenfour_node::disk::{Faults, RealDisk};
+use tenfour_node::disk::{Disk, Faults, FaultyDisk, RealDisk};
 use tenfour_node::store::FIRST_RECORD_OFFSET;
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::record_bytes;
@@ -372,4 +372,61 @@ fn compaction_survives_power_cut() {
         }
         assert_eq!(disk_store.status().shards, 100, "seed {seed}");
     }
+}
+
+fn segment_file_bytes(disk: &FaultyDisk) -> u64 {
+    let names = disk.file_names().into_iter();
+    names
+        .filter(|name| name.starts_with("segment-"))
+        .map(|name| disk.length(&disk.open(&name).unwrap()).unwrap())
+        .sum()
+}
+
+#[test]
+fn free_segments_are_returned_to_the_file_system_and_reused() {
+    let mut fixture = Fixture::new();
+    let config = settings(SEGMENT_BYTES, 24);
+    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let stored_count = fill_disk(&disk_store);
+    let is_kept = |number: &u64| number.is_multiple_of(100);
+    let (full_bytes, capacity_bytes) = (
+        segment_file_bytes(&fixture.disk),
+        disk_store.status().capacity_bytes,
+    );
+    let deleted_numbers = (0..stored_count).filter(|number| !is_kept(number));
+    delete_all(&disk_store, deleted_numbers, SMALL_BYTES);
+    let is_released = (0..900).any(|_| {
+        std::thread::sleep(Duration::from_millis(100));
+        segment_file_bytes(&fixture.disk) < full_bytes / 4
+    });
+    assert!(
+        is_released,
+        "{} of {full_bytes} bytes",
+        segment_file_bytes(&fixture.disk)
+    );
+    assert_eq!(disk_store.status().capacity_bytes, capacity_bytes);
+    // Without an index, the truncated segments are scanned too.
+    fixture.cut_power(1, None);
+    drop(disk_store);
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    for number in 0..stored_count {
+        let expected = is_kept(&number).then_some(()).ok_or(ShardError::NotFound);
+        assert_eq!(
+            fetch(&disk_store, number, SMALL_BYTES),
+            expected,
+            "{number}"
+        );
+    }
+    let new_numbers = 10_000..10_000 + stored_count / 2;
+    for number in new_numbers.clone() {
+        assert_eq!(store_when_space_is_free(&disk_store, number), Ok(()));
+    }
+    fixture.cut_power(2, None);
+    drop(disk_store);
+    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    assert!(
+        new_numbers
+            .into_iter()
+            .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
+    );
 }

@@ -1,0 +1,82 @@
+//! Returns the space of free segments to the file system, by truncating them to their headers.
+//!
+//! The file and its generation stay, so recovery sees a segment without records, and tombstones
+//! that refer to the generation are kept. Invariant: only recyclable segments are truncated, so a
+//! crash before or after the truncation loses nothing that is needed.
+
+use super::errors::{is_no_space, is_out_of_descriptors};
+use super::segment::{FIRST_RECORD_OFFSET, file_name};
+use super::shared::Shared;
+use crate::disk::{Disk, Engine};
+use std::collections::HashMap;
+use std::io;
+use std::time::{Duration, Instant};
+use tenfour_types::Scaled;
+
+/// How long a segment stays free before it is truncated. Until then a steady load reuses it, and
+/// reads that located a record just before it was deleted or moved can finish.
+pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(15);
+/// One free segment stays allocated for every this many segments of live data.
+const LIVE_SEGMENTS_PER_KEPT: u64 = 16;
+const KEPT_SEGMENTS_MAX: u64 = 4;
+/// Time after which a round stops, since the appender may be waiting for this thread.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// When each free, allocated segment was first seen, by generation.
+#[derive(Default)]
+pub(super) struct SegmentReleaser(HashMap<u64, Instant>);
+
+impl SegmentReleaser {
+    /// Truncates the segments that have been free for long enough, beyond a small reserve. Must run
+    /// on the maintenance thread, the only one that recycles segments.
+    pub(super) fn run<D: Disk>(
+        &mut self,
+        shared: &Shared<D>,
+        engine: &mut D::Engine,
+    ) -> io::Result<()> {
+        let started = Instant::now();
+        let live_segments = shared.space.live_totals().1 / u64::from(shared.space.segment_bytes);
+        let kept_count = (live_segments / LIVE_SEGMENTS_PER_KEPT).min(KEPT_SEGMENTS_MAX) as usize;
+        let free_segments: Vec<(u32, u64)> = {
+            let state = shared.space.lock();
+            let numbers = state.recyclable_segments().into_iter();
+            numbers
+                .filter(|number| !state.released_segments.contains(number))
+                .filter_map(|number| {
+                    Some((number, state.segments.get(&number)?.header.generation_id))
+                })
+                .collect()
+        };
+        let previous_times = std::mem::take(&mut self.0);
+        for (position, (number, generation)) in free_segments.into_iter().enumerate() {
+            let free_since = previous_times.get(&generation).copied();
+            self.0.extend(free_since.map(|time| (generation, time)));
+            let is_due = position >= kept_count
+                && free_since.is_some_and(|time| time.elapsed() >= RELEASE_DELAY.scaled());
+            if free_since.is_some() && !is_due || started.elapsed() > ROUND_TIME_MAX {
+                continue;
+            }
+            let file = match shared.disk.open(&file_name(number)) {
+                Err(error) if is_out_of_descriptors(&error) => return Err(error),
+                // Recycling the segment will report the error.
+                Err(_) => continue,
+                Ok(file) => file,
+            };
+            if is_due {
+                let result = shared.disk.truncate(&file, FIRST_RECORD_OFFSET.into());
+                match result.and_then(|()| engine.flush(&file)) {
+                    // Copy-on-write file systems need free space to truncate a file.
+                    Err(error) if is_no_space(&error) => continue,
+                    result => result?,
+                }
+            }
+            // This also finds the segments that an earlier run truncated.
+            if shared.disk.length(&file)? <= u64::from(FIRST_RECORD_OFFSET) {
+                shared.space.lock().released_segments.insert(number);
+            } else {
+                self.0.entry(generation).or_insert(started);
+            }
+        }
+        Ok(())
+    }
+}
