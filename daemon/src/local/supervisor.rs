@@ -241,6 +241,7 @@ impl Supervisor {
             program,
         )
         .args(&self.spec.arguments)
+        .envs(allocator_settings(&self.spec.arguments))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(log)
@@ -313,6 +314,15 @@ impl Supervisor {
             let _ = child.kill().await;
         }
     }
+}
+
+/// Keeps the heaps of nodes and metadata replicas on small pages, unless the environment decides.
+/// With transparent huge pages each of their threads takes 2 MiB or more, which for 17 processes is
+/// most of an idle cluster's memory. Gateways keep huge pages for their throughput.
+fn allocator_settings(arguments: &[String]) -> Option<(&'static str, &'static str)> {
+    const VARIABLE: &str = "MIMALLOC_ALLOW_THP";
+    let is_gateway = arguments.first().is_some_and(|role| role == "gateway");
+    (!is_gateway && std::env::var_os(VARIABLE).is_none()).then_some((VARIABLE, "0"))
 }
 
 fn build_command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Command {
