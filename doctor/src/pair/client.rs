@@ -171,7 +171,7 @@ async fn check_mtu(
     let largest_echoed = probe_path_mtu(local_ip, peer, peer_info.token, min_host_mtu).await?;
     Ok(mtu_findings(
         &interface.unwrap_or_default(),
-        peer.ip(),
+        peer,
         (local_mtu, peer_mtu),
         largest_echoed,
         needs_rdma,
@@ -181,11 +181,12 @@ async fn check_mtu(
 /// Returns the findings for the MTUs of both hosts and the largest packet that was echoed.
 fn mtu_findings(
     interface: &str,
-    peer: IpAddr,
+    peer_address: SocketAddr,
     (local_mtu, peer_mtu): (usize, usize),
     largest_echoed: Option<usize>,
     needs_rdma: bool,
 ) -> Vec<Finding> {
+    let (peer, port) = (peer_address.ip(), peer_address.port());
     let mut findings = Vec::new();
     let min_host_mtu = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
@@ -223,7 +224,7 @@ fn mtu_findings(
         None => Finding::unchecked(
             TOPIC,
             format!(
-                "cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {PORT}"
+                "cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {port}"
             ),
         ),
     });
@@ -297,7 +298,7 @@ mod tests {
 
     #[test]
     fn dropped_large_packets_are_fatal() {
-        let peer: IpAddr = "10.0.0.5".parse().unwrap();
+        let peer: SocketAddr = "10.0.0.5:9400".parse().unwrap();
         let switch_findings = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
         let dropped_finding = find_by_prefix(
             &switch_findings,
