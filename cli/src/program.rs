@@ -3,10 +3,11 @@
 //! It is in the library so that the commands are compiled only once for both the binary and the
 //! tests.
 
-use crate::commands::{admin, config, join, status, support, top, up};
+use crate::commands::operation::{self, Operation, error_text, hosted_commands};
+use crate::commands::{config, generate, join, support, up};
 use crate::demo;
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
@@ -40,14 +41,12 @@ struct Arguments {
 enum Command {
     /// Run a complete cluster on this machine: 3 metadata replicas, 14 nodes and 1 gateway.
     Up(Box<up::UpArguments>),
-    /// Show the cluster's health: nodes, disks, placement groups, epoch and metadata leaders.
-    Status(status::StatusArguments),
+    #[command(flatten)]
+    Operation(Operation),
     /// Check this host, or the network path to another host, before running a cluster over RDMA.
     Doctor(tenfour_doctor::DoctorArguments),
     /// Serve Prometheus metrics for the cluster and its gateways.
     Exporter(exporter::ExporterArguments),
-    /// Show current activity and the slowest operations, requests, disks and metadata replicas.
-    Top(top::TopArguments),
     /// Create a support bundle with logs, configuration (without secrets), status and metrics.
     Support(support::SupportArguments),
     /// Run a demo: store objects, kill four nodes, and read everything back.
@@ -55,9 +54,6 @@ enum Command {
     /// Run benchmarks.
     #[command(subcommand)]
     Bench(tenfour_bench::BenchCommand),
-    /// Administer a cluster.
-    #[command(subcommand)]
-    Admin(admin::AdminCommand),
     /// Create, validate or show the configuration of a cluster's hosts.
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -69,6 +65,8 @@ enum Command {
     Node(ProcessArguments),
     /// Run one gateway.
     Gateway(ProcessArguments),
+    #[command(flatten)]
+    Generate(generate::GenerateCommand),
     #[command(name = "demo-compare", hide = true)]
     DemoCompare(demo::compare::CompareArguments),
 }
@@ -86,7 +84,7 @@ impl Command {
             self,
             Self::Up(_)
                 | Self::Demo(_)
-                | Self::Admin(_)
+                | Self::Operation(_)
                 | Self::Config(_)
                 | Self::Support(_)
                 | Self::Join(_)
@@ -98,7 +96,8 @@ impl Command {
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
     disable_huge_pages();
-    let arguments = Arguments::parse();
+    let matches = Arguments::command().get_matches();
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let log_level = if arguments.command.is_server() {
         log::SERVER_DEFAULT_LEVEL
     } else {
@@ -111,7 +110,7 @@ pub fn main() -> ExitCode {
     if !arguments.command.is_server() {
         exit_on_broken_pipe();
     }
-    match log_result.and_then(|()| dispatch(arguments.command)) {
+    match log_result.and_then(|()| dispatch(arguments.command, &matches)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
         Err(error) if error.is::<RoleNotOnHost>() || error.is::<NodeRemoved>() => {
@@ -152,36 +151,28 @@ fn exit_on_broken_pipe() {
     }));
 }
 
-/// Formats an error with its chain of causes, skipping any cause that the text already ends with.
-fn error_text(error: &anyhow::Error) -> String {
-    let mut text = error.to_string();
-    for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !text.ends_with(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
-}
-
-fn dispatch(command: Command) -> Result<()> {
+fn dispatch(command: Command, matches: &ArgMatches) -> Result<()> {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     match command {
         Command::Up(arguments) => process::run(1, up::run(*arguments)),
-        Command::Status(arguments) => process::run(1, status::run(arguments)),
+        Command::Operation(command) => process::run(1, operation::run(command, matches)),
         Command::Doctor(arguments) => process::run(1, tenfour_doctor::run(arguments)),
         Command::Exporter(arguments) => process::run(1, exporter::run(arguments)),
-        Command::Top(arguments) => process::run(1, top::run(arguments)),
+
         Command::Support(arguments) => process::run(1, support::run(arguments)),
         Command::Demo(arguments) => process::run(cores, demo::run(arguments)),
         Command::Bench(command) => {
             process::run(command.worker_threads(cores), tenfour_bench::run(command))
         }
-        Command::Admin(command) => process::run(1, admin::run(command)),
+        Command::Generate(command) => generate::run(command, Arguments::command()),
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run(1, join::run(arguments)),
         Command::Meta(arguments) => process::run(cores, process::meta::run(arguments)),
         Command::Node(arguments) => process::run(1, process::node::run(arguments)),
-        Command::Gateway(arguments) => process::run(cores, process::gateway::run(arguments)),
+        Command::Gateway(arguments) => process::run(
+            cores,
+            process::gateway::run(arguments, Some(hosted_commands)),
+        ),
         Command::DemoCompare(arguments) => process::run(1, demo::compare::run(arguments)),
     }
 }
@@ -190,6 +181,11 @@ fn dispatch(command: Command) -> Result<()> {
 mod tests {
     use super::*;
     use anyhow::anyhow;
+
+    #[test]
+    fn command_line_definition_is_consistent() {
+        Arguments::command().debug_assert();
+    }
 
     #[test]
     fn error_causes_are_not_repeated() {

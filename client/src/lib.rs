@@ -47,6 +47,7 @@
 //! ```
 #![warn(missing_docs)]
 
+pub mod admin;
 mod body;
 mod multipart;
 pub mod native;

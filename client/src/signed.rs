@@ -51,6 +51,8 @@ pub(crate) struct SignedHttpClient {
     access_key: String,
     secret_key: String,
     session_token: Option<String>,
+    /// The service name in signatures.
+    service: &'static str,
     response_base_timeout: Duration,
     pool: HttpPool,
 }
@@ -148,12 +150,18 @@ impl SignedHttpClient {
             access_key: service_config.access_key.to_owned(),
             secret_key: service_config.secret_key.to_owned(),
             session_token: service_config.session_token.map(str::to_owned),
+            service: "s3",
             response_base_timeout,
             pool: match scheme {
                 "https" => HttpPool::tls(connector, tls::build_config(ca_bundle)?),
                 _ => HttpPool::plain(connector),
             },
         })
+    }
+
+    /// Signs for another service than S3.
+    pub(crate) fn for_service(self, service: &'static str) -> Self {
+        Self { service, ..self }
     }
 
     /// Signs and sends a request. Any status other than 2xx is an error.
@@ -246,7 +254,7 @@ impl SignedHttpClient {
             access_key,
             secret_key,
             region,
-            service: "s3",
+            service: self.service,
         };
         let authorization = signer.authorization(&canonical_request, &amz_date);
         let separator = if query.is_empty() { "" } else { "?" };

@@ -2,7 +2,7 @@
 
 use crate::config::{self, ClusterSection, CommonConfig, Plan};
 use crate::files::PathContext;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,14 +16,56 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum delay between attempts after an error that an operator must fix.
 const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The cluster to connect to.
+/// Default directory of `tenfour up`.
+const DEFAULT_DATA_DIR: &str = "tenfour-data";
+/// The files in which commands look for the cluster on a configured host. The gateway's comes first,
+/// since only it names the master key and the counters' socket.
+const HOST_FILES: [&str; 4] = ["gateway.toml", "cluster.toml", "meta.toml", "node.toml"];
+
+/// The options that select a cluster whose key this user can read.
 #[derive(clap::Args, Clone, Debug)]
+pub struct ClusterOptions {
+    /// Data directory of a cluster run by `tenfour up` [default: ./tenfour-data, if it exists].
+    #[arg(long, value_name = "DIR", global = true)]
+    pub data: Option<PathBuf>,
+    /// Configuration file of any process of the cluster, instead of --data [default: the one in
+    /// /etc/tenfour].
+    #[arg(long, value_name = "FILE", global = true)]
+    pub config: Option<PathBuf>,
+}
+
+impl ClusterOptions {
+    /// Returns the cluster that the options name, or else the one in the working directory, or else
+    /// the one that this host is configured for.
+    pub fn find(&self) -> Option<ClusterArguments> {
+        let data = self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+        let config =
+            if self.data.is_some() || self.config.is_some() || data.join("cluster.toml").exists() {
+                self.config.clone()
+            } else {
+                let files =
+                    HOST_FILES.map(|name| Path::new(config::SHARED_FILE).with_file_name(name));
+                Some(files.into_iter().find(|file| file.exists())?)
+            };
+        Some(ClusterArguments { data, config })
+    }
+
+    /// Like `find`, but fails if there is no cluster.
+    pub fn resolve(&self) -> Result<ClusterArguments> {
+        self.find().context(
+            "no cluster found in ./tenfour-data or /etc/tenfour: pass --data DIR or --config FILE, \
+             or start one with `tenfour up`. On a cluster's host, run this as a user who may read \
+             /etc/tenfour",
+        )
+    }
+}
+
+/// The cluster to connect to.
+#[derive(Clone, Debug)]
 pub struct ClusterArguments {
     /// Data directory of a cluster run by `tenfour up`.
-    #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     pub data: PathBuf,
-    /// Configuration file of any process of the cluster, instead of --data.
-    #[arg(long, value_name = "FILE")]
+    /// Configuration file of any process of the cluster, which takes precedence over `data`.
     pub config: Option<PathBuf>,
 }
 

@@ -6,7 +6,7 @@
 //! exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
-use crate::connect::{ClusterArguments, connect};
+use crate::connect::{ClusterArguments, ClusterOptions, connect};
 use crate::hosts::parse_listen_address;
 use crate::local::layout::counter_sockets;
 use crate::metrics::{self, MetricsPage};
@@ -36,7 +36,7 @@ const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(clap::Args, Clone, Debug)]
 pub struct ExporterArguments {
     #[command(flatten)]
-    which: ClusterArguments,
+    cluster: ClusterOptions,
     /// Address to serve /metrics on. It is open to anyone who can reach it.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_listen_address)]
     listen: SocketAddr,
@@ -56,10 +56,11 @@ struct Exporter {
 /// Serves `/metrics` until a shutdown signal arrives.
 pub async fn run(arguments: ExporterArguments) -> Result<()> {
     let ExporterArguments {
-        which: cluster,
+        cluster,
         listen,
         buckets: buckets_max,
     } = arguments;
+    let cluster = cluster.resolve()?;
     let section = cluster.load_cluster_section()?;
     let exporter = Exporter {
         cluster,

@@ -25,15 +25,6 @@ fn gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayCon
 
 /// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is
 /// interrupted, because a leftover lease would delay garbage collection.
-pub async fn with_internal_gateway<T>(
-    section: &ClusterSection,
-    fabric: Fabric,
-    work: impl AsyncFnOnce(&Gateway) -> Result<T>,
-) -> Result<T> {
-    with_gateway(gateway_config(section, fabric)?, work).await
-}
-
-/// Like `with_internal_gateway`, but with a custom configuration.
 pub async fn with_gateway<T>(
     config: GatewayConfig,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,

@@ -107,6 +107,11 @@ pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()>
     Ok(())
 }
 
+/// Checks the syntax of a `log_level` option.
+pub fn validate_level(level: &str) -> Result<()> {
+    parse_filter("log_level", level).map(drop)
+}
+
 /// Initializes logging at `level`, unless `TENFOUR_LOG` overrides it.
 pub fn init(level: &str) -> Result<()> {
     let directives = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| level.to_owned());

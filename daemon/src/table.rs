@@ -2,9 +2,14 @@
 
 use tenfour_access::directory::escape_unprintable;
 
-/// Prints an aligned table, with numeric columns other than the first right-aligned. Control
-/// characters are escaped.
+/// Prints a table to standard output.
 pub fn print(header: &[&str], rows: &[Vec<String>]) {
+    println!("{}", render(header, rows));
+}
+
+/// Formats an aligned table, with numeric columns other than the first right-aligned. Control
+/// characters are escaped.
+pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     let escape_row = |row: &Vec<String>| {
         row.iter()
             .map(|cell| escape_unprintable(cell).into_owned())
@@ -30,7 +35,7 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
                 .all(|cell| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-'))
     };
     let is_right_aligned: Vec<bool> = (0..header.len()).map(is_numeric_column).collect();
-    let print_row =
+    let format_row =
         |cells: &[String]| {
             let padded_cells = cells.iter().zip(&widths).zip(&is_right_aligned).map(
                 |((cell, width), align_right)| {
@@ -42,16 +47,15 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
                     }
                 },
             );
-            println!(
+            format!(
                 "  {}",
                 padded_cells.collect::<Vec<_>>().join("   ").trim_end()
-            );
+            )
         };
-    print_row(
-        &header
-            .iter()
-            .map(|title| (*title).to_owned())
-            .collect::<Vec<_>>(),
-    );
-    rows.iter().for_each(|row| print_row(row));
+    let titles: Vec<String> = header.iter().map(|title| (*title).to_owned()).collect();
+    let lines = [&titles]
+        .into_iter()
+        .chain(&rows)
+        .map(|row| format_row(row));
+    lines.collect::<Vec<_>>().join("\n")
 }

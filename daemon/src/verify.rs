@@ -1,14 +1,12 @@
 //! `tenfour admin verify`: makes the nodes read and verify every shard of every stripe, online.
 
-use crate::config::ClusterSection;
-use crate::internal_gateway::with_internal_gateway;
 use anyhow::{Result, bail};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_rdma::Fabric;
+
 use tenfour_report::stripes::fetch_page;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{ShardIndex, StripeRow};
@@ -45,35 +43,21 @@ impl WidthSummary {
     }
 }
 
-/// Verifies all stripes. Fails if any has fewer than 14 intact shards.
-pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
+/// Verifies all stripes.
+pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
     let mut summary = WidthSummary::default();
-    with_internal_gateway(section, fabric, async |gateway| {
-        for group in gateway.metadata().index_groups() {
-            let mut cursor = None;
-            let page_query = |after| IndexQuery::Stripes {
-                after,
-                limit: BATCH_STRIPES,
-            };
-            while let Some(rows) = fetch_page(gateway.metadata(), group, page_query(cursor)).await?
-            {
-                cursor = rows.last().map(|row| row.id);
-                verify_rows(gateway, &rows, &mut summary).await?;
-            }
+    for group in gateway.metadata().index_groups() {
+        let mut cursor = None;
+        let page_query = |after| IndexQuery::Stripes {
+            after,
+            limit: BATCH_STRIPES,
+        };
+        while let Some(rows) = fetch_page(gateway.metadata(), group, page_query(cursor)).await? {
+            cursor = rows.last().map(|row| row.id);
+            verify_rows(gateway, &rows, &mut summary).await?;
         }
-        Ok(())
-    })
-    .await?;
-    let WidthSummary {
-        stripes,
-        full_width_stripes: full,
-        min_intact,
-    } = summary;
-    println!("{stripes} stripes; {full} with 14 intact shards; the worst has {min_intact}");
-    if full < stripes {
-        bail!("{} stripes are below full width", stripes - full);
     }
-    Ok(())
+    Ok(summary)
 }
 
 /// Makes the nodes verify every shard of these stripes. Stripes deleted since their rows were read

@@ -14,6 +14,7 @@ back while any 10 are left.
 
 %install
 cp -a %{root_}/. %{buildroot}/
+mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site-functions
 
 %pre
 getent group tenfour >/dev/null || groupadd --system tenfour
@@ -35,5 +36,9 @@ done
 /usr/lib/systemd/system/*
 /usr/lib/sysusers.d/tenfour.conf
 /usr/lib/tmpfiles.d/tenfour.conf
+/usr/share/bash-completion/completions/tenfour
+/usr/share/zsh/site-functions/_tenfour
+/usr/share/fish/vendor_completions.d/tenfour.fish
+/usr/share/man/man1/*
 %doc /usr/share/doc/tenfour
 %license /usr/share/licenses/tenfour

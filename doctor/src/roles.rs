@@ -205,7 +205,7 @@ impl Requirements for NodeFile {
             disks: self
                 .targets
                 .iter()
-                .map(|section| disk(&section.folder, Some(section.capacity.0)))
+                .map(|section| disk(&section.folder, section.capacity.map(|capacity| capacity.0)))
                 .collect(),
             memory_bytes,
             registered_bytes: memory_bytes,

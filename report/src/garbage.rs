@@ -1,5 +1,6 @@
 //! Reports garbage collection progress.
 
+use crate::gateways::{GatewayLease, leases};
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
@@ -57,9 +58,34 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
+/// Returns what the space of recently deleted objects waits for: whether for the next backup, and for
+/// which silent gateways.
+fn waits(status: &ClusterStatus) -> (bool, Vec<&str>) {
+    let silent_leases = leases(status).filter(GatewayLease::is_silent);
+    (
+        status.backup_lease().is_some(),
+        silent_leases.map(|lease| lease.name).collect(),
+    )
+}
+
+/// Formats a line of `tenfour status` for each reason why deleted data is not freed yet.
+pub fn describe_waits(status: &ClusterStatus) -> Vec<String> {
+    let (waits_for_backup, gateways) = waits(status);
+    let backup_line = waits_for_backup.then(|| {
+        "  what was deleted or overwritten since the last metadata backup is freed after the next \
+         one (`tenfour admin backup-metadata` takes one now)"
+            .to_owned()
+    });
+    let gateway_lines = gateways
+        .iter()
+        .map(|name| format!("  freeing waits for the gateway {name:?}, which is not responding"));
+    gateway_lines.chain(backup_line).collect()
+}
+
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
-    let total = sum(status);
+    let (total, (waits_for_backup, gateways)) = (sum(status), waits(status));
     json!({
+        "waits_for_backup": waits_for_backup, "waits_for_gateways": gateways,
         "rounds": total.rounds, "copies_buried": total.copies_tombstoned, "bytes_buried": total.bytes_tombstoned, "copies_open": total.copies_undecided,
         "copies_unknown": total.copies_unknown, "targets_barred": total.disks_suspended, "bytes_dead": total.bytes_dead, "bytes_moved": total.bytes_moved,
     })

@@ -145,7 +145,8 @@ impl Overview {
         })
     }
 
-    fn node_json(&self, id: NodeId, node: &Node) -> Value {
+    /// Returns the machine-readable form of one node and its disks.
+    pub fn node_json(&self, id: NodeId, node: &Node) -> Value {
         let (status, map) = (&self.health.status, &self.health.status.map);
         let disks = map.disks.iter().filter(|(_, disk)| disk.node == id);
         json!({

@@ -17,10 +17,10 @@ const UNITS: [(&str, u64); 5] = [
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// Not a [`ByteSize`].
-    #[error("invalid size {0:?}: expected a value such as 512, 64KiB or 1.5GiB")]
+    #[error("invalid size {0:?}: expected a value such as 512, 64KiB, 1.5GiB or 18TB")]
     Size(String),
     /// Not a [`Period`].
-    #[error("invalid duration {0:?}: expected a value such as 10min, 90s, 1h or 0")]
+    #[error("invalid duration {0:?}: expected a value such as 90s, 10m, 1h, 7d or 0")]
     Period(String),
 }
 
@@ -38,17 +38,41 @@ impl ByteSize {
     }
 }
 
+/// Splits a quantity into its number and its unit, in lower case.
+fn split_unit(text: &str) -> (&str, String) {
+    let text = text.trim();
+    let number = text.trim_end_matches(|character: char| character.is_ascii_alphabetic());
+    let unit = text.strip_prefix(number).unwrap_or_default();
+    (number.trim_end(), unit.to_ascii_lowercase())
+}
+
+/// Returns the bytes in a unit: `g` and `gb` are powers of 1000, `gi` and `gib` powers of 1024.
+fn size_factor(unit: &str) -> Option<u64> {
+    let prefix = unit.strip_suffix('b').unwrap_or(unit);
+    let (letter, base) = match prefix.strip_suffix('i') {
+        Some(letter) if !letter.is_empty() => (letter, 1024u64),
+        _ => (prefix, 1000),
+    };
+    let exponent = ["", "k", "m", "g", "t", "p"]
+        .iter()
+        .position(|known| *known == letter)?;
+    Some(base.pow(exponent as u32))
+}
+
 impl FromStr for ByteSize {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let parse_error = || UnitError::Size(text.to_owned());
-        let trimmed = text.trim();
-        let (number, factor) = UNITS
-            .iter()
-            .find_map(|(unit, factor)| trimmed.strip_suffix(unit).map(|number| (number, *factor)))
-            .unwrap_or((trimmed, 1));
-        let number: f64 = number.trim().parse().map_err(|_| parse_error())?;
+        let (number, unit) = split_unit(text);
+        let factor = size_factor(&unit).ok_or_else(parse_error)?;
+        let number: f64 = number.parse().map_err(|_| parse_error())?;
         let bytes = number * factor as f64;
+        // 8.2 has no exact binary form, so `8.2MB` would otherwise be a byte short.
+        let bytes = if factor.is_power_of_two() {
+            bytes
+        } else {
+            bytes.round()
+        };
         if bytes.is_finite() && (0.0..9e18).contains(&bytes) {
             Ok(Self(bytes as u64))
         } else {
@@ -108,12 +132,11 @@ impl Default for Period {
     }
 }
 
-/// Longest unit first, except that `ms` must be matched before `s`.
-const PERIOD_UNITS: [(&str, u64); 5] = [
+/// The units that are written, longest first. Every release reads these.
+const PERIOD_UNITS: [(&str, u64); 4] = [
     ("days", 86_400_000),
     ("h", 3_600_000),
     ("min", 60_000),
-    ("ms", 1),
     ("s", 1000),
 ];
 
@@ -121,16 +144,20 @@ impl FromStr for Period {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let parse_error = || UnitError::Period(text.to_owned());
-        let trimmed = text.trim();
-        if trimmed == "0" {
-            return Ok(Self(Duration::ZERO));
-        }
-        let number_and_factor = PERIOD_UNITS
-            .iter()
-            .find_map(|(unit, factor)| Some((trimmed.strip_suffix(unit)?, *factor)));
-        let (number, factor) = number_and_factor.ok_or_else(parse_error)?;
+        let (number, unit) = split_unit(text);
+        let factor: u64 = match unit.as_str() {
+            "" if number == "0" => 0,
+            "ms" => 1,
+            "s" | "sec" | "second" | "seconds" => 1000,
+            // A capital `M` could mean months.
+            "m" if !text.contains('M') => 60_000,
+            "min" | "minute" | "minutes" => 60_000,
+            "h" | "hour" | "hours" => 3_600_000,
+            "d" | "day" | "days" => 86_400_000,
+            "w" | "week" | "weeks" => 7 * 86_400_000,
+            _ => return Err(parse_error()),
+        };
         let ms = number
-            .trim()
             .parse::<u64>()
             .ok()
             .and_then(|number| number.checked_mul(factor));
@@ -144,7 +171,6 @@ impl fmt::Display for Period {
         let ms = self.0.as_millis() as u64;
         match PERIOD_UNITS
             .iter()
-            .filter(|(unit, _)| *unit != "ms")
             .find(|(_, factor)| ms.is_multiple_of(*factor))
         {
             _ if ms == 0 => f.write_str("0"),
@@ -215,12 +241,22 @@ mod tests {
             ("5 ms", 5),
             ("1h", 3_600_000),
             ("2days", 172_800_000),
+            ("7d", 604_800_000),
+            ("10m", 600_000),
         ] {
             let period: Period = text.parse().unwrap();
             assert_eq!(period.0.as_millis(), ms, "{text}");
             assert_eq!(period.to_string().parse(), Ok(period));
         }
-        for text in ["", "10", "min", "-1s", "1.5h", "99999999999999999999days"] {
+        for text in [
+            "",
+            "10",
+            "min",
+            "-1s",
+            "1.5h",
+            "1M",
+            "99999999999999999999days",
+        ] {
             assert!(text.parse::<Period>().is_err(), "{text}");
         }
         assert_eq!(Period::default().to_string(), "10min");
@@ -234,10 +270,15 @@ mod tests {
             ("4KiB", 4096),
             ("1.5GiB", 3 << 29),
             (" 2 TiB ", 2 << 40),
+            ("18TB", 18_000_000_000_000),
+            ("10G", 10_000_000_000),
+            ("10 GB", 10_000_000_000),
+            ("10Gi", 10 << 30),
+            ("8.2mb", 8_200_000),
         ] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
-        for text in ["", "GiB", "4 kb", "-1", "1e300TiB", "NaN"] {
+        for text in ["", "GiB", "4 xb", "4iB", "-1", "1e300TiB", "NaN"] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
         assert_eq!(ByteSize(3 << 29).to_string(), "1.5GiB");

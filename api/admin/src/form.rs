@@ -98,7 +98,12 @@ fn parse_parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
     }
     let pairs = sources.iter().copied().flat_map(form_urlencoded::parse);
     Ok(pairs
-        .map(|(name, value)| (name.into_owned(), value.into_owned()))
+        .map(|(name, value)| {
+            // Some editors start a policy file with a byte order mark.
+            let is_policy = name == "Policy" || name.ends_with("PolicyDocument");
+            let text = value.strip_prefix('\u{feff}').filter(|_| is_policy);
+            (name.into_owned(), text.unwrap_or(&value).to_owned())
+        })
         .collect())
 }
 

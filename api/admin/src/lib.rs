@@ -8,6 +8,7 @@
 mod admin;
 mod call;
 mod caller;
+pub mod commands;
 pub mod console;
 mod form;
 mod iam;
@@ -59,7 +60,12 @@ struct Api {
 }
 
 impl Api {
-    pub fn new(key_usage: KeyUsageRecorder, config: &HttpConfig, issuers: Issuers) -> Self {
+    pub fn new(
+        key_usage: KeyUsageRecorder,
+        config: &HttpConfig,
+        issuers: Issuers,
+        commands: Option<Arc<dyn commands::Commands>>,
+    ) -> Self {
         let backend = key_usage.backend().clone();
         let secret_keys = SecretKeyProvider::new(backend.clone());
         let memory_budget = MemoryBudget::new(MEMORY_BUDGET_BYTES);
@@ -70,7 +76,7 @@ impl Api {
             memory_budget,
             issuers,
             change_lock: Mutex::new(()),
-            admin: Admin::new(&config.audit),
+            admin: Admin::new(&config.audit, commands),
         }
     }
 

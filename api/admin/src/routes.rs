@@ -1,12 +1,14 @@
 //! Plugs the APIs and the console into an S3 listener.
 
 use crate::Api;
+use crate::commands::Commands;
 use crate::console::{self, Console, ConsoleConfig};
 use crate::sts::oidc::{IdentityProviderConfig, Issuers};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
+use std::sync::Arc;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::errors::Rejection;
@@ -24,6 +26,8 @@ pub struct AdminConfig {
     pub identity_providers: Vec<IdentityProviderConfig>,
     /// Set if this is the console's listener.
     pub console: Option<ConsoleConfig>,
+    /// The operators' commands that the admin API runs; none by default.
+    pub commands: Option<Arc<dyn Commands>>,
 }
 
 impl AdminConfig {
@@ -34,7 +38,12 @@ impl AdminConfig {
 
 impl RouteProvider for AdminConfig {
     fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
-        Box::new(Api::new(key_usage, http, self.issuers()))
+        Box::new(Api::new(
+            key_usage,
+            http,
+            self.issuers(),
+            self.commands.clone(),
+        ))
     }
 
     fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {

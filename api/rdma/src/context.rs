@@ -231,6 +231,7 @@ impl SessionContext {
             verdict: verdict.as_ref(),
             entry_index: 0,
             version_id: None,
+            arguments: None,
             method: audit.method,
             path: &audit.path,
             status: result.is_ok().then_some(200),

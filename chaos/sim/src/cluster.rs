@@ -252,7 +252,7 @@ impl Cluster {
             let result = match role {
                 Role::Meta => process::run(1, process::meta::run(arguments)),
                 Role::Node => process::run(1, process::node::run(arguments)),
-                Role::Gateway => process::run(1, process::gateway::run(arguments)),
+                Role::Gateway => process::run(1, process::gateway::run(arguments, None)),
             };
             match result {
                 Ok(()) => 0,

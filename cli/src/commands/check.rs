@@ -1,9 +1,10 @@
 //! `tenfour status --check N` and `--check-disks N`: reports cluster health as one line and an exit
 //! status, for monitoring systems.
 
+use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
+use serde_json::{Value, json};
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
 use tenfour_report::disks::describe_offline_disks;
@@ -16,6 +17,9 @@ use tenfour_types::{NodeId, Scaled};
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
+/// The same through a gateway, which needs a moment to report that its own check timed out.
+pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
+
 /// Number of further failures that the cluster must tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredTolerance {
@@ -27,27 +31,33 @@ pub struct RequiredTolerance {
 
 /// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a
 /// metadata replica.
-pub async fn run(cluster: &ClusterArguments, required: RequiredTolerance) -> Result<()> {
-    match collect_health(cluster)
+pub async fn run(session: &Session, required: RequiredTolerance) -> Result<()> {
+    let outcome = collect_health(session)
         .await
-        .and_then(|health| evaluate(&health, required))
-    {
-        Ok(summary) => {
-            println!("OK: {summary}");
-            Ok(())
-        }
-        Err(reason) => {
-            println!("FAILED: {reason:#}");
-            Err(CheckFailed.into())
-        }
-    }
+        .and_then(|health| evaluate(&health, required));
+    let (line, result) = describe(&outcome);
+    session.print(line);
+    session.set_result(result);
+    outcome.map(drop).map_err(|_| CheckFailed.into())
 }
 
-async fn collect_health(cluster: &ClusterArguments) -> Result<Health> {
-    let section = cluster.load_cluster_section()?;
+/// Returns the line and the JSON for a check's summary or failure.
+pub fn describe(outcome: &Result<String>) -> (String, Value) {
+    let (label, text) = match outcome {
+        Ok(summary) => ("OK", summary.clone()),
+        Err(reason) => ("FAILED", format!("{reason:#}")),
+    };
+    (
+        format!("{label}: {text}"),
+        json!({ "ok": outcome.is_ok(), "summary": text }),
+    )
+}
+
+async fn collect_health(session: &Session) -> Result<Health> {
+    let section = session.cluster_section()?;
     let timeout = CHECK_TIMEOUT.scaled();
     let collect_future = async {
-        anyhow::Ok(Health::collect(&connect(&section).await?, TimeBudget::for_check()).await?)
+        anyhow::Ok(Health::collect(&session.metadata().await?, TimeBudget::for_check()).await?)
     };
     tokio::time::timeout(timeout, collect_future)
         .await
@@ -111,7 +121,9 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
     {
         problems.push("disks are full, and PUTs are rejected".to_owned());
     }
-    if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
+    if leases(status).next().is_none() {
+        problems.push("no gateway is running".to_owned());
+    } else if leases(status).all(|gateway| gateway.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
     let failures = describe_failures(health);
@@ -201,6 +213,7 @@ mod tests {
         map.groups = plan(&map, 4);
         ClusterStatus {
             map: Arc::new(map),
+            leases: vec![(LeaseId(1), "gateway".to_owned())],
             ..ClusterStatus::default()
         }
     }
@@ -366,10 +379,7 @@ mod tests {
             "disks are full, and PUTs are rejected"
         );
         let mut with_silent_gateway = health(build_status(14, 14, 0));
-        with_silent_gateway
-            .status
-            .leases
-            .push((LeaseId(1), "gateway".to_owned()));
+
         with_silent_gateway
             .status
             .holders_silent_ms
@@ -377,6 +387,11 @@ mod tests {
         assert_eq!(
             failure_message(&with_silent_gateway, 0),
             "no gateway is responding"
+        );
+        with_silent_gateway.status.leases.clear();
+        assert_eq!(
+            failure_message(&with_silent_gateway, 0),
+            "no gateway is running"
         );
     }
 

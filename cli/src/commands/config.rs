@@ -1,22 +1,29 @@
 //! `tenfour config`: creates, validates and shows the configuration file shared by all hosts of a
 //! cluster.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rand::RngExt;
 use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use tenfour_daemon::config::{
-    self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, SharedConfig,
+    self, Credentials, GatewayFile, Host, MetaFile, NodeFile, ProcessFile, SharedConfig,
 };
 use tenfour_daemon::files::{PathContext, write_private_text};
 use tenfour_daemon::local::keys::{create_master_key, generate_access_key, generate_secret_key};
 use tenfour_daemon::log::notice;
+use tenfour_daemon::process::validate::Validate;
 use tenfour_daemon::table;
 use tenfour_placement::Tolerance;
 use tenfour_report::sizing;
-use tenfour_report::units::ByteSize;
+use tenfour_types::HostPort;
+
 use toml::Table;
+
+const NOT_LOCAL_NOTE: &str = "Keys, certificates, disks and addresses were not checked: for that, run `tenfour config \
+     check` on each host, with the file in /etc/tenfour or with --local.";
 
 /// Subcommands of `tenfour config`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -36,21 +43,26 @@ pub struct NewArguments {
     /// Directory to create the files in.
     #[arg(value_name = "DIR", default_value = ".")]
     folder: PathBuf,
-    /// Host names as printed by `hostname`, such as 'storage-{1...14}.lan'. Each host runs a node.
-    #[arg(long, value_name = "NAMES")]
-    hosts: String,
-    /// Disk directories on each host, such as '/mnt/disk-{1...12}/tenfour'.
-    #[arg(long, value_name = "FOLDERS")]
-    disks: String,
-    /// Capacity to use on each disk, such as 18TiB.
+    /// Host names as printed by `hostname`, or IP addresses: a,b,c or 'storage-{1...14}.lan'. May be
+    /// repeated. Each host runs a node.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
+    hosts: Vec<String>,
+    /// Disk directories on each host: /data or '/mnt/nvme{0...3}n1'. May be repeated.
+    #[arg(long, value_name = "DIRS", value_delimiter = ',', required = true)]
+    disks: Vec<String>,
+    /// Capacity to use on each disk, such as 18TB [default: the size of its file system].
     #[arg(long, value_name = "SIZE")]
-    capacity: ByteSize,
-    /// Number of metadata replicas, placed on the first hosts: 3, or 5 to survive the loss of two.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
-    replicas: u32,
+    capacity: Option<String>,
+    /// Number of metadata replicas, placed on the first hosts; 5 survive the loss of two [default:
+    /// 3, or 1 with fewer than three hosts].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
     /// Number of gateways, placed on the last hosts. By default every host runs one.
     #[arg(long, value_name = "N")]
     gateways: Option<u32>,
+    /// Print the files and the processes as JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// Options of `tenfour config check`.
@@ -59,6 +71,16 @@ pub struct CheckArguments {
     /// The configuration file to check.
     #[arg(value_name = "FILE", default_value = config::SHARED_FILE)]
     file: PathBuf,
+    /// Also check the keys, certificates, disks and addresses on this machine. Implied for a file in
+    /// /etc/tenfour.
+    #[arg(long)]
+    local: bool,
+    /// This machine's host in a file for all hosts; implies --local [default: found by its name].
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// Print the processes as JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// Options of `tenfour config show`.
@@ -67,21 +89,24 @@ pub struct ShowArguments {
     /// The process whose options are shown.
     #[arg(value_parser = ["meta", "node", "gateway"])]
     process: String,
-    /// The configuration file.
-    #[arg(long, value_name = "FILE", default_value = config::SHARED_FILE)]
-    config: PathBuf,
+    /// The configuration file [default: the one in /etc/tenfour that the process reads].
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// The host to show, if the file covers all hosts. Defaults to this host.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
     /// Show the default values of all options instead of the effective values.
     #[arg(long)]
     defaults: bool,
+    /// Print JSON instead of TOML.
+    #[arg(long)]
+    json: bool,
 }
 
 pub fn run(command: ConfigCommand) -> Result<()> {
     match command {
         ConfigCommand::New(arguments) => create(&arguments),
-        ConfigCommand::Check(CheckArguments { file }) => check(&file),
+        ConfigCommand::Check(arguments) => check(&arguments),
         ConfigCommand::Show(arguments) => show(&arguments),
     }
 }
@@ -94,8 +119,8 @@ fn create(arguments: &NewArguments) -> Result<()> {
         capacity,
         replicas,
         gateways,
+        json,
     } = arguments;
-    fs::create_dir_all(dir).with_path(dir)?;
     let [
         config_file,
         cluster_key_file,
@@ -116,26 +141,54 @@ fn create(arguments: &NewArguments) -> Result<()> {
             existing_path.display()
         );
     }
-    let host_names = config::expand_ranges(hosts)?;
-    let (replica_count, host_count) = (*replicas as usize, host_names.len());
+    let host_names = expand_all(hosts).context("--hosts")?;
+    let disk_count = expand_all(disks).context("--disks")?.len();
+    if let Some(dir) = disks.iter().find(|dir| !dir.trim().starts_with('/')) {
+        bail!("--disks: {dir:?} is not an absolute path");
+    }
+    let host_count = host_names.len();
+    let replica_count = replicas.map_or(if host_count < 3 { 1 } else { 3 }, |count| count as usize);
     if replica_count > host_count {
-        bail!(
-            "{hosts:?} expands to {host_count} hosts, too few for {replica_count} metadata replicas"
-        );
+        bail!("{host_count} hosts are too few for {replica_count} metadata replicas");
     }
     let first_gateway =
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
     let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
+    let disk_list: Vec<String> = disks.iter().map(|dir| toml_string(dir.trim())).collect();
+    let capacity_line = match capacity {
+        Some(size) => {
+            config::parse_capacity(size).context("--capacity")?;
+            format!("capacity = {}", toml_string(size))
+        }
+        None => "# capacity = \"18TB\"    # of each disk; by default, the size of its file system"
+            .to_owned(),
+    };
+    let is_ipv6 = host_names.iter().any(|name| name.contains(':'));
     let mut text = format!(
-        "# The same file on every host: each process finds its part by the name of its host.\n# \
-         `tenfour config check` says what runs where.\n\n[cluster]\nid = \"{}\"\nkey_file = \
-         \"/etc/tenfour/cluster.key\"\n\n[meta]\nfolder = \
-         \"/var/lib/tenfour/meta\"\ncredentials_file = \
-         \"/etc/tenfour/credentials\"\n\n[node]\ndisks = [{}]\ncapacity = \
-         \"{capacity}\"\n\n[gateway]\nmaster_key_file = \"/etc/tenfour/master.key\"\n",
-        hex::encode(rng.random::<[u8; 16]>()),
-        toml_string(disks)
+        r#"# The same file on every host: each process finds its part by the name of its host.
+# `tenfour config check` says what runs where.
+
+[cluster]
+id = "{id}"
+key_file = "/etc/tenfour/cluster.key"
+
+[meta]
+folder = "/var/lib/tenfour/meta"
+credentials_file = "/etc/tenfour/credentials"
+
+[node]
+disks = [{disks}]
+{capacity_line}
+
+[gateway]
+master_key_file = "/etc/tenfour/master.key"
+console = "{any_address}:9001"
+counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
+"#,
+        id = hex::encode(rng.random::<[u8; 16]>()),
+        disks = disk_list.join(", "),
+        any_address = if is_ipv6 { "[::]" } else { "0.0.0.0" },
     );
     for (name, position) in host_names.iter().zip(0..) {
         text += &format!(
@@ -154,8 +207,12 @@ fn create(arguments: &NewArguments) -> Result<()> {
             ""
         };
     }
-    SharedConfig::from_table(text.parse()?)?;
-    let disks_per_node = vec![config::expand_ranges(disks)?.len(); host_count];
+    let shared_config = SharedConfig::from_table(text.parse()?)?;
+    let processes = validate_hosts(&shared_config, |host, role| {
+        shared_config.process_config(host, role)
+    })?;
+    let disks_per_node = vec![disk_count; host_count];
+    fs::create_dir_all(dir).with_path(dir)?;
     create_master_key(&master_key_file)?;
     write_private_text(
         &cluster_key_file,
@@ -176,7 +233,29 @@ fn create(arguments: &NewArguments) -> Result<()> {
         dir.display()
     ));
     warn_if_small(&disks_per_node, replica_count);
+    if *json {
+        let files = [
+            config_file,
+            cluster_key_file,
+            master_key_file,
+            credentials_file,
+        ];
+        println!("{:#}", json!({ "files": files, "processes": processes }));
+    }
     Ok(())
+}
+
+/// Expands the ranges in a list of names.
+fn expand_all(patterns: &[String]) -> Result<Vec<String>> {
+    let expand = |pattern: &String| {
+        ensure!(!pattern.trim().is_empty(), "a name is empty");
+        config::expand_ranges(pattern.trim())
+    };
+    Ok(patterns
+        .iter()
+        .map(expand)
+        .collect::<Result<Vec<_>>>()?
+        .concat())
 }
 
 fn warn_if_small(disks_per_node: &[usize], replica_count: usize) {
@@ -191,67 +270,220 @@ fn warn_if_small(disks_per_node: &[usize], replica_count: usize) {
         .for_each(|warning| notice(warning));
 }
 
-fn check(file: &Path) -> Result<()> {
-    let table = config::read_table(file)?;
-    if !SharedConfig::is_shared(&table) {
+/// A process that a file configures.
+#[derive(Serialize)]
+struct Process {
+    host: String,
+    role: &'static str,
+    listen: Vec<String>,
+    disks: Option<usize>,
+}
+
+impl Process {
+    fn new(host: &str, role: &'static str, options: &Table) -> Self {
+        let listen = match options.get("listen") {
+            Some(toml::Value::Array(endpoints)) => endpoints.iter().collect(),
+            address => Vec::from_iter(address),
+        };
+        Self {
+            host: host.to_owned(),
+            role,
+            listen: listen
+                .into_iter()
+                .filter_map(toml::Value::as_str)
+                .map(str::to_owned)
+                .collect(),
+            disks: options
+                .get("target")
+                .and_then(toml::Value::as_array)
+                .map(Vec::len),
+        }
+    }
+}
+
+fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
+    Ok(match role {
+        "meta" => Box::new(options.try_into::<MetaFile>()?),
+        "node" => Box::new(options.try_into::<NodeFile>()?),
+        _ => Box::new(options.try_into::<GatewayFile>()?),
+    })
+}
+
+/// Fails if two of a host's listeners would take the same port.
+fn reject_port_conflicts(listeners: &[HostPort]) -> Result<()> {
+    let is_wildcard = |address: &HostPort| matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified());
+    let port = |address: &HostPort| match address {
+        HostPort::Ip(socket) => socket.port(),
+        HostPort::Name(name) => name.port(),
+    };
+    for (position, address) in listeners.iter().enumerate() {
+        let conflicts = |other: &&HostPort| {
+            port(other) == port(address)
+                && port(address) != 0
+                && (*other == address || is_wildcard(other) || is_wildcard(address))
+        };
+        if let Some(other) = listeners.iter().take(position).find(conflicts) {
+            bail!("{other} and {address} use the same port");
+        }
+    }
+    Ok(())
+}
+
+/// Validates the options that `load` returns for each process, and what must hold between them.
+fn validate_hosts(
+    shared_config: &SharedConfig,
+    load: impl Fn(&Host, &'static str) -> Result<Table>,
+) -> Result<Vec<Process>> {
+    let (mut processes, mut id_owners) = (Vec::new(), BTreeMap::new());
+    for host in &shared_config.hosts {
+        let mut listeners = Vec::new();
+        for role in host.roles() {
+            let options = load(host, role)?;
+            let file = parse_options(role, options.clone())?;
+            file.validate_options()
+                .with_context(|| format!("the {role} of {}", host.name))?;
+            listeners.extend(file.tcp_listeners());
+            let disks = options
+                .get("target")
+                .and_then(toml::Value::as_array)
+                .into_iter()
+                .flatten();
+            let fixed_disks = disks.filter(|disk| {
+                disk.get("automatic_id").and_then(toml::Value::as_bool) != Some(true)
+            });
+            let ids = fixed_disks
+                .map(|disk| ("disk", disk.get("id")))
+                .chain([(role, options.get("id"))]);
+            for (kind, id) in ids.filter_map(|(kind, id)| Some((kind, id?.as_integer()?))) {
+                if let Some(other_host) = id_owners.insert((kind, id), &host.name) {
+                    let hint = if kind == "disk" {
+                        ": remove `disk_ids`, and the nodes choose the ids"
+                    } else {
+                        ""
+                    };
+                    bail!(
+                        "{other_host} and {} both have a {kind} with the id {id}{hint}",
+                        host.name
+                    );
+                }
+            }
+            processes.push(Process::new(&host.name, role, &options));
+        }
+        reject_port_conflicts(&listeners).with_context(|| host.name.clone())?;
+    }
+    Ok(processes)
+}
+
+fn check(arguments: &CheckArguments) -> Result<()> {
+    let CheckArguments {
+        file,
+        local,
+        host,
+        json,
+    } = arguments;
+    let (table, context) = (config::read_table(file)?, || file.display().to_string());
+    let is_installed =
+        std::path::absolute(file)?.parent() == Path::new(config::SHARED_FILE).parent();
+    let is_local = *local || host.is_some();
+    let validate_here = |role, host: Option<&str>| {
+        let result = parse_options(role, effective_options(role, file, host)?)?.validate_host(file);
+        result.with_context(|| format!("the {role} cannot start on this machine"))
+    };
+    let processes = if SharedConfig::is_shared(&table) {
+        let shared_config = SharedConfig::from_table(table)
+            .map_err(|error| config::with_hints(error, file))
+            .with_context(context)?;
+        let processes = validate_hosts(&shared_config, |host, role| {
+            effective_options(role, file, Some(&host.name))
+        })?;
+        if !json {
+            print_processes(&processes);
+        }
+        let disks_per_node: Vec<usize> = processes
+            .iter()
+            .filter_map(|process| process.disks)
+            .collect();
+        warn_if_small(
+            &disks_per_node,
+            processes
+                .iter()
+                .filter(|process| process.role == "meta")
+                .count(),
+        );
+        let name = host.clone().or_else(|| std::env::var("TENFOUR_HOST").ok());
+        match name.map_or_else(
+            || shared_config.this_host(),
+            |name| shared_config.find_host(&name),
+        ) {
+            Ok(host) if is_local || is_installed => host
+                .roles()
+                .try_for_each(|role| validate_here(role, Some(&host.name)))?,
+            Err(error) if is_local => return Err(error),
+            _ => notice(NOT_LOCAL_NOTE),
+        }
+        processes
+    } else {
         let role = match () {
             () if table.contains_key("peers") => "meta",
             () if table.contains_key("target") => "node",
             () => "gateway",
         };
-        effective_options(role, file, None)?;
+        let options = effective_options(role, file, None)?;
+        let process_file = parse_options(role, options.clone())?;
+        process_file.validate_options().with_context(context)?;
+        reject_port_conflicts(&process_file.tcp_listeners()).with_context(context)?;
+        if is_local || is_installed {
+            validate_here(role, None)?;
+        } else {
+            notice(NOT_LOCAL_NOTE);
+        }
         notice(&format!(
             "{} is a valid configuration for `tenfour {role}`",
             file.display()
         ));
-        return Ok(());
+        vec![Process::new(&config::hostname(), role, &options)]
+    };
+    if *json {
+        println!("{:#}", json!({ "processes": processes }));
     }
-    let shared_config =
-        SharedConfig::from_table(table).with_context(|| file.display().to_string())?;
-    let (mut rows, mut disks_per_node, mut replica_count) = (Vec::new(), Vec::new(), 0);
-    for host in &shared_config.hosts {
-        for role in host.roles() {
-            let options = effective_options(role, file, Some(&host.name))?;
-            let listen = match options.get("listen") {
-                Some(toml::Value::Array(endpoints)) => endpoints
-                    .iter()
-                    .filter_map(toml::Value::as_str)
-                    .collect::<Vec<_>>()
-                    .join("  "),
-                Some(address) => address.as_str().unwrap_or_default().to_owned(),
-                None => String::new(),
-            };
-            let disk_count = options
-                .get("target")
-                .and_then(toml::Value::as_array)
-                .map_or(0, Vec::len);
-            disks_per_node.extend((role == "node").then_some(disk_count));
-            replica_count += usize::from(role == "meta");
-            let disks_cell = if role == "node" {
-                disk_count.to_string()
-            } else {
-                String::new()
-            };
-            rows.push(vec![host.name.clone(), role.to_owned(), listen, disks_cell]);
-        }
-    }
-    table::print(&["host", "process", "listens on", "disks"], &rows);
-    warn_if_small(&disks_per_node, replica_count);
     Ok(())
 }
 
-fn show(arguments: &ShowArguments) -> Result<()> {
-    let text = if arguments.defaults {
-        default_options(&arguments.process)?.to_string()
-    } else {
-        effective_options(
-            &arguments.process,
-            &arguments.config,
-            arguments.host.as_deref(),
-        )?
-        .to_string()
+fn print_processes(processes: &[Process]) {
+    let format_row = |process: &Process| {
+        let disks = process
+            .disks
+            .map(|count| count.to_string())
+            .unwrap_or_default();
+        vec![
+            process.host.clone(),
+            process.role.to_owned(),
+            process.listen.join("  "),
+            disks,
+        ]
     };
-    notice(text.trim_end());
+    table::print(
+        &["host", "process", "listens on", "disks"],
+        &processes.iter().map(format_row).collect::<Vec<_>>(),
+    );
+}
+
+fn show(arguments: &ShowArguments) -> Result<()> {
+    let role = &arguments.process;
+    let options = if arguments.defaults {
+        default_options(role)?
+    } else {
+        let path = arguments
+            .config
+            .clone()
+            .map_or_else(|| config::default_config_path(role), Ok)?;
+        effective_options(role, &path, arguments.host.as_deref())?
+    };
+    if arguments.json {
+        println!("{:#}", json!(options));
+    } else {
+        print!("{options}");
+    }
     Ok(())
 }
 
@@ -291,21 +523,61 @@ fn default_options(role: &str) -> Result<Table> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tenfour_report::units::ByteSize;
+
+    fn check_file(file: &Path) -> Result<()> {
+        check(&CheckArguments {
+            file: file.to_owned(),
+            local: false,
+            host: None,
+            json: false,
+        })
+    }
+
+    #[test]
+    fn check_rejects_what_would_stop_a_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.toml");
+        for (node_options, gateway_options, expected) in [
+            (
+                "disk_ids = { '/data' = 1001 }",
+                "",
+                "both have a disk with the id 1001",
+            ),
+            ("segment = '1MiB'", "", "segment"),
+            ("capacity = '100MB'", "", "capacity"),
+            ("listen = ['0.0.0.0:9201']", "", "wildcard"),
+            ("fabric = 'udp'", "", "udp"),
+            ("", "pool = '1MiB'", "pool"),
+            ("", "etag = 'sha1'", "etag"),
+            ("", "console = '0.0.0.0:9101'", "same port"),
+        ] {
+            let text = format!(
+                "[cluster]\nid = '{}'\nkey_file = 'k'\n[meta]\nfolder = '/m'\n[node]\ndisks = ['/data']\n{node_options}\n\
+                 [gateway]\n{gateway_options}\n[[host]]\nname = 'h{{1...4}}'\nid = 1\nmeta = true\nnode = true\ngateway = true\n",
+                "00".repeat(16)
+            );
+            fs::write(&file, text).unwrap();
+            let error = format!("{:#}", check_file(&file).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
 
     #[test]
     fn generated_config_is_valid_and_lists_processes() {
         let dir = tempfile::tempdir().unwrap();
         let arguments = NewArguments {
             folder: dir.path().to_owned(),
-            hosts: "storage-{1...5}.lan".into(),
-            disks: "/mnt/disk-{1...2}/tenfour".into(),
-            capacity: ByteSize(18 << 40),
-            replicas: 3,
+            hosts: vec!["storage-{1...4}.lan".into(), "storage-5.lan".into()],
+            disks: vec!["/mnt/disk-{1...2}/tenfour".into()],
+            capacity: Some("18TB".into()),
+            replicas: None,
             gateways: Some(2),
+            json: false,
         };
         create(&arguments).unwrap();
         let file = dir.path().join("cluster.toml");
-        check(&file).unwrap();
+        check_file(&file).unwrap();
         let shared_config = SharedConfig::from_table(config::read_table(&file).unwrap()).unwrap();
         let count_hosts_with = |role| {
             shared_config
@@ -325,7 +597,7 @@ mod tests {
         let node_config: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
         assert_eq!(
             (node_config.targets[1].id, node_config.targets[1].capacity),
-            (5002, ByteSize(18 << 40))
+            (5002, Some(ByteSize(18_000_000_000_000)))
         );
         assert!(
             create(&arguments)

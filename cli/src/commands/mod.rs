@@ -3,7 +3,11 @@
 pub mod admin;
 pub mod check;
 pub mod config;
+pub mod generate;
+mod hosts;
 pub mod join;
+pub mod operation;
+pub mod session;
 pub mod status;
 pub mod support;
 pub mod top;

@@ -4,15 +4,16 @@
 mod numbers;
 
 use crate::commands::check;
+use crate::commands::hosts::HostNames;
+use crate::commands::session::{Session, outln};
 use anyhow::Result;
 use numbers::UsedIds;
 use serde_json::{Value, json};
+use std::io::{IsTerminal, stdout};
 use std::sync::Arc;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::local::layout::counter_sockets;
+
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_daemon::report::keys;
-use tenfour_daemon::table;
 use tenfour_kms::keyring::Keyring;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
@@ -33,44 +34,57 @@ use tenfour_types::{DiskId, NodeId};
 /// Options of `tenfour status`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArguments {
-    #[command(flatten)]
-    which: ClusterArguments,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
     /// For monitoring: print one line saying whether N more nodes and one metadata replica may be
     /// lost. Exits with status 1 if not.
-    #[arg(long, value_name = "N", conflicts_with = "json")]
+    #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check: Option<usize>,
     /// Like --check, for N more disks. On its own or with `--check 0`, it accepts a cluster with
     /// fewer than three metadata replicas.
-    #[arg(long, value_name = "N", conflicts_with = "json")]
+    #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
+    /// Also show the gateways' internal counters, and the next free ids.
+    #[arg(short, long)]
+    verbose: bool,
+    /// Refresh every two seconds until interrupted, for example to watch a repair.
+    #[arg(long)]
+    pub(super) watch: bool,
 }
 
-/// Prints the cluster's status.
-pub async fn run(arguments: StatusArguments) -> Result<()> {
-    if arguments.check.is_some() || arguments.check_disks.is_some() {
-        let required = check::RequiredTolerance {
-            nodes: arguments.check.unwrap_or(0),
-            disks: arguments.check_disks,
-        };
-        return check::run(&arguments.which, required).await;
+impl StatusArguments {
+    /// Returns what `--check` and `--check-disks` require, if either is given.
+    pub(super) fn required_tolerance(&self) -> Option<check::RequiredTolerance> {
+        let (nodes, disks) = (self.check.unwrap_or(0), self.check_disks);
+        self.check
+            .or(disks)
+            .map(|_| check::RequiredTolerance { nodes, disks })
     }
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
-    let report = Report::collect(&metadata, &arguments.which).await?;
+}
+
+/// Reports the cluster's status.
+pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
+    if let Some(required) = arguments.required_tolerance() {
+        return check::run(session, required).await;
+    }
+    let metadata = session.metadata().await?;
+    let report = Report::collect(&metadata, session).await?;
     let used_ids = UsedIds::fetch(&metadata).await?;
-    if arguments.json {
-        let mut json = report.as_json();
-        json["used_numbers"] = used_ids.as_json();
-        println!("{}", serde_json::to_string_pretty(&json)?);
-    } else {
-        report.print();
-        used_ids
-            .to_text()
-            .iter()
-            .for_each(|next_ids| println!("\n{next_ids}"));
+    report.print(session);
+    // Scripts written for earlier releases read these tables from `status --data`.
+    let is_read_by_script = session.local_dir().is_some() && !stdout().is_terminal();
+    if let Some(counters) = &report.counters
+        && (arguments.verbose || is_read_by_script)
+    {
+        print_counter_tables(session, counters);
     }
+    if arguments.verbose {
+        report.print_internals(session);
+        if let Some(next_ids) = used_ids.to_text() {
+            outln!(session, "\n{next_ids}");
+        }
+    }
+    let mut json = report.as_json();
+    json["used_numbers"] = used_ids.as_json();
+    session.set_result(json);
     Ok(())
 }
 
@@ -78,23 +92,24 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
 struct Report {
     overview: Overview,
     config: Arc<Config>,
-    /// Summed gateway counters of a single-machine cluster; `None` if they are not available here.
+    host_names: HostNames,
+    /// `None` if no gateway's counters are available here.
     counters: Option<Counters>,
 }
 
 impl Report {
-    async fn collect(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Self> {
+    async fn collect(metadata: &Metadata, session: &Session) -> Result<Self> {
+        let overview = Overview::collect(metadata, ScanDepth::Thorough).await?;
+        let config = metadata.refresh_config().await?;
         Ok(Self {
-            overview: Overview::collect(metadata, ScanDepth::Thorough).await?,
-            config: metadata.refresh_config().await?,
-            counters: match cluster.config {
-                Some(_) => None,
-                None => counters::read_totals(&counter_sockets(&cluster.data)?).await,
-            },
+            overview,
+            host_names: HostNames::load(session, &config),
+            config,
+            counters: session.counters().await?,
         })
     }
 
-    fn print(&self) {
+    fn print(&self, session: &Session) {
         let overview = &self.overview;
         let Health {
             status,
@@ -102,49 +117,63 @@ impl Report {
             ..
         } = &overview.health;
         let map = &status.map;
-        println!(
+        print_health(session, &overview.health, &self.host_names);
+        outln!(
+            session,
             "cluster {}   epoch {}   {}",
             status.cluster,
             map.epoch.0,
             level::to_text(&overview.feature_level)
         );
-        println!(
+        outln!(
+            session,
             "placement groups at full width: {} of {}",
             effective_map.groups_at_full_width(),
             map.groups.len()
         );
-        println!("{}", stripes::to_text(&overview.health.stripes));
-        println!("{}", space::to_text(status));
-        println!("{}", repair::to_text(status));
-        println!("{}", garbage::to_text(status));
-        println!("{}", backups::to_text(&overview.backups));
-        println!("{}", scrub::to_text(&scrub::sum(status)));
-        println!("{}", overview.remaining_moves.to_text());
+        session.print(stripes::to_text(&overview.health.stripes));
+        session.print(space::to_text(status));
+        session.print(repair::to_text(status));
+        session.print(garbage::to_text(status));
+        for line in garbage::describe_waits(status) {
+            session.print(line);
+        }
+        session.print(backups::to_text(&overview.backups));
+        session.print(scrub::to_text(&scrub::sum(status)));
+        session.print(overview.remaining_moves.to_text());
         if let Some(lifecycle) = overview.lifecycle.to_text(iso_date) {
-            println!("{lifecycle}");
+            outln!(session, "{lifecycle}");
         }
         splitting::to_text(&overview.splits)
             .iter()
-            .for_each(|split| println!("{split}"));
+            .for_each(|split| outln!(session, "{split}"));
         locations::to_text(overview.locations.as_ref())
             .iter()
-            .for_each(|moves| println!("{moves}"));
+            .for_each(|moves| outln!(session, "{moves}"));
         keys::to_text(&self.config, self.counters.as_ref())
             .iter()
-            .for_each(|line| println!("{line}"));
-        print_health(&overview.health);
-        self.print_nodes();
-        println!();
-        self.print_metadata_groups();
+            .for_each(|line| outln!(session, "{line}"));
+        session.print("");
+        self.print_nodes(session);
+        session.print("");
+        self.print_metadata_groups(session);
+    }
+
+    fn print_internals(&self, session: &Session) {
+        let status = &self.overview.health.status;
         if let Some(counters) = &self.counters {
-            print_counters(counters);
+            print_counters(session, counters);
         }
         if !status.fences_pending.is_empty() {
-            println!("\ngroups with pending fences: {:?}", status.fences_pending);
+            outln!(
+                session,
+                "\ngroups with pending fences: {:?}",
+                status.fences_pending
+            );
         }
     }
 
-    fn print_nodes(&self) {
+    fn print_nodes(&self, session: &Session) {
         let health = &self.overview.health;
         let Health {
             status,
@@ -186,9 +215,12 @@ impl Report {
                 last_heartbeat,
                 node.rack.clone(),
                 node.endpoints.join(" "),
+                self.host_names
+                    .host_of(*id, node)
+                    .unwrap_or_else(|| "-".to_owned()),
             ]
         };
-        table::print(
+        session.table(
             &[
                 "node",
                 "state",
@@ -197,12 +229,13 @@ impl Report {
                 "last heard",
                 "rack",
                 "endpoints",
+                "host",
             ],
             &map.nodes.iter().map(format_row).collect::<Vec<_>>(),
         );
     }
 
-    fn print_metadata_groups(&self) {
+    fn print_metadata_groups(&self, session: &Session) {
         let format_row = |group: MetadataGroup| {
             vec![
                 group.group.to_string(),
@@ -213,7 +246,7 @@ impl Report {
                 group.tolerated_failures().to_string(),
             ]
         };
-        table::print(
+        session.table(
             &[
                 "metadata group",
                 "leader",
@@ -227,26 +260,49 @@ impl Report {
                 .collect::<Vec<_>>(),
         );
         for address in &self.overview.health.metadata.unreachable {
-            println!("  no response from the metadata replica at {address}");
+            outln!(
+                session,
+                "  no response from the metadata replica at {address}"
+            );
         }
     }
 
     fn as_json(&self) -> Value {
         let mut json = self.overview.as_json();
         json["encryption_keys"] = Keyring::from_config(&self.config).as_json();
+        let nodes = &self.overview.health.status.map.nodes;
+        for (node_json, (id, node)) in json["nodes"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .zip(nodes)
+        {
+            node_json["host"] = json!(self.host_names.host_of(*id, node));
+        }
         json["gateways"] = json!(self.counters);
         json
     }
 }
 
-fn print_health(health: &Health) {
+fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     let Verdict {
         state,
         summary: sentence,
         findings,
         details,
     } = Verdict::new(health);
-    details.iter().for_each(|line| println!("{line}"));
+    outln!(
+        session,
+        "health: {}: {}",
+        state.name(),
+        host_names.annotate(&sentence)
+    );
+    findings
+        .iter()
+        .for_each(|finding| outln!(session, "  {finding}"));
+    details
+        .iter()
+        .for_each(|line| session.print(host_names.annotate(line)));
     let describe_tolerance = |unit: &str, count: Option<usize>| match count {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
@@ -263,24 +319,25 @@ fn print_health(health: &Health) {
         .tolerance
         .map(|tolerance| (tolerance.nodes, tolerance.disks))
         .unzip();
-    println!(
+    outln!(
+        session,
         "nodes down: {nodes_down}; {}",
         describe_tolerance("node", tolerated_nodes)
     );
-    println!(
+    outln!(
+        session,
         "disks out: {}; {}",
         describe_offline_disks(&health.status).len(),
         describe_tolerance("disk", tolerated_disks)
     );
-    println!("health: {}: {sentence}", state.name());
-    findings.iter().for_each(|finding| println!("  {finding}"));
-    println!();
+
+    session.print("");
 }
 
 /// Prints the gateways' counters since startup, by transport and by stage.
-fn print_counters(counters: &Counters) {
+fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
-    println!();
+    session.print("");
     let transport_rows = ["verbs", "shm", "tcp"].map(|name| {
         let transport_counter = |suffix: &str| counter(&format!("{name}_{suffix}"));
         let format_mib = |suffix: &str| {
@@ -297,11 +354,11 @@ fn print_counters(counters: &Counters) {
             format_mib("fetched_bytes"),
         ]
     });
-    table::print(
+    session.table(
         &["transport", "shards stored", "MiB", "shards fetched", "MiB"],
         &transport_rows,
     );
-    println!();
+    session.print("");
     let stage_rows = counters::stage_usage(&Counters::new(), counters)
         .into_iter()
         .map(|stage| {
@@ -313,11 +370,16 @@ fn print_counters(counters: &Counters) {
                 mean_ms(stage.wall_seconds),
             ]
         });
-    table::print(
+    session.table(
         &["stage", "times", "CPU ms each", "ms each"],
         &stage_rows.collect::<Vec<_>>(),
     );
-    println!(
+}
+
+fn print_counters(session: &Session, counters: &Counters) {
+    let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
+    outln!(
+        session,
         "\nputs {}   gets {}   hedges {} + {}   substitutes {}   reconstructions {}   bad shards \
          {}   overloads {}",
         counter("puts"),
@@ -330,7 +392,8 @@ fn print_counters(counters: &Counters) {
         counter("overloads")
     );
     if counter("lifecycle_rows") > 0 {
-        println!(
+        outln!(
+            session,
             "expired: objects {}   noncurrent versions {}   delete markers {}   incomplete \
              uploads {}",
             counter("lifecycle_objects"),
@@ -340,7 +403,8 @@ fn print_counters(counters: &Counters) {
         );
     }
     if counters.contains_key("gpu_stripes") {
-        println!(
+        outln!(
+            session,
             "gpu: stripes {}   batches {}   no capacity {}   CPU fallbacks {}   not chosen {}   \
              abandoned {}",
             counter("gpu_stripes"),

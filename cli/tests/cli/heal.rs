@@ -298,8 +298,9 @@ fn disk_section(id: u32, dir: &Path, capacity: u64) -> DiskSection {
     let (dir, capacity) = (dir.join("tenfour"), ByteSize(capacity));
     DiskSection {
         id,
+        automatic_id: false,
         folder: dir,
-        capacity,
+        capacity: Some(capacity),
         replace_lost: false,
     }
 }

@@ -17,6 +17,7 @@ mod one_file;
 mod operators;
 mod quotas;
 mod released;
+mod remote;
 mod restore;
 mod splits;
 mod upgrade;

@@ -75,7 +75,10 @@ fn three_hosts_run_from_one_config_file() {
     // The three hosts share this machine, so give each its own address and directories.
     let file = dir.join("cluster.toml");
     let mut text = std::fs::read_to_string(&file).expect("the file");
-    text = text.replace("/etc/tenfour", &dir_text);
+    text = text
+        .replace("/etc/tenfour", &dir_text)
+        .replace("/run/tenfour", &dir_text)
+        .replace("0.0.0.0:9001", "127.77.0.3:9001");
     for number in 1..=3 {
         let name_line = format!("name = \"storage-{number}\"\n");
         let host_dir = format!("{}/host-{number}", temp_dir.path().display());

@@ -305,7 +305,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
-    let status = output_text(&run_tenfour(&cluster, &["status"]));
+    let status = output_text(&run_tenfour(&cluster, &["status", "--verbose"]));
     assert!(
         status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "),
         "{status}"

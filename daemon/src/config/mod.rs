@@ -6,6 +6,7 @@
 mod audit;
 pub mod defaults;
 mod events;
+mod hints;
 mod identity_providers;
 mod kms;
 mod known_replicas;
@@ -19,6 +20,7 @@ mod traces;
 
 pub use audit::AuditSection;
 pub use events::{EventsFile, EventsSection};
+pub use hints::with_hints;
 pub use identity_providers::{IdentityProviderSection, identity_provider_configs};
 pub use kms::{KmsSection, read_services, service_configs};
 pub use known_replicas::{known_replicas, save_replicas};
@@ -26,7 +28,7 @@ pub use master_key::{
     GatewayKeys, load_master_keys, master_keys_in_environment, read_gateway_keys,
 };
 pub use plan::Plan;
-pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile};
+pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile, parse_capacity};
 pub use proxies::ProxiesSection;
 pub use shared::{
     Host, NoConfigFile, ProcessFile, RoleNotOnHost, SHARED_FILE, SharedConfig, default_config_path,

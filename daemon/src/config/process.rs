@@ -4,8 +4,9 @@ use super::{
     AuditSection, ClusterSection, EventsSection, IdentityProviderSection, KmsSection,
     ProxiesSection, SignInSection, TracingSection, defaults, is_default,
 };
+use crate::files::filesystem_size_bytes;
 use crate::log::LogFormat;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tenfour_report::units::{ByteSize, Period};
@@ -75,17 +76,69 @@ pub struct NodeFile {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskSection {
-    /// The disk id, unique in the cluster and never reused.
+    /// The disk id, unique in the cluster and never reused; 0 lets the node choose it.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub id: u32,
+    /// Whether `id` is only the first choice for a new disk. The id in the directory's superblock
+    /// takes precedence, and a disk that replaces a lost one gets an unused id.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub automatic_id: bool,
     /// The data directory, on a dedicated file system in production.
     pub folder: PathBuf,
-    /// Maximum space to use.
-    pub capacity: ByteSize,
+    /// Maximum space to use; by default, the size of the file system.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "deserialize_capacity"
+    )]
+    pub capacity: Option<ByteSize>,
     /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new disk with
     /// an id assigned by the metadata service. Unsafe if the directory could be an unmounted mount
     /// point.
     #[serde(default)]
     pub replace_lost: bool,
+}
+
+impl DiskSection {
+    /// Whether the node, and not the operator, decides the disk's id.
+    pub fn has_automatic_id(&self) -> bool {
+        self.automatic_id || self.id == 0
+    }
+
+    /// Returns the configured capacity, or else the size of the directory's file system.
+    pub fn capacity_bytes(&self) -> u64 {
+        let filesystem_bytes = || {
+            let dir = std::path::absolute(&self.folder).ok()?;
+            dir.ancestors()
+                .find_map(|ancestor| filesystem_size_bytes(ancestor).ok())
+        };
+        self.capacity
+            .map(|capacity| capacity.0)
+            .or_else(filesystem_bytes)
+            .unwrap_or(0)
+    }
+}
+
+/// Parses a disk's capacity, rejecting one so small that its unit must have been forgotten.
+pub fn parse_capacity(text: &str) -> anyhow::Result<ByteSize> {
+    reject_missing_unit(text.parse()?).map_err(anyhow::Error::msg)
+}
+
+fn reject_missing_unit(capacity: ByteSize) -> Result<ByteSize, String> {
+    match capacity.0 {
+        bytes @ ..1_000_000 => Err(format!(
+            "a capacity of {bytes} bytes is too small: add a unit, as in \"18TB\" or \"500GiB\", \
+             or leave it out to use the whole file system"
+        )),
+        _ => Ok(capacity),
+    }
+}
+
+fn deserialize_capacity<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<ByteSize>, D::Error> {
+    let capacity = reject_missing_unit(ByteSize::deserialize(deserializer)?);
+    capacity.map(Some).map_err(serde::de::Error::custom)
 }
 
 /// The configuration file of `tenfour meta --config FILE`.

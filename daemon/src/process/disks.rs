@@ -6,6 +6,7 @@
 //! directory. The same applies if the superblock is damaged, in which case the remaining files are
 //! moved aside.
 
+use super::disk_ids::{DirContents, assign_ids};
 use crate::config::{DiskSection, NodeFile};
 use crate::files::filesystem_size_bytes;
 use crate::mounts::require_mounted;
@@ -21,12 +22,13 @@ use tenfour_node::DiskConfig;
 use tenfour_node::store::{SUPERBLOCK, read_superblock_in};
 use tenfour_placement::ClusterMap;
 use tenfour_report::units::ByteSize;
-use tenfour_types::{DiskId, NodeId};
+use tenfour_types::{ClusterId, DiskId, NodeId};
 
 /// A configured directory, and the id of the disk that it holds or will hold.
 pub struct ConfiguredDisk<'a> {
     pub section: &'a DiskSection,
     pub id: DiskId,
+    pub(super) capacity_bytes: u64,
     /// The directory is a mount point whose leftover files could not be moved aside at startup, so
     /// no replacement disk can be created in it.
     pub(super) is_blocked: bool,
@@ -39,14 +41,14 @@ impl ConfiguredDisk<'_> {
         DiskConfig {
             id: self.id,
             dir: self.section.folder.clone(),
-            capacity_bytes: self.section.capacity.0,
+            capacity_bytes: self.capacity_bytes,
             may_create: !map.disks.contains_key(&self.id),
         }
     }
 
     /// Placement weight: the capacity in GiB.
     pub fn weight(&self) -> u32 {
-        (self.section.capacity.0 >> 30).clamp(1, u64::from(u32::MAX)) as u32
+        (self.capacity_bytes >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
 
     /// Whether the directory's contents were lost, and a restart would create a replacement disk in
@@ -72,8 +74,18 @@ pub async fn resolve_configured_disks<'a>(
         bail!("the node has no [[target]]");
     }
     let (mut disks, mut unmounted_error) = (Vec::with_capacity(file.targets.len()), None);
-    for section in &file.targets {
-        let disk = resolve_disk(file, section, map, metadata).await?;
+    let cluster = file.cluster.cluster_id()?;
+    let dirs: Vec<_> = file
+        .targets
+        .iter()
+        .map(|section| (section, inspect(section, cluster, NodeId(file.id))))
+        .collect();
+    for (section, id) in file
+        .targets
+        .iter()
+        .zip(assign_ids(NodeId(file.id), &dirs, map)?)
+    {
+        let disk = resolve_disk(file, section, id, map, metadata).await?;
         if !map.disks.contains_key(&disk.id)
             && let Err(error) = check_new_disk(section)
         {
@@ -89,15 +101,46 @@ pub async fn resolve_configured_disks<'a>(
     }
 }
 
+/// Reads a directory, if the id of its disk depends on the contents.
+fn inspect(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirContents {
+    let dir = &section.folder;
+    if !section.has_automatic_id() {
+        return DirContents::Unknown;
+    }
+    match read_superblock_in(dir) {
+        Ok(Some(superblock)) if (superblock.cluster, superblock.node) == (cluster, node) => {
+            DirContents::Disk(superblock.disk_id)
+        }
+        Ok(None)
+            if dir.is_dir()
+                && has_leftovers(dir).is_ok_and(|found| !found)
+                && require_mounted(dir).is_ok() =>
+        {
+            DirContents::Empty
+        }
+        _ => DirContents::Unknown,
+    }
+}
+
+/// Returns the capacity of the disk `id`. While a known disk is not mounted, its directory is on
+/// another file system, so the default is the size with which it last registered.
+fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
+    match map.disks.get(&id) {
+        Some(disk) if section.capacity.is_none() && !section.folder.join(SUPERBLOCK).exists() => {
+            u64::from(disk.weight) << 30
+        }
+        _ => section.capacity_bytes(),
+    }
+}
+
 /// Fails if a new disk appears not to be mounted.
-fn check_new_disk(section: &DiskSection) -> Result<()> {
+pub(super) fn check_new_disk(section: &DiskSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;
     }
-    if section.replace_lost {
-        Ok(())
-    } else {
-        check_capacity(&section.folder, section.capacity)
+    match section.capacity {
+        Some(capacity) if !section.replace_lost => check_capacity(&section.folder, capacity),
+        _ => Ok(()),
     }
 }
 
@@ -127,13 +170,15 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
 async fn resolve_disk<'a>(
     file: &NodeFile,
     section: &'a DiskSection,
+    configured_id: DiskId,
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<ConfiguredDisk<'a>> {
-    let (node, configured_id) = (NodeId(file.id), DiskId(section.id));
+    let node = NodeId(file.id);
     let disk_with_id = |id| ConfiguredDisk {
         section,
         id,
+        capacity_bytes: capacity_bytes(section, id, map),
         is_blocked: false,
     };
     if !section.replace_lost {

@@ -12,14 +12,17 @@ use super::{
     raise_descriptor_limit, replicas,
 };
 use crate::config::{
-    EventsSection, GatewayFile, ProxiesSection, defaults, load_master_keys, service_configs,
+    ClusterSection, EventsSection, GatewayFile, ProxiesSection, defaults, load_master_keys,
+    service_configs,
 };
 use crate::connect::{READY_TIMEOUT, connect_scope_within};
 use crate::hosts::{cluster_listen_address, listen_address, parse_ip};
 use anyhow::{Context, Result, bail};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_admin::AdminConfig;
+use tenfour_admin::commands::Commands;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig, RdmaServer};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
@@ -48,8 +51,24 @@ const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
+/// What operators' commands need in order to run inside a gateway.
+pub struct CommandHost {
+    pub gateway: Gateway,
+    /// The gateway's name.
+    pub name: String,
+    pub config_path: PathBuf,
+    pub cluster: ClusterSection,
+    pub keys: KeysConfig,
+}
+
+/// Creates the commands that a gateway's admin API offers.
+pub type CommandFactory = fn(CommandHost) -> Arc<dyn Commands>;
+
 /// Runs the gateway until shutdown is requested.
-pub async fn run(arguments: ProcessArguments) -> Result<()> {
+pub async fn run(
+    arguments: ProcessArguments,
+    command_factory: Option<CommandFactory>,
+) -> Result<()> {
     let (path, mut file) = arguments.read_config_file::<GatewayFile>()?;
     logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
@@ -59,7 +78,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
     let mut encoder = codec::open(&file.codec)?;
     let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
-    let admin = admin_config(&file)?;
+    let (mut admin, keys) = (admin_config(&file)?, config.keys.clone());
     let audit = open_audit_log(&file)?;
     let tracer = open_tracer(&file)?;
     let http = HttpConfig {
@@ -68,7 +87,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
         ..http
     };
     let socket = ListenSocket::bind(&http).await?;
-    let console = console::config(&file, &http, &admin, socket.local_addr().port())?;
+    let mut console = console::config(&file, &http, &admin, socket.local_addr().port())?;
     let monitoring = MonitoringEndpoints::open(&file, gateway_name(&file)).await?;
     let gateway = tokio::select! {
         start_result = start(&file, config, &mut signals) => start_result?,
@@ -77,6 +96,18 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let Some(gateway) = gateway else {
         return Ok(());
     };
+    admin.commands = command_factory.map(|create| {
+        create(CommandHost {
+            gateway: gateway.clone(),
+            name: gateway_name(&file),
+            config_path: path.clone(),
+            cluster: file.cluster.clone(),
+            keys,
+        })
+    });
+    if let Some((_, console_admin)) = &mut console {
+        console_admin.commands.clone_from(&admin.commands);
+    }
     tokio::spawn(replicas::record_addresses(
         path,
         file.cluster.id.clone(),
@@ -306,7 +337,7 @@ fn open_audit_log(file: &GatewayFile) -> Result<AuditLog> {
     })
 }
 
-fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
+pub(super) fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
         name: gateway_name(file),
         pool_bytes: file.pool.as_usize(),
@@ -365,7 +396,7 @@ pub fn validate_lifecycle_day(day: Period) -> Result<Duration> {
 }
 
 /// Returns the configuration for S3 over RDMA, if it is enabled.
-fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
+pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     if file.rdma_listen.is_empty() {
         return Ok(None);
     }
@@ -438,17 +469,12 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     })
 }
 
-fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
+pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
     Ok(HttpConfig {
         listen: cluster_listen_address(&file.listen).context("listen")?,
         region: file.region.clone(),
         domain: file.domain.clone(),
-        sigv2: match file.sigv2.as_str() {
-            "off" => SigV2::Off,
-            "presigned" => SigV2::Presigned,
-            "on" => SigV2::On,
-            other => bail!("invalid sigv2 = {other:?}: must be off, presigned or on"),
-        },
+        sigv2: parse_sigv2(&file.sigv2)?,
         connections_max: file.connections_max,
         tls: file.tls.clone(),
         proxies: file
@@ -463,15 +489,15 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
     })
 }
 
-fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
+pub(super) fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
     Ok(AdminConfig {
         local_identity_providers: file.local_identity_providers,
         identity_providers: crate::config::identity_provider_configs(&file.identity_providers)?,
-        console: None,
+        ..AdminConfig::default()
     })
 }
 
-fn validate_bucket_log_interval(period: Period) -> Result<Duration> {
+pub(super) fn validate_bucket_log_interval(period: Period) -> Result<Duration> {
     if period.0 < BUCKET_LOGS_INTERVAL_MIN {
         bail!("invalid bucket_logs_every = {period}: must be at least 1s");
     }
@@ -484,5 +510,14 @@ pub fn parse_etag_kind(name: &str) -> Result<EtagKind> {
         "md5" => Ok(EtagKind::Md5),
         "fast" => Ok(EtagKind::Fast),
         other => bail!("invalid etag = {other:?}: must be md5 (which clients expect) or fast"),
+    }
+}
+
+pub(super) fn parse_sigv2(name: &str) -> Result<SigV2> {
+    match name {
+        "off" => Ok(SigV2::Off),
+        "presigned" => Ok(SigV2::Presigned),
+        "on" => Ok(SigV2::On),
+        other => bail!("invalid sigv2 = {other:?}: must be off, presigned or on"),
     }
 }

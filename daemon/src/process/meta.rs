@@ -65,10 +65,7 @@ async fn run_replica(
         );
     }
     let markers = bootstrap_markers(&path, &file.folder);
-    // Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may
-    // stay set.
-    let may_bootstrap = file.bootstrap && !markers.iter().any(|marker| marker.exists());
-    let mut config = server_config(&file, may_bootstrap)?;
+    let mut config = server_config(&file, may_bootstrap(&path, &file))?;
     config.bootstrap_markers = markers.into();
     config.discovered_peers = config::known_replicas(&path, &file.cluster.id);
     config.join_handler = Some(join_handler(path.clone(), file.clone()));
@@ -116,13 +113,24 @@ pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
     })
 }
 
-fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
+/// Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may stay
+/// set.
+pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
+    let markers = bootstrap_markers(config_path, &file.folder);
+    file.bootstrap && !markers.iter().any(|marker| marker.exists())
+}
+
+pub(super) fn parse_peers(file: &MetaFile) -> Result<BTreeMap<u64, HostPort>> {
     let parse_peer = |(number, address): (&String, &HostPort)| {
         let replica_id = number
             .parse::<u64>()
             .with_context(|| format!("peers: {number:?} is not a valid replica id"))?;
         Ok((replica_id, address.clone()))
     };
+    file.peers.iter().map(parse_peer).collect()
+}
+
+pub(super) fn validate_timeouts(file: &MetaFile) -> Result<()> {
     if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
         bail!(
             "node_out_after_ms = {} is less than node_down_after_ms = {}, but a node must be down \
@@ -131,15 +139,16 @@ fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerC
             file.node_down_after_ms
         );
     }
+    Ok(())
+}
+
+pub(super) fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
+    validate_timeouts(file)?;
     let credentials_path = file.credentials_file.as_ref().filter(|_| may_bootstrap);
     let root_user = credentials_path
         .map(|path| config::read::<Credentials>(path))
         .transpose()?;
-    let peers = file
-        .peers
-        .iter()
-        .map(parse_peer)
-        .collect::<Result<BTreeMap<_, _>>>()?;
+    let peers = parse_peers(file)?;
     let (cluster, key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
     let listen = cluster_listen_address(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {

@@ -5,6 +5,7 @@ mod caught_up;
 pub mod codec;
 pub mod console;
 mod counter_socket;
+mod disk_ids;
 mod disks;
 mod duplicate_id;
 pub mod gateway;
@@ -17,6 +18,7 @@ mod registration;
 pub mod removed;
 mod replicas;
 mod unconfigured_disks;
+pub mod validate;
 mod waiting;
 mod without_metadata;
 

@@ -377,7 +377,7 @@ fn node_config(
 
 /// Returns the endpoints to listen on. They are advertised to other processes, so wildcard
 /// addresses are rejected.
-fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
+pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     let endpoints = file
         .fabric
         .parse::<Fabric>()?

@@ -204,13 +204,15 @@ mod tests {
             let (dir, capacity) = (temp_dir.path().join("unread"), ByteSize(128 << 20));
             let section = DiskSection {
                 id: 1,
+                automatic_id: false,
                 folder: dir,
-                capacity,
+                capacity: Some(capacity),
                 replace_lost,
             };
             let disks = [ConfiguredDisk {
                 section: &section,
                 id: DiskId(1),
+                capacity_bytes: capacity.0,
                 is_blocked: false,
             }];
             let configured_disk_ids = configured_ids(&disks, &node, &map);

@@ -70,7 +70,7 @@ async fn start_backup_only_node(
         let superblock = read_superblock_in(&section.folder).ok().flatten();
         let superblock = superblock
             .filter(|superblock| (superblock.cluster, superblock.node) == (cluster, id))?;
-        let (dir, capacity_bytes) = (section.folder.clone(), section.capacity.0);
+        let (dir, capacity_bytes) = (section.folder.clone(), section.capacity_bytes());
         Some(DiskConfig {
             id: superblock.disk_id,
             dir,

@@ -4,18 +4,21 @@
 //! access; bucket ownership does not.
 
 mod cluster;
+mod command;
 mod node_actions;
 mod process;
 mod route;
 
 use crate::call::Call;
+use crate::commands::{self, Caller, Commands, InvalidCommand};
 use crate::response::ApiError;
 use crate::{Api, caller, form, signature};
 use cluster::OverviewCache;
-use hyper::StatusCode;
+use command::CommandSlots;
 use hyper::body::Incoming;
-use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
+use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
 use route::Route;
 use s3s::{Body, HttpResponse};
 use serde::Deserialize;
@@ -49,15 +52,19 @@ pub struct Admin {
     overview_cache: OverviewCache,
     audit: AuditLog,
     started_at: Instant,
+    commands: Option<Arc<dyn Commands>>,
+    command_slots: CommandSlots,
 }
 
 impl Admin {
     /// Creates the state at gateway startup; uptime counts from this call.
-    pub fn new(audit: &AuditLog) -> Self {
+    pub fn new(audit: &AuditLog, commands: Option<Arc<dyn Commands>>) -> Self {
         Self {
             overview_cache: OverviewCache::default(),
             audit: audit.clone(),
             started_at: Instant::now(),
+            commands,
+            command_slots: CommandSlots::default(),
         }
     }
 }
@@ -92,11 +99,15 @@ pub async fn handle(
             .authenticate_call(parts, form, SERVICE, request_context)
             .await?;
         call.signer()?;
+        if let Some(name) = parts.uri.path().strip_prefix(commands::PATH_PREFIX) {
+            return Ok(run_command(api, &call, parts, name, &body_bytes).await?);
+        }
         let route = Route::from_request(&parts.method, parts.uri.path())?;
-        dispatch(api, &call, route, &body_bytes).await
+        let json = dispatch(api, &call, route, &body_bytes).await?;
+        Ok(response(StatusCode::OK, &json))
     };
     match handle_request.await {
-        Ok(json) => response(StatusCode::OK, &json),
+        Ok(response) => response,
         Err(AdminError {
             error,
             override_field,
@@ -123,18 +134,75 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
     response
 }
 
-async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
-    // Authorize against the latest configuration, so that a revoked permission takes effect at
-    // once.
+/// Checks that the caller is allowed `action`, against the latest configuration, so that a revoked
+/// permission takes effect at once.
+async fn authorize(
+    api: &Api,
+    call: &Call,
+    action: Option<&str>,
+) -> Result<(Arc<Config>, Arc<Identity>), ApiError> {
     let config = api.backend.refresh_config().await?;
     let (requester, _) = call.signer()?;
     let identity = requester
         .identity(&config)
         .map_err(|_| signature::unknown_key_error())?;
-    if let Some(action) = route.required_action() {
+    if let Some(action) = action {
         let context = caller::condition_keys(call, &directory(&config), &identity.principal);
         caller::authorize(call, &identity, action, CLUSTER_ARN, &context)?;
     }
+    Ok((config, identity))
+}
+
+async fn run_command(
+    api: &Api,
+    call: &Call,
+    parts: &Parts,
+    name: &str,
+    body: &[u8],
+) -> Result<HttpResponse, ApiError> {
+    if parts.method != Method::POST {
+        return Err(ApiError::new(
+            "MethodNotAllowed",
+            405,
+            "Commands require POST.",
+        ));
+    }
+    let available_commands = api.admin.commands.as_ref().ok_or(InvalidCommand::Unknown)?;
+    let command = available_commands.prepare(name, &parse_body(body)?)?;
+    if !command.audited_arguments.is_empty() {
+        let arguments = json!(command.audited_arguments).to_string();
+        call.request_context.trail().record_arguments(arguments);
+    }
+    let (config, identity) = authorize(api, call, Some(command.action)).await?;
+    let context = caller::condition_keys(call, &directory(&config), &identity.principal);
+    let caller = Caller {
+        // Temporary credentials must not be able to make themselves permanent.
+        is_root: identity.principal.kind == PrincipalKind::Root && call.session.is_none(),
+        may_see_requests: caller::evaluate_identity(
+            &identity,
+            GET_AUDIT_LOG,
+            CLUSTER_ARN,
+            &context,
+        )
+        .is_allowed,
+    };
+    let events = api
+        .admin
+        .command_slots
+        .start(command, caller, &call.request_context)?;
+    let accepted_types = parts
+        .headers
+        .get(ACCEPT)
+        .and_then(|value| value.to_str().ok());
+    if accepted_types.is_some_and(|types| types.contains(commands::EVENT_STREAM)) {
+        Ok(command::stream_response(events))
+    } else {
+        command::result_response(events).await
+    }
+}
+
+async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
+    let (config, identity) = authorize(api, call, route.required_action()).await?;
     let admin_handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
@@ -158,6 +226,10 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
             .await?;
             api.admin.overview_cache.invalidate().await;
             json!({ "told": outcome })
+        }
+        Route::OpenApi => {
+            let command_paths = api.admin.commands.as_ref().map(|all| all.openapi_paths());
+            commands::openapi(command_paths.unwrap_or_default())
         }
         Route::Traffic => process::traffic_metrics(api, &admin_handles()?),
         Route::Audit => process::recent_requests(&api.admin.audit, &call.parameters)?,

@@ -10,6 +10,8 @@ use tenfour_types::NodeId;
 pub enum Route {
     /// The caller's identity and admin permissions.
     WhoAmI,
+    /// The OpenAPI description of this API.
+    OpenApi,
     /// The cluster overview.
     Cluster,
     /// This gateway's metrics.
@@ -55,7 +57,7 @@ impl Route {
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
         let (expected_method, route) = Self::for_path(path).ok_or_else(|| {
             let message = format!(
-                "No such endpoint: {path}. See docs/operations/console.md for the endpoints of \
+                "No such endpoint: {path}. See {PREFIX}v1/openapi.json for the endpoints of \
                  this API."
             );
             ApiError::new("NotFound", 404, message)
@@ -75,6 +77,7 @@ impl Route {
         let segments: Vec<&str> = rest.split('/').collect();
         Some(match segments[..] {
             ["whoami"] => (Method::GET, Self::WhoAmI),
+            ["openapi.json"] => (Method::GET, Self::OpenApi),
             ["cluster"] => (Method::GET, Self::Cluster),
             ["traffic"] => (Method::GET, Self::Traffic),
             ["usage"] => (Method::GET, Self::Usage),
@@ -88,10 +91,10 @@ impl Route {
         })
     }
 
-    /// Returns the IAM action that the route requires. `whoami` requires none.
+    /// Returns the IAM action that the route requires. `whoami` and `openapi.json` require none.
     pub fn required_action(self) -> Option<&'static str> {
         match self {
-            Self::WhoAmI => None,
+            Self::WhoAmI | Self::OpenApi => None,
             Self::Cluster | Self::Traffic | Self::Usage | Self::Explain => Some(GET_CLUSTER),
             Self::Audit => Some(GET_AUDIT_LOG),
             Self::NodeAction(..) => Some(UPDATE_CLUSTER),
@@ -102,6 +105,19 @@ impl Route {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn openapi_description_matches_the_routes() {
+        let document = crate::commands::openapi(serde_json::Map::new());
+        let paths = document["paths"].as_object().unwrap();
+        assert_eq!(paths.len(), 12);
+        for (path, item) in paths {
+            let (method, route) = Route::for_path(&path.replace("{node}", "3")).expect(path);
+            let operation = &item[method.as_str().to_lowercase()];
+            assert!(operation.is_object(), "{path}");
+            assert_eq!(operation["x-iam-action"].as_str(), route.required_action());
+        }
+    }
 
     #[test]
     fn each_route_requires_its_permission() {

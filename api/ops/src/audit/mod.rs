@@ -174,6 +174,7 @@ impl AuditLog {
             };
             self.write(&Record {
                 verdict: Some(&entry.verdict),
+                arguments: entry.arguments.as_deref(),
                 version_id: entry.version_id.as_deref().or(base_record.version_id),
                 error: entry.error.as_deref().or(base_record.error),
                 ..base_record

@@ -27,6 +27,7 @@ struct OwnedRecord {
     verdict: Option<Verdict>,
     method: Box<str>,
     path: Box<str>,
+    arguments: Option<Box<str>>,
     status: Option<u16>,
     error: Option<Box<str>>,
     bytes_in: Option<u64>,
@@ -44,8 +45,12 @@ impl RecentRequests {
         let is_admin_request = record
             .verdict
             .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
+        let is_read_only_command = record.path.starts_with("/-/admin/v1/commands/")
+            && record
+                .verdict
+                .is_some_and(|verdict| verdict.action == "tenfour:GetCluster");
         if is_admin_request
-            && record.method == "GET"
+            && (record.method == "GET" || is_read_only_command)
             && record.status == Some(200)
             && record.path.starts_with("/-/")
         {
@@ -94,6 +99,9 @@ impl OwnedRecord {
             version_id: record
                 .version_id
                 .map(|id| truncate(id, SHORT_FIELD_BYTES_MAX).into()),
+            arguments: record
+                .arguments
+                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX).into()),
             client_ip: record.client_ip,
             transport: record.transport.into(),
             access_key: record.access_key.map(Into::into),
@@ -117,6 +125,7 @@ impl OwnedRecord {
             request_id: &self.request_id,
             entry_index: self.entry_index,
             version_id: self.version_id.as_deref(),
+            arguments: self.arguments.as_deref(),
             client_ip: self.client_ip,
             transport: &self.transport,
             access_key: self.access_key.as_deref(),
@@ -144,6 +153,7 @@ mod tests {
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
+            arguments: None,
             client_ip: None,
             transport: "http",
             access_key: Some("ALICE"),

@@ -39,6 +39,8 @@ pub struct Record<'a> {
     pub method: &'a str,
     /// The path, with no query; empty over RDMA.
     pub path: &'a str,
+    /// The arguments of an operator's command.
+    pub arguments: Option<&'a str>,
     /// The response status. `None` if the client disconnected before the response, and for errors
     /// over RDMA.
     pub status: Option<u16>,
@@ -84,6 +86,8 @@ struct JsonLine<'a> {
     method: Cow<'a, str>,
     #[serde(skip_serializing_if = "str::is_empty")]
     path: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    arguments: Option<Cow<'a, str>>,
     status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'a str>,
@@ -123,6 +127,9 @@ impl Record<'_> {
                 .map(|verdict| truncate(&verdict.decision.reason, SHORT_FIELD_BYTES_MAX)),
             method: truncate(self.method, METHOD_BYTES_MAX),
             path: truncate(self.path, FIELD_BYTES_MAX),
+            arguments: self
+                .arguments
+                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX)),
             status: self.status,
             error: self.error,
             bytes_in: self.bytes_in,
@@ -168,6 +175,7 @@ mod tests {
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
+            arguments: None,
             client_ip: Some("::ffff:10.0.0.9".parse().unwrap()),
             transport: "http",
             access_key: Some("ALICE"),
@@ -241,6 +249,7 @@ mod tests {
             request_id: "00AB",
             entry_index: 0,
             version_id: None,
+            arguments: None,
             client_ip: None,
             transport: "http",
             access_key: None,

@@ -27,6 +27,8 @@ pub struct Entry {
     pub version_id: Option<String>,
     /// The error code, if this resource failed independently of the response.
     pub error: Option<String>,
+    /// The arguments of an operator's command, without secrets.
+    pub arguments: Option<String>,
 }
 
 /// The authorization decisions for a request's main resource and for any other objects that the
@@ -41,6 +43,7 @@ struct TrailState {
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
     error: Option<String>,
+    arguments: Option<String>,
     branches: Vec<Arc<AuditTrail>>,
 }
 
@@ -91,6 +94,11 @@ impl AuditTrail {
         self.0.lock().error = Some(code.to_owned());
     }
 
+    /// Records the arguments of an operator's command, which must not include secrets.
+    pub fn record_arguments(&self, arguments: String) {
+        self.0.lock().arguments = Some(arguments);
+    }
+
     /// The first of [`AuditTrail::entries`].
     pub fn first(&self) -> Option<Entry> {
         let state = self.0.lock();
@@ -121,6 +129,7 @@ impl TrailState {
             verdict,
             version_id: self.version_id.clone(),
             error: self.error.clone(),
+            arguments: self.arguments.clone(),
         })
     }
 }

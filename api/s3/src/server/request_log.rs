@@ -240,6 +240,7 @@ impl RequestRecord {
             },
             access_key: response.and_then(|response| response.access_key.as_deref()),
             verdict: None,
+            arguments: None,
             version_id: version_id.as_deref(),
             method: self.request.method.as_str(),
             path: self.request.uri.path(),

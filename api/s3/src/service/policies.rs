@@ -73,7 +73,12 @@ impl Operations {
         request: S3Request<PutBucketPolicyInput>,
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let text = request.input.policy;
+        // Some editors start a policy file with a byte order mark.
+        let text = request
+            .input
+            .policy
+            .trim_start_matches('\u{feff}')
+            .to_owned();
         let settings = buckets::settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;

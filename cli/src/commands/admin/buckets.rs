@@ -1,11 +1,12 @@
 //! `tenfour admin bucket`: manages buckets without an S3 client, using the same create and delete
 //! logic as gateways.
 
+use super::user_names::any_access_key;
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, anyhow, bail};
+use serde_json::json;
 use tenfour_access::acl_request::RequestedAcl;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::internal_gateway::with_internal_gateway;
-use tenfour_daemon::table;
+use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
 use tenfour_ops::dates::iso_date;
@@ -26,90 +27,74 @@ pub enum BucketCommand {
         /// Owner: the name or an access key of a user who can own buckets [default: root].
         #[arg(long, value_name = "USER")]
         owner: Option<String>,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// List all buckets.
-    List {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
-    },
+    List,
     /// Remove an empty bucket, aborting its multipart uploads.
     Remove {
         /// Bucket name.
         #[arg(value_parser = BucketName::new)]
         name: BucketName,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
 }
 
-pub(super) async fn run(command: BucketCommand) -> Result<()> {
+pub(super) async fn run(session: &Session, command: BucketCommand) -> Result<()> {
     match command {
-        BucketCommand::Create {
-            name,
-            owner,
-            which: cluster,
-        } => create(name, owner.as_deref(), &cluster).await,
-        BucketCommand::List { which: cluster } => list(&cluster).await,
-        BucketCommand::Remove {
-            name,
-            which: cluster,
-        } => remove(name, &cluster).await,
+        BucketCommand::Create { name, owner } => create(name, owner.as_deref(), session).await,
+        BucketCommand::List => list(session).await,
+        BucketCommand::Remove { name } => remove(name, session).await,
     }
 }
 
-async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArguments) -> Result<()> {
-    let section = cluster.load_cluster_section()?;
-    let create_future = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
-        let metadata = gateway.metadata();
-        let config = metadata.refresh_config().await?;
-        if let Some(bucket) = config.buckets.get(&name) {
-            bail!(
-                "bucket {name} already exists; it is owned by {}",
-                display_name(&config, &bucket.owner)
-            );
-        }
-        let (owner, owner_id) = resolve_owner(&config, owner)?;
-        let mut settings = BucketSettings::default();
-        let requester = Requester::new(&owner.access_key, &owner.secret_key);
-        acls::init_bucket(
-            gateway,
-            (&requester, &name),
-            None,
-            &RequestedAcl::default(),
-            &mut settings,
-        )
-        .await
-        .map_err(rejection_to_error)?;
-        let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
-        // Prefer `CreateBucket`, which every cluster feature level supports.
-        let command = match settings == BucketSettings::default() {
-            true => ClusterCommand::CreateBucket {
-                name,
-                owner,
-                created_ms,
-            },
-            false => ClusterCommand::CreateBucketWithSettings {
-                name,
-                owner,
-                created_ms,
-                settings,
-            },
-        };
-        super::commit_cluster_command(metadata, command).await?;
-        Ok(display_name(&config, &requester.access_key))
-    });
-    println!("created bucket {name}, owned by {}", create_future.await?);
+async fn create(name: BucketName, owner: Option<&str>, session: &Session) -> Result<()> {
+    let create_future =
+        session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
+            let metadata = gateway.metadata();
+            let config = metadata.refresh_config().await?;
+            if let Some(bucket) = config.buckets.get(&name) {
+                bail!(
+                    "bucket {name} already exists; it is owned by {}",
+                    display_name(&config, &bucket.owner)
+                );
+            }
+            let (owner, owner_id) = resolve_owner(&config, owner)?;
+            let mut settings = BucketSettings::default();
+            let requester = Requester::new(&owner.access_key, &owner.secret_key);
+            acls::init_bucket(
+                gateway,
+                (&requester, &name),
+                None,
+                &RequestedAcl::default(),
+                &mut settings,
+            )
+            .await
+            .map_err(rejection_to_error)?;
+            let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
+            // Prefer `CreateBucket`, which every cluster feature level supports.
+            let command = match settings == BucketSettings::default() {
+                true => ClusterCommand::CreateBucket {
+                    name,
+                    owner,
+                    created_ms,
+                },
+                false => ClusterCommand::CreateBucketWithSettings {
+                    name,
+                    owner,
+                    created_ms,
+                    settings,
+                },
+            };
+            super::commit_cluster_command(metadata, command).await?;
+            Ok(display_name(&config, &requester.access_key))
+        });
+    let owner = create_future.await?;
+    outln!(session, "created bucket {name}, owned by {owner}");
+    session.set_result(json!({ "name": name.as_str(), "owner": owner }));
     Ok(())
 }
 
-async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
-    let section = cluster.load_cluster_section()?;
-    let removal = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
+async fn remove(name: BucketName, session: &Session) -> Result<()> {
+    let removal = session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
         let config = gateway.metadata().refresh_config().await?;
         let User {
             access_key,
@@ -126,11 +111,8 @@ async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
         .with_context(|| format!("failed to remove the bucket {name}"))
 }
 
-async fn list(cluster: &ClusterArguments) -> Result<()> {
-    let config = connect(&cluster.load_cluster_section()?)
-        .await?
-        .refresh_config()
-        .await?;
+async fn list(session: &Session) -> Result<()> {
+    let config = session.metadata().await?.refresh_config().await?;
     let mut buckets: Vec<&Bucket> = config.buckets.values().collect();
     buckets.sort_by(|a, b| a.name.as_str().cmp(b.name.as_str()));
     let format_row = |bucket: &Bucket| {
@@ -148,8 +130,20 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
             versioning.to_owned(),
         ]
     };
+    let bucket_json = |bucket: &&Bucket| {
+        let versioning = match config.bucket_settings(bucket.id).versioning {
+            Versioning::Off => "off",
+            Versioning::Enabled => "enabled",
+            Versioning::Suspended => "suspended",
+        };
+        json!({
+            "name": bucket.name.as_str(), "owner": display_name(&config, &bucket.owner), "created": iso_date(bucket.created_ms),
+            "versioning": versioning, "being_removed": bucket.state == BucketState::Closing,
+        })
+    };
+    session.set_result(buckets.iter().map(bucket_json).collect());
     let rows: Vec<_> = buckets.into_iter().map(format_row).collect();
-    table::print(&["bucket", "owner", "created", "versions"], &rows);
+    session.table(&["bucket", "owner", "created", "versions"], &rows);
     Ok(())
 }
 
@@ -169,16 +163,10 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
         let root = root_user(config).context("the cluster has no root user")?;
         return Ok((root, root.access_key.clone()));
     };
-    let find_by_name = || {
-        config
-            .users
-            .values()
-            .find(|user| user.display_name == name_or_key)
-    };
-    let user = config.users.get(name_or_key).or_else(find_by_name);
-    let user = user.with_context(|| {
-        format!("no user has the name or access key {name_or_key}: see `tenfour admin user list`")
-    })?;
+    let user = config
+        .users
+        .get(&any_access_key(config, name_or_key)?)
+        .context("no such user")?;
     let directory = directory(config);
     let Some(id) = directory.owner_id(&user.access_key) else {
         bail!(

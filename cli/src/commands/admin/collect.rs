@@ -1,8 +1,8 @@
 //! `tenfour admin collect`: resumes garbage collection after the metadata was restored or rolled
 //! back.
 
+use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
-use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_metadata_client::api::cluster::{ClusterSuccess, StateMark};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 
@@ -11,16 +11,12 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 pub enum CollectCommand {
     /// Resume garbage collection after the metadata was restored or rolled back. From then on,
     /// shards that the metadata does not reference are deleted.
-    Resume {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
-    },
+    Resume,
 }
 
-pub async fn run(command: CollectCommand) -> Result<()> {
-    let CollectCommand::Resume { which: cluster } = command;
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
+    let CollectCommand::Resume = command;
+    let metadata = session.metadata().await?;
     let ClusterResponse::StateMark(previous) =
         metadata.cluster_query(ClusterQuery::StateMark).await?
     else {
@@ -36,7 +32,8 @@ pub async fn run(command: CollectCommand) -> Result<()> {
     };
     match metadata.cluster_command(set_mark_command).await? {
         Ok(ClusterSuccess::StateMark(current)) if current == state_mark => {
-            println!(
+            outln!(
+                session,
                 "the nodes now accept the current metadata as authoritative, and resume garbage \
                  collection"
             );

@@ -1,10 +1,10 @@
 //! `tenfour admin defaults`: shows and changes the default settings of new buckets.
 
+use crate::commands::session::Session;
 use anyhow::{Result, bail};
+use serde_json::json;
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::table;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
@@ -30,9 +30,6 @@ pub struct DefaultsArguments {
     /// Whether new buckets block all public access.
     #[arg(long, value_name = "SWITCH")]
     public_access_block: Option<Switch>,
-    /// Cluster to connect to.
-    #[command(flatten)]
-    which: ClusterArguments,
 }
 
 fn parse_ownership(name: &str) -> Result<Ownership> {
@@ -41,8 +38,8 @@ fn parse_ownership(name: &str) -> Result<Ownership> {
 }
 
 /// Applies the given options, and prints all defaults.
-pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let current = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
@@ -72,20 +69,21 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
                 Err(error) => bail!("rejected: {error}"),
             }
         }
-        print_defaults(new_defaults);
+        print_defaults(session, new_defaults);
         return Ok(());
     }
     bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
-fn print_defaults(defaults: BucketDefaults) {
+fn print_defaults(session: &Session, defaults: BucketDefaults) {
+    session.set_result(json!({ "object_ownership": defaults.object_ownership.name(), "public_access_block": defaults.public_access_block }));
     let block_state = if defaults.public_access_block {
         "on"
     } else {
         "off"
     };
     let make_row = |name: &str, value: &str| vec![name.to_owned(), value.to_owned()];
-    table::print(
+    session.table(
         &["new buckets", ""],
         &[
             make_row("object ownership", defaults.object_ownership.name()),

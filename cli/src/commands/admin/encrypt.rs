@@ -1,21 +1,18 @@
 //! `tenfour admin encrypt`: encrypts the plaintext objects of a bucket.
 
-use super::kms::KmsArguments;
+use super::kms::MasterKeyArguments;
+use crate::commands::session::{Session, noteln};
 use anyhow::{Context, Result, bail};
-use indicatif::{ProgressBar, ProgressStyle};
-use std::time::Duration;
-use tenfour_daemon::internal_gateway::with_gateway;
+use serde_json::json;
+
+use tenfour_gateway::Gateway;
 use tenfour_gateway::jobs::encrypt::{EncryptionProgress, EncryptionScope};
-use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::index::VersionEntry;
 use tenfour_ops::OpError;
 use tenfour_ops::requester::{Requester, root_user};
 use tenfour_rdma::Fabric;
 use tenfour_report::units::ByteSize;
 use tenfour_types::BucketName;
-
-/// Enough memory to copy several stripes at once.
-const POOL_BYTES: usize = 128 << 20;
 
 /// Options of `tenfour admin encrypt`.
 #[derive(clap::Args, Clone, Debug)]
@@ -37,31 +34,19 @@ pub struct EncryptArguments {
     #[arg(long, default_value_t = Fabric::Auto)]
     fabric: Fabric,
     #[command(flatten)]
-    of: KmsArguments,
+    master_keys: MasterKeyArguments,
 }
 
 /// Encrypts the bucket, showing progress.
-pub async fn run(arguments: EncryptArguments) -> Result<()> {
-    let section = arguments.of.section()?;
-    let config = GatewayConfig {
-        fabric: arguments.fabric,
-        pool_bytes: POOL_BYTES,
-        keys: arguments.of.keys_config()?,
-        ..GatewayConfig::new(
-            section.cluster_id()?,
-            section.cluster_key()?,
-            section.metadata.clone(),
-        )
-    };
-    let bar =
-        ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
-    bar.enable_steady_tick(Duration::from_millis(200));
+pub async fn run(session: &Session, arguments: EncryptArguments) -> Result<()> {
+    let keys = arguments.master_keys.load(session)?;
     let mut last_progress = EncryptionProgress::default();
-    let result = with_gateway(config, async |gateway| {
-        encrypt_objects(gateway, &arguments, &bar, &mut last_progress).await
-    })
-    .await;
-    bar.finish_and_clear();
+    let result = session
+        .with_gateway(arguments.fabric, keys, async |gateway| {
+            encrypt_objects(gateway, &arguments, session, &mut last_progress).await
+        })
+        .await;
+
     let progress = result.with_context(|| match &last_progress.resume_after {
         Some(key) => {
             format!(
@@ -73,7 +58,11 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
         }
         None => "nothing was encrypted".to_owned(),
     })?;
-    println!("{}", format_summary(&progress));
+    session.print(format_summary(&progress));
+    session.set_result(json!({
+        "encrypted": progress.encrypted_versions, "encrypted_bytes": progress.encrypted_bytes,
+        "already_encrypted": progress.skipped_versions, "failed": progress.failed_versions,
+    }));
     match progress.failed_versions {
         0 => Ok(()),
         failed => bail!("{failed} objects could not be encrypted"),
@@ -83,7 +72,7 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
 async fn encrypt_objects(
     gateway: &Gateway,
     arguments: &EncryptArguments,
-    bar: &ProgressBar,
+    session: &Session,
     last_progress: &mut EncryptionProgress,
 ) -> Result<EncryptionProgress> {
     let config = gateway.metadata().refresh_config().await?;
@@ -98,14 +87,14 @@ async fn encrypt_objects(
     let on_progress =
         |progress: &EncryptionProgress, version: &VersionEntry, failure: Option<OpError>| {
             if let Some(failure) = failure {
-                bar.suspend(|| {
-                    eprintln!(
-                        "{} (version {}): {failure}",
-                        version.key, version.attributes.id
-                    );
-                });
+                noteln!(
+                    session,
+                    "{} (version {}): {failure}",
+                    version.key,
+                    version.attributes.id
+                );
             }
-            bar.set_message(format_summary(progress));
+            session.progress(|| format_summary(progress));
             last_progress.clone_from(progress);
         };
     Ok(gateway.encrypt_bucket(&access, &scope, on_progress).await?)

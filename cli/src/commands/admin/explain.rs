@@ -1,10 +1,10 @@
 //! `tenfour admin explain`: shows whether a user may perform an action, and which statement decides
 //! it. Uses the same policy evaluation as gateways.
 
+use crate::commands::session::{Session, outln};
 use anyhow::Result;
 use serde_json::json;
 use tenfour_access::Decision;
-use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_ops::explain::{ExplainQuery, explain, validate_condition_key};
 use tenfour_ops::requester::Verdict;
@@ -26,11 +26,6 @@ pub struct ExplainArguments {
     /// 127.0.0.1.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     context: Vec<(String, String)>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    which: ClusterArguments,
 }
 
 fn parse_key_value(text: &str) -> Result<(String, String)> {
@@ -40,18 +35,13 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
 }
 
 /// Prints the decision, and fails if access is denied.
-pub async fn run(arguments: ExplainArguments) -> Result<()> {
-    let config = connect(&arguments.which.load_cluster_section()?)
-        .await?
-        .refresh_config()
-        .await?;
+pub async fn run(session: &Session, arguments: ExplainArguments) -> Result<()> {
+    let config = session.metadata().await?.refresh_config().await?;
     let ExplainArguments {
         user,
         action,
         resource,
         context,
-        json,
-        ..
     } = arguments;
     let Verdict {
         principal,
@@ -68,14 +58,10 @@ pub async fn run(arguments: ExplainArguments) -> Result<()> {
         },
     )?;
     let Decision { is_allowed, reason } = &decision;
-    if json {
-        let output = json!({
-            "allowed": is_allowed, "reason": reason, "principal": principal, "action": action, "resource": resource,
-        });
-        println!("{output:#}");
-    } else {
-        println!("{decision}");
-    }
+    session.set_result(json!({
+        "allowed": is_allowed, "reason": reason, "principal": principal, "action": action, "resource": resource,
+    }));
+    outln!(session, "{decision}");
     if *is_allowed {
         Ok(())
     } else {

@@ -6,9 +6,9 @@
 //! are rejected, and it takes a new one.
 
 use super::commit_cluster_command;
+use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::table;
+use serde_json::json;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_report::cluster_status;
 use tenfour_report::gateways::{GatewayLease, leases};
@@ -18,11 +18,7 @@ use tenfour_report::units::format_elapsed;
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum GatewayCommand {
     /// List the registered gateways, and when each was last heard from.
-    List {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
-    },
+    List,
     /// End the lease of a gateway that will not restart under the same name, so that the deleted
     /// data it pins can be collected.
     Forget {
@@ -31,18 +27,20 @@ pub enum GatewayCommand {
         /// Proceed even if the gateway was heard from recently. Its running requests may fail.
         #[arg(long)]
         force: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
 }
 
-pub(super) async fn run(command: GatewayCommand) -> Result<()> {
-    let (GatewayCommand::List { which: cluster } | GatewayCommand::Forget { which: cluster, .. }) =
-        &command;
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()> {
+    let metadata = session.metadata().await?;
     let status = cluster_status(&metadata).await?;
-    let GatewayCommand::Forget { name, force, .. } = command else {
+    let GatewayCommand::Forget { name, force } = command else {
+        let lease_json = |lease: GatewayLease<'_>| {
+            let silent_ms = lease
+                .since_last_heartbeat
+                .map(|elapsed| elapsed.as_millis() as u64);
+            json!({ "name": lease.name, "silent_ms": silent_ms, "responding": !lease.is_silent() })
+        };
+        session.set_result(leases(&status).map(lease_json).collect());
         let format_row = |lease: GatewayLease<'_>| {
             let last_heard =
                 lease
@@ -52,7 +50,7 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
                     });
             vec![lease.name.to_owned(), last_heard]
         };
-        table::print(
+        session.table(
             &["gateway", "last heard"],
             &leases(&status).map(format_row).collect::<Vec<_>>(),
         );
@@ -69,7 +67,8 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
     for lease in matching_leases {
         commit_cluster_command(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
-    println!(
+    outln!(
+        session,
         "{name:?} is forgotten: data deleted since it was last heard from can now be collected"
     );
     Ok(())

@@ -1,13 +1,12 @@
 //! `tenfour admin kms usage`: counts objects by encryption key, including unencrypted ones, by
 //! listing all versions.
 
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
-use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use serde_json::json;
 use std::collections::BTreeMap;
-use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::table;
+
 use tenfour_kms::key_id_from_name;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
@@ -25,11 +24,6 @@ pub struct KeyUsageArguments {
     /// Count only this bucket.
     #[arg(long, value_name = "BUCKET")]
     bucket: Option<String>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    which: ClusterArguments,
 }
 
 /// Totals for one bucket, encryption mode and key.
@@ -49,8 +43,8 @@ struct Usage {
 /// One bucket's usage, by encryption mode and key.
 type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 
-pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
     if metadata.refresh_level().await?.level < OBJECT_VERSIONING {
         bail!(
             "nothing is encrypted: the cluster has not finished its upgrade (see `tenfour admin \
@@ -65,40 +59,33 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
         }
         None => config.buckets.values().collect(),
     };
-    let style =
-        ProgressStyle::with_template("{spinner} {human_pos} versions counted, now in {msg}")?;
-    let bar = ProgressBar::new_spinner().with_style(style);
-    bar.enable_steady_tick(Duration::from_millis(200));
     let mut usages = Vec::new();
     for bucket in buckets {
-        bar.set_message(bucket.name.to_string());
-        let usage_by_key = count_bucket_usage(&metadata, bucket, &bar).await;
+        let usage_by_key = count_bucket_usage(&metadata, bucket, session).await;
         usages.extend(
             usage_by_key
                 .with_context(|| format!("bucket {}", bucket.name))?
                 .into_values(),
         );
     }
-    bar.finish_and_clear();
+
     if let Some(id) = &arguments.id {
         usages.retain(|usage| {
             usage.key.as_deref().map(key_id_from_name) == Some(key_id_from_name(id))
         });
     }
-    if arguments.json {
-        println!("{}", serde_json::to_string_pretty(&usages)?);
-    } else {
-        print_usage(&usages, arguments.id.as_deref());
-    }
+    session.set_result(json!(usages));
+    print_usage(session, &usages, arguments.id.as_deref());
     Ok(())
 }
 
 async fn count_bucket_usage(
     metadata: &Metadata,
     bucket: &Bucket,
-    bar: &ProgressBar,
+    session: &Session,
 ) -> Result<UsageByKey> {
     let (mut usage_by_key, mut marker) = (UsageByKey::new(), None);
+    let mut version_count = 0;
     loop {
         let request = VersionsRequest {
             bucket: bucket.id,
@@ -109,7 +96,8 @@ async fn count_bucket_usage(
             with_tags: false,
         };
         let (_, page) = metadata.list_versions(request).await?;
-        bar.inc(page.entries.len() as u64);
+        version_count += page.entries.len();
+        session.progress(|| format!("{version_count} versions counted in {}", bucket.name));
         for entry in page.entries {
             let VersionListEntry::Version(entry) = entry else {
                 continue;
@@ -149,7 +137,7 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
     usage.bytes += entry.size;
 }
 
-fn print_usage(usages: &[Usage], key_id: Option<&str>) {
+fn print_usage(session: &Session, usages: &[Usage], key_id: Option<&str>) {
     let format_row = |usage: &Usage| {
         vec![
             usage.bucket.clone(),
@@ -161,8 +149,10 @@ fn print_usage(usages: &[Usage], key_id: Option<&str>) {
         ]
     };
     match key_id {
-        Some(id) if usages.is_empty() => println!("no object is encrypted with the key {id}"),
-        None if usages.is_empty() => println!("there are no objects"),
+        Some(id) if usages.is_empty() => {
+            outln!(session, "no object is encrypted with the key {id}")
+        }
+        None if usages.is_empty() => outln!(session, "there are no objects"),
         _ => {
             let header = [
                 "bucket",
@@ -172,7 +162,7 @@ fn print_usage(usages: &[Usage], key_id: Option<&str>) {
                 "noncurrent versions",
                 "size",
             ];
-            table::print(&header, &usages.iter().map(format_row).collect::<Vec<_>>());
+            session.table(&header, &usages.iter().map(format_row).collect::<Vec<_>>());
         }
     }
 }

@@ -4,13 +4,13 @@
 //! explicitly. With a configuration file for all hosts, the command first waits for every node that
 //! the file lists.
 
+use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Result, bail};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use tenfour_daemon::config::{SharedConfig, read_table};
-use tenfour_daemon::connect::{ClusterArguments, connect, connect_within};
-use tenfour_daemon::log::notice;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterRejection;
 use tenfour_placement::{ClusterMap, recommended_group_count};
@@ -24,21 +24,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates `count` placement groups, or the recommended number for the registered disks. With a
 /// shared configuration file (one for all hosts), existing groups are not an error.
-pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
-    let configured_nodes = cluster
-        .config
-        .as_deref()
+pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
+    let configured_nodes = session
+        .config_path()
         .map(expected_nodes)
         .transpose()?
         .unwrap_or_default();
-    let (section, deadline) = (
-        cluster.load_cluster_section()?,
-        Instant::now() + REGISTRATION_TIMEOUT.scaled(),
-    );
-    let metadata = match configured_nodes.is_empty() {
-        true => connect(&section).await?,
-        false => connect_within(&section, REGISTRATION_TIMEOUT.scaled()).await?,
-    };
+    let max_wait = REGISTRATION_TIMEOUT.scaled();
+    let deadline = Instant::now() + max_wait;
+    let metadata = session
+        .metadata_within((!configured_nodes.is_empty()).then_some(max_wait))
+        .await?;
     let mut last_reported_hosts = Vec::new();
     loop {
         let map = metadata.refresh_map().await?;
@@ -54,7 +50,8 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
             );
         }
         if unregistered_hosts != last_reported_hosts {
-            eprintln!(
+            noteln!(
+                session,
                 "waiting for {} of {} nodes: {}",
                 unregistered_hosts.len(),
                 configured_nodes.len(),
@@ -79,24 +76,26 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
         (map.groups.len(), map.disks.len(), map.nodes.len());
     match result {
         Ok(_) => {
-            println!(
+            outln!(
+                session,
                 "{group_count} placement groups over {disk_count} disks on {node_count} nodes"
             );
         }
         // With a shared configuration file, deployment jobs may rerun this command. Otherwise,
         // scripts rely on the error.
         Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
-            println!("placement groups already exist: {group_count}");
+            outln!(session, "placement groups already exist: {group_count}");
         }
         Err(error) => bail!("rejected: {error}"),
     }
+    session.set_result(json!({ "groups": group_count, "disks": disk_count, "nodes": node_count }));
     // The groups exist by now, so a failed status query must not fail the command.
     let status = metadata.status().await.ok();
     let min_voters =
         status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
     sizing::warnings(map.planned_tolerance().unwrap_or_default(), min_voters)
         .iter()
-        .for_each(|warning| notice(warning));
+        .for_each(|warning| session.notice(warning.as_str()));
     Ok(())
 }
 

@@ -1,32 +1,40 @@
 //! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that
 //! an upgrade is waiting for.
 
+use crate::commands::session::{Session, outln};
 use anyhow::Result;
-use tenfour_daemon::connect::{ClusterArguments, connect};
+use serde_json::json;
 use tenfour_report::level::to_text;
 
 /// Options of `tenfour admin level`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct LevelArguments {
-    #[command(flatten)]
-    which: ClusterArguments,
     /// Raise the cluster now to the highest level that all processes support, instead of a minute
     /// after the last old process stops.
     #[arg(long)]
     raise: bool,
 }
 
-pub async fn run(arguments: LevelArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+pub async fn run(session: &Session, arguments: LevelArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
     if arguments.raise {
-        println!("the cluster is at level {}", metadata.raise_level().await?);
+        let level = metadata.raise_level().await?;
+        outln!(session, "the cluster is at level {level}");
+        session.set_result(json!({ "level": level }));
         return Ok(());
     }
     let level_status = metadata.refresh_level().await?;
-    println!("the cluster is at {}", to_text(&level_status));
+    outln!(session, "the cluster is at {}", to_text(&level_status));
+    let lagging_processes: Vec<_> = level_status
+        .lagging_processes
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    session.set_result(json!({ "level": level_status.level, "supported": level_status.max_supported, "waiting_for": lagging_processes }));
     if level_status.level < level_status.max_supported && level_status.lagging_processes.is_empty()
     {
-        println!(
+        outln!(
+            session,
             "all processes support level {}; the level will be raised within a minute, or \
              immediately with --raise",
             level_status.max_supported
@@ -35,6 +43,6 @@ pub async fn run(arguments: LevelArguments) -> Result<()> {
     level_status
         .lagging_processes
         .iter()
-        .for_each(|process| println!("  waiting for: {process}"));
+        .for_each(|process| outln!(session, "  waiting for: {process}"));
     Ok(())
 }

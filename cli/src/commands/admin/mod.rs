@@ -8,6 +8,7 @@ mod defaults;
 mod encrypt;
 pub mod explain;
 mod gateways;
+mod inventory;
 mod key_usage;
 mod kms;
 mod lay_groups;
@@ -21,6 +22,7 @@ pub mod restore;
 pub mod scrub;
 mod split_group;
 mod token;
+mod user_names;
 mod users;
 
 pub use buckets::BucketCommand;
@@ -32,6 +34,7 @@ pub use replicas::ReplicaCommand;
 pub use token::TokenCommand;
 pub use users::UserCommand;
 
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
 use collect::CollectCommand;
 use defaults::DefaultsArguments;
@@ -40,11 +43,11 @@ use explain::ExplainArguments;
 use level::LevelArguments;
 use move_group::MoveGroupArguments;
 use restore::RestoreArguments;
+use serde_json::json;
 use split_group::SplitGroupArguments;
-use tenfour_daemon::config::ClusterSection;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::internal_gateway::with_internal_gateway;
-use tenfour_daemon::verify;
+use tenfour_kms::KeysConfig;
+
+use tenfour_daemon::verify::{WidthSummary, verify_all};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_rdma::Fabric;
@@ -66,7 +69,7 @@ pub enum AdminCommand {
     /// if denied.
     Explain(ExplainArguments),
     /// List the statements of stored policies that can never apply; exit status 1 if there are any.
-    CheckPolicies(check_policies::CheckPoliciesArguments),
+    CheckPolicies,
     /// Encrypt the unencrypted objects of a bucket while it stays online.
     ///
     /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified,
@@ -77,16 +80,19 @@ pub enum AdminCommand {
     Quota(QuotaCommand),
     /// Show how many objects and bytes each bucket holds.
     Usage(UsageArguments),
-    /// Add, drain, replace and remove nodes, or return one that was marked out.
+    /// List, add, drain, replace and remove nodes, or return one that was marked out.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// List disks.
+    #[command(subcommand)]
+    Disk(inventory::DiskCommand),
     /// List gateways, or forget one that will not return.
     #[command(subcommand)]
     Gateway(GatewayCommand),
     /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
     #[command(subcommand)]
     Kms(KmsCommand),
-    /// Add, replace and remove metadata replicas, or move one to another machine.
+    /// List, add, replace and remove metadata replicas, or move one to another machine.
     #[command(subcommand)]
     Replica(ReplicaCommand),
     /// Create, list and revoke tokens that let machines join the cluster.
@@ -110,16 +116,10 @@ pub enum AdminCommand {
         /// Resume rebalancing with the default settings.
         #[arg(long)]
         resume: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// Create the placement groups of a new multi-machine cluster, once. With a configuration file
     /// for all hosts, waits for every node that it lists.
     LayGroups {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Number of placement groups [default: based on the number of disks].
         #[arg(long)]
         count: Option<u32>,
@@ -134,9 +134,6 @@ pub enum AdminCommand {
     Level(LevelArguments),
     /// Back up the metadata now, in addition to the gateways' automatic backups.
     BackupMetadata {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Transport to the nodes: auto, verbs, shm or tcp.
         #[arg(long, default_value_t = Fabric::Auto)]
         fabric: Fabric,
@@ -146,9 +143,6 @@ pub enum AdminCommand {
     RestoreMetadata(RestoreArguments),
     /// Read every shard on every disk now, and repair those that are damaged or missing.
     Scrub {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Return immediately; `tenfour status` shows the progress.
         #[arg(long)]
         no_wait: bool,
@@ -156,62 +150,46 @@ pub enum AdminCommand {
     /// Ask the nodes to read and verify every shard of every stripe; exit status 1 when one is
     /// missing or damaged.
     Verify {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Transport to the nodes: auto, verbs, shm or tcp.
         #[arg(long, default_value_t = Fabric::Auto)]
         fabric: Fabric,
     },
 }
 
-pub async fn run(command: AdminCommand) -> Result<()> {
+pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
     match command {
-        AdminCommand::User(command) => users::run(command).await,
-        AdminCommand::Bucket(command) => buckets::run(command).await,
-        AdminCommand::Defaults(arguments) => defaults::run(arguments).await,
-        AdminCommand::Explain(arguments) => explain::run(arguments).await,
-        AdminCommand::CheckPolicies(arguments) => check_policies::run(arguments).await,
-        AdminCommand::Encrypt(arguments) => encrypt::run(arguments).await,
-        AdminCommand::Quota(command) => quotas::run(command).await,
-        AdminCommand::Usage(arguments) => quotas::show_usage(arguments).await,
-        AdminCommand::Node(command) => nodes::run(command).await,
-        AdminCommand::Gateway(command) => gateways::run(command).await,
-        AdminCommand::Replica(command) => replicas::run(command).await,
-        AdminCommand::Token(command) => token::run(command).await,
+        AdminCommand::User(command) => users::run(session, command).await,
+        AdminCommand::Bucket(command) => buckets::run(session, command).await,
+        AdminCommand::Defaults(arguments) => defaults::run(session, arguments).await,
+        AdminCommand::Explain(arguments) => explain::run(session, arguments).await,
+        AdminCommand::CheckPolicies => check_policies::run(session).await,
+        AdminCommand::Encrypt(arguments) => encrypt::run(session, arguments).await,
+        AdminCommand::Quota(command) => quotas::run(session, command).await,
+        AdminCommand::Usage(arguments) => quotas::show_usage(session, arguments).await,
+        AdminCommand::Node(command) => nodes::run(session, command).await,
+        AdminCommand::Disk(inventory::DiskCommand::List) => inventory::list_disks(session).await,
+        AdminCommand::Gateway(command) => gateways::run(session, command).await,
+        AdminCommand::Replica(command) => replicas::run(session, command).await,
+        AdminCommand::Token(command) => token::run(session, command).await,
         AdminCommand::Rebalance {
             slots,
             bandwidth,
             pause,
             resume,
-            which: cluster,
         } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
             let slots = if pause { Some(0) } else { slots };
-            rebalance::set_rate(&metadata, slots, bandwidth.map(|size| size.0), resume).await
+            rebalance::set_rate(session, slots, bandwidth.map(|size| size.0), resume).await
         }
-        AdminCommand::Kms(command) => kms::run(command).await,
-        AdminCommand::Collect(command) => collect::run(command).await,
-        AdminCommand::LayGroups {
-            which: cluster,
-            count,
-        } => lay_groups::run(&cluster, count).await,
-        AdminCommand::SplitGroup(arguments) => split_group::run(arguments).await,
-        AdminCommand::MoveGroup(arguments) => move_group::run(arguments).await,
-        AdminCommand::Level(arguments) => level::run(arguments).await,
-        AdminCommand::BackupMetadata {
-            which: cluster,
-            fabric,
-        } => back_up_metadata(&cluster.load_cluster_section()?, fabric).await,
-        AdminCommand::RestoreMetadata(arguments) => restore::run(arguments).await,
-        AdminCommand::Scrub {
-            which: cluster,
-            no_wait,
-        } => scrub::run(&cluster.load_cluster_section()?, !no_wait).await,
-        AdminCommand::Verify {
-            which: cluster,
-            fabric,
-        } => verify::run(&cluster.load_cluster_section()?, fabric).await,
+        AdminCommand::Kms(command) => kms::run(session, command).await,
+        AdminCommand::Collect(command) => collect::run(session, command).await,
+        AdminCommand::LayGroups { count } => lay_groups::run(session, count).await,
+        AdminCommand::SplitGroup(arguments) => split_group::run(session, arguments).await,
+        AdminCommand::MoveGroup(arguments) => move_group::run(session, arguments).await,
+        AdminCommand::Level(arguments) => level::run(session, arguments).await,
+        AdminCommand::BackupMetadata { fabric } => back_up_metadata(session, fabric).await,
+        AdminCommand::RestoreMetadata(arguments) => restore::run(session, arguments).await,
+        AdminCommand::Scrub { no_wait } => scrub::run(session, !no_wait).await,
+        AdminCommand::Verify { fabric } => verify(session, fabric).await,
     }
 }
 
@@ -222,18 +200,42 @@ async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) ->
     }
 }
 
-async fn back_up_metadata(section: &ClusterSection, fabric: Fabric) -> Result<()> {
-    let backup = with_internal_gateway(section, fabric, async |gateway| {
+async fn back_up_metadata(session: &Session, fabric: Fabric) -> Result<()> {
+    let backup = session.with_gateway(fabric, KeysConfig::default(), async |gateway| {
         gateway
             .back_up_metadata()
             .await
             .context("failed to back up the metadata")
     });
     let backup = backup.await?;
-    println!(
+    session.set_result(json!({ "number": backup.number, "bytes": backup.bytes }));
+    outln!(
+        session,
         "backup {} of the metadata: {}",
         backup.number,
         ByteSize(backup.bytes)
     );
+    Ok(())
+}
+
+/// Fails if any stripe lacks an intact shard.
+async fn verify(session: &Session, fabric: Fabric) -> Result<()> {
+    let WidthSummary {
+        stripes,
+        full_width_stripes: full,
+        min_intact,
+    } = session
+        .with_gateway(fabric, KeysConfig::default(), verify_all)
+        .await?;
+    outln!(
+        session,
+        "{stripes} stripes; {full} with 14 intact shards; the worst has {min_intact}"
+    );
+    session.set_result(
+        json!({ "stripes": stripes, "full_width_stripes": full, "min_intact_shards": min_intact }),
+    );
+    if full < stripes {
+        bail!("{} stripes are below full width", stripes - full);
+    }
     Ok(())
 }

@@ -4,11 +4,11 @@
 //! Group 0, the cluster configuration group, runs on every replica and cannot be moved.
 
 use super::commit_cluster_command;
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::table;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::Locations;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
@@ -38,15 +38,16 @@ pub struct MoveGroupArguments {
     /// Whether groups move automatically to replicas that host fewer groups.
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with_all = ["group", "cancel"])]
     spread: Option<String>,
-    #[command(flatten)]
-    which: ClusterArguments,
 }
 
-pub(super) async fn run(arguments: MoveGroupArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
     if arguments.cancel {
         commit_cluster_command(&metadata, ClusterCommand::CancelMove).await?;
-        println!("the move is cancelled, unless the new replica is already a voter");
+        outln!(
+            session,
+            "the move is cancelled, unless the new replica is already a voter"
+        );
         return Ok(());
     }
     if let Some(spread) = &arguments.spread {
@@ -61,18 +62,23 @@ pub(super) async fn run(arguments: MoveGroupArguments) -> Result<()> {
     let status = metadata.status().await?;
     let (Some(group), Some(from), Some(to)) = (arguments.group, arguments.from, arguments.to)
     else {
-        print_groups(&status, locations::fetch(&metadata).await?.as_ref());
+        print_groups(
+            session,
+            &status,
+            locations::fetch(&metadata).await?.as_ref(),
+        );
         return Ok(());
     };
     let group = MetaGroupId(group);
     check_move(&status, group, from, to)?;
     commit_cluster_command(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
-    println!(
+    outln!(
+        session,
         "moving metadata group {} from replica {from} to replica {to}",
         group.0
     );
     if arguments.wait {
-        wait_for_move(&metadata, group, to).await
+        wait_for_move(session, &metadata, group, to).await
     } else {
         Ok(())
     }
@@ -138,7 +144,7 @@ fn format_ids(replicas: &[u64]) -> String {
         .join(", ")
 }
 
-fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
+fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&Locations>) {
     let format_row = |group_status: &tenfour_metadata_client::GroupStatus| {
         let leader = status
             .leader(group_status.group)
@@ -150,24 +156,36 @@ fn print_groups(status: &MetadataStatus, locations: Option<&Locations>) {
             format_ids(&group_status.learners),
         ]
     };
+    let groups = status.groups().map(|group| {
+        json!({ "group": group.group.0, "leader": status.leader(group.group), "voters": group.voters, "learners": group.learners })
+    });
+    session.set_result(json!({
+        "groups": groups.collect::<Vec<_>>(), "move": locations::as_json(locations),
+        "spread": locations.is_some_and(|locations| locations.is_auto_spread_enabled),
+    }));
     let rows: Vec<_> = status.groups().map(format_row).collect();
-    table::print(&["group", "leader", "replicas", "learning"], &rows);
+    session.table(&["group", "leader", "replicas", "learning"], &rows);
     match locations.is_some_and(|locations| locations.is_auto_spread_enabled) {
         true => {
-            println!(
+            outln!(
+                session,
                 "groups move automatically to replicas that host fewer groups; disable this with \
                  --spread off"
             );
         }
-        false => println!("groups do not move automatically; enable this with --spread on"),
+        false => outln!(
+            session,
+            "groups do not move automatically; enable this with --spread on"
+        ),
     }
     to_text(locations)
         .iter()
-        .for_each(|moves| println!("{moves}"));
+        .for_each(|moves| outln!(session, "{moves}"));
 }
 
 /// Waits until the group has moved.
 async fn wait_for_move(
+    session: &Session,
     metadata: &Metadata,
     group: MetaGroupId,
     destination_replica: u64,
@@ -175,14 +193,20 @@ async fn wait_for_move(
     loop {
         let locations = locations::fetch(metadata).await?.unwrap_or_default();
         if locations.current_move.is_none() {
-            return report_move(&locations, group, destination_replica);
+            check_moved(&locations, group, destination_replica)?;
+            outln!(
+                session,
+                "metadata group {} has moved to replica {destination_replica}",
+                group.0
+            );
+            return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
-/// Reports the outcome of a finished move, and fails if the group did not move.
-fn report_move(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
+/// Fails if a finished move did not move the group.
+fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
     if !locations.may_host(group, destination_replica) {
         bail!(
             "metadata group {} was not moved to replica {destination_replica}: the move was cancelled, or kept \
@@ -190,16 +214,12 @@ fn report_move(locations: &Locations, group: MetaGroupId, destination_replica: u
             group.0
         );
     }
-    println!(
-        "metadata group {} has moved to replica {destination_replica}",
-        group.0
-    );
     Ok(())
 }
 
 /// Moves each group on `replica` to the replica that hosts the fewest groups. A group is not moved
 /// if all other replicas already host it.
-pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
+pub(super) async fn evacuate(session: &Session, metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;
         let Some((group, destination_replica)) = next_move(&status, replica) else {
@@ -214,11 +234,12 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
             },
         )
         .await?;
-        println!(
+        outln!(
+            session,
             "moving metadata group {} from replica {replica} to replica {destination_replica}",
             group.0
         );
-        wait_for_move(metadata, group, destination_replica).await?;
+        wait_for_move(session, metadata, group, destination_replica).await?;
     }
 }
 
@@ -323,8 +344,8 @@ mod tests {
             groups,
             ..Locations::default()
         };
-        assert!(report_move(&locations, MetaGroupId(1), 3).is_ok());
-        let reason = report_move(&locations, MetaGroupId(1), 4)
+        assert!(check_moved(&locations, MetaGroupId(1), 3).is_ok());
+        let reason = check_moved(&locations, MetaGroupId(1), 4)
             .unwrap_err()
             .to_string();
         assert!(

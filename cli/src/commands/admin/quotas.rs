@@ -1,13 +1,13 @@
 //! `tenfour admin quota` and `tenfour admin usage`: manage the quotas of buckets and users, and
 //! show their usage.
 
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::table;
 use tenfour_metadata_client::api::cluster::{BucketChange, IdentityChange, Quota};
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Bucket, ClusterCommand, ClusterRejection, Config};
@@ -31,8 +31,8 @@ pub struct QuotaSubject {
     /// Bucket that the quota applies to.
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
-    /// Access key of the user that the quota applies to, across all buckets that it owns.
-    #[arg(long, value_name = "KEY")]
+    /// Name or access key of the user that the quota applies to, across all buckets that it owns.
+    #[arg(long, value_name = "USER")]
     user: Option<String>,
 }
 
@@ -59,7 +59,7 @@ pub enum QuotaCommand {
     Set {
         /// The bucket or user that the quota applies to.
         #[command(flatten)]
-        whose: QuotaSubject,
+        subject: QuotaSubject,
         /// Maximum size, such as 10TiB, or `none` for no limit.
         #[arg(long, value_name = "SIZE")]
         bytes: Option<Limit<ByteSize>>,
@@ -69,25 +69,15 @@ pub enum QuotaCommand {
         /// Maximum number of buckets that a user may own.
         #[arg(long, value_name = "N", conflicts_with = "bucket")]
         buckets: Option<Limit<u64>>,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// Remove all limits from a bucket or a user.
     Remove {
         /// The bucket or user that the quota applies to.
         #[command(flatten)]
-        whose: QuotaSubject,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
+        subject: QuotaSubject,
     },
     /// Show all quotas, and how much of each is in use.
-    Show {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
-    },
+    Show,
 }
 
 /// Options of `tenfour admin usage`.
@@ -99,43 +89,34 @@ pub struct UsageArguments {
     /// Show exact sizes in bytes.
     #[arg(long)]
     exact: bool,
-    /// Cluster to connect to.
-    #[command(flatten)]
-    which: ClusterArguments,
 }
 
-pub(super) async fn run(command: QuotaCommand) -> Result<()> {
+pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> {
     match command {
         QuotaCommand::Set {
-            whose: subject,
+            subject,
             bytes,
             objects,
             buckets,
-            which: cluster,
         } => {
             ensure!(
                 bytes.is_some() || objects.is_some() || buckets.is_some(),
                 "specify a limit: --bytes, --objects, or --buckets for a user"
             );
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
+            let metadata = session.metadata().await?;
             let update = |current: Quota| Quota {
                 bytes: bytes.map_or(current.bytes, |limit| limit.0.map(|size| size.0)),
                 objects: objects.map_or(current.objects, |limit| limit.0),
                 buckets: buckets.map_or(current.buckets, |limit| limit.0),
             };
             change_quota(&metadata, &subject, update).await?;
-            print_quotas(&metadata, Some(&subject)).await
+            print_quotas(session, &metadata, Some(&subject)).await
         }
-        QuotaCommand::Remove {
-            whose: subject,
-            which: cluster,
-        } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
+        QuotaCommand::Remove { subject } => {
+            let metadata = session.metadata().await?;
             change_quota(&metadata, &subject, |_| Quota::default()).await
         }
-        QuotaCommand::Show { which: cluster } => {
-            print_quotas(&connect(&cluster.load_cluster_section()?).await?, None).await
-        }
+        QuotaCommand::Show => print_quotas(session, &session.metadata().await?, None).await,
     }
 }
 
@@ -188,12 +169,12 @@ async fn change_bucket_quota(
 
 async fn change_user_quota(
     metadata: &Metadata,
-    access_key: &str,
+    user: &str,
     update: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let document_name = Quota::user_document(&owner_id(&config, access_key)?);
+        let document_name = Quota::user_document(&owner_id(&config, user)?);
         let current_quota = config
             .identities
             .documents
@@ -229,17 +210,19 @@ async fn change_user_quota(
     bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
-/// Returns the owner id for an access key. A user's quota is stored under this id, so that it
-/// applies to all of the user's keys.
-fn owner_id(config: &Config, access_key: &str) -> Result<String> {
-    ensure!(
-        config.users.contains_key(access_key),
-        "no user has the access key {access_key}"
-    );
-    directory(config).owner_id(access_key).map(str::to_owned).with_context(|| {
-        format!("{access_key} belongs to an IAM user, and IAM users own no buckets; set quotas on the \
-             buckets that it uses")
-    })
+/// Returns a user's owner id. A user's quota is stored under this id, so that it applies to all of
+/// the user's keys.
+fn owner_id(config: &Config, user: &str) -> Result<String> {
+    let access_key = &super::user_names::any_access_key(config, user)?;
+    directory(config)
+        .owner_id(access_key)
+        .map(str::to_owned)
+        .with_context(|| {
+            format!(
+                "{user} is an IAM user, and IAM users own no buckets; set quotas on the \
+             buckets that it uses"
+            )
+        })
 }
 
 fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
@@ -273,6 +256,10 @@ fn format_usage(usage: String, limit: Option<String>) -> String {
     format!("{usage} of {}", limit.unwrap_or_else(|| "any".to_owned()))
 }
 
+fn usage_json((kind, name): (&str, &str), usage: Usage, quota: Quota) -> Value {
+    json!({ kind: name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.objects, "quota_bytes": quota.bytes })
+}
+
 fn quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
     let format_size = |bytes| ByteSize(bytes).to_string();
     let format_count = |number: u64| number.to_string();
@@ -283,7 +270,11 @@ fn quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
     ]
 }
 
-async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()> {
+async fn print_quotas(
+    session: &Session,
+    metadata: &Metadata,
+    subject: Option<&QuotaSubject>,
+) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let reports = fetch_usage(metadata, &config, None).await?;
     let owner = subject
@@ -293,7 +284,7 @@ async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Re
     let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
         subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
     };
-    let mut rows = Vec::new();
+    let (mut rows, mut results) = (Vec::new(), Vec::new());
     for BucketUsageReport {
         bucket,
         usage: used,
@@ -301,6 +292,7 @@ async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Re
     } in reports.iter().filter(|report| !report.quota.is_unlimited())
     {
         if is_selected(Some(&bucket.name), None) {
+            results.push(usage_json(("bucket", bucket.name.as_str()), *used, *quota));
             rows.push(
                 [
                     quota_row(format!("bucket {}", bucket.name), *used, *quota),
@@ -324,6 +316,14 @@ async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Re
         let owner_usage = owned_buckets.iter().fold(Usage::default(), |sum, report| {
             sum.saturating_add(report.usage)
         });
+        let user_name = config
+            .users
+            .get(quota_owner)
+            .map_or(quota_owner, |user| &user.display_name);
+        let mut result = usage_json(("user", user_name), owner_usage, quota);
+        (result["owner"], result["buckets"]) = (json!(quota_owner), json!(owned_buckets.len()));
+        result["quota_buckets"] = json!(quota.buckets);
+        results.push(result);
         let bucket_usage = format_usage(
             owned_buckets.len().to_string(),
             quota.buckets.map(|limit| limit.to_string()),
@@ -336,16 +336,17 @@ async fn print_quotas(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Re
             .concat(),
         );
     }
+    session.set_result(Value::Array(results));
     if rows.is_empty() {
-        println!("no quotas are set");
+        outln!(session, "no quotas are set");
     } else {
-        table::print(&["quota", "bytes", "objects", "buckets"], &rows);
+        session.table(&["quota", "bytes", "objects", "buckets"], &rows);
     }
     Ok(())
 }
 
-pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
     if let Some(name) = &arguments.bucket {
         find_bucket(&config, name)?;
@@ -372,12 +373,19 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
             bucket.owner,
         ]
     };
-    let rows: Vec<_> = fetch_usage(&metadata, &config, arguments.bucket.as_ref())
-        .await?
-        .into_iter()
-        .map(format_row)
-        .collect();
-    table::print(
+    let reports = fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?;
+    let report_json = |report: &BucketUsageReport| {
+        let mut result = usage_json(
+            ("bucket", report.bucket.name.as_str()),
+            report.usage,
+            report.quota,
+        );
+        result["owner"] = json!(report.bucket.owner);
+        result
+    };
+    session.set_result(reports.iter().map(report_json).collect());
+    let rows: Vec<_> = reports.into_iter().map(format_row).collect();
+    session.table(
         &[
             "bucket",
             "objects",

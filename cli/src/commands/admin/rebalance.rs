@@ -1,8 +1,9 @@
 //! `tenfour admin rebalance`: controls how fast shards move when the cluster grows or shrinks.
 
 use super::commit_cluster_command;
+use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
-use tenfour_metadata_client::Metadata;
+use serde_json::json;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use tenfour_report::rebalancing::RemainingMoves;
@@ -10,11 +11,12 @@ use tenfour_report::units::ByteSize;
 
 /// Applies the given rate limits, if any, and prints the limits now in effect.
 pub(super) async fn set_rate(
-    metadata: &Metadata,
+    session: &Session,
     max_slots: Option<u32>,
     bytes_per_second: Option<u64>,
     resume: bool,
 ) -> Result<()> {
+    let metadata = &session.metadata().await?;
     let ClusterResponse::Rebalancing(rebalancing) =
         metadata.cluster_query(ClusterQuery::Rebalancing).await?
     else {
@@ -47,9 +49,12 @@ pub(super) async fn set_rate(
         Some(0) => "no bandwidth limit".to_owned(),
         Some(bytes) => format!("each node reads {}/s", ByteSize(bytes)),
     };
-    println!(
+    let remaining_moves = RemainingMoves::fetch(metadata, &map).await?;
+    outln!(
+        session,
         "{slots_text}; {bandwidth_text}\n{}",
-        RemainingMoves::fetch(metadata, &map).await?.to_text()
+        remaining_moves.to_text()
     );
+    session.set_result(json!({ "slots": rate.slots, "bytes_per_second": rate.bytes_per_second, "rebalancing": remaining_moves.as_json() }));
     Ok(())
 }

@@ -5,15 +5,17 @@
 //! those of either the old or the new membership. Every command can be rerun after an interruption.
 
 use super::move_group;
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
-use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_metadata_client::{Metadata, MetadataError, MetadataStatus};
 use tenfour_types::{HostPort, Level, MetaGroupId};
 
 /// Subcommands of `tenfour admin replica`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ReplicaCommand {
+    /// List the replicas, with their addresses and roles.
+    List,
     /// Add a replica. Start it first, with an empty directory and an `id` that has never been used.
     Add {
         /// Address or host name that the new replica listens on.
@@ -22,9 +24,6 @@ pub enum ReplicaCommand {
         /// replicas add capacity, but not fault tolerance.
         #[arg(long)]
         learner: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// Replace a replica with a new one, for example to move it to another machine.
     Replace {
@@ -32,9 +31,6 @@ pub enum ReplicaCommand {
         old: u64,
         /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// Permanently remove a replica.
     Remove {
@@ -43,20 +39,15 @@ pub enum ReplicaCommand {
         /// Proceed even if the metadata will survive fewer replica losses.
         #[arg(long)]
         force: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
 }
 
-pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
-    let (ReplicaCommand::Add { which: cluster, .. }
-    | ReplicaCommand::Replace { which: cluster, .. }
-    | ReplicaCommand::Remove { which: cluster, .. }) = &command;
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()> {
+    let metadata = session.metadata().await?;
     let status = metadata.status().await?;
     let voters = voters(&status)?;
     match command {
+        ReplicaCommand::List => super::inventory::list_replicas(session).await?,
         ReplicaCommand::Add {
             address,
             learner: true,
@@ -73,7 +64,8 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 .add_host(new_replica, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
-            println!(
+            outln!(
+                session,
                 "replica {new_replica} was added, and can host groups moved to it: see `tenfour admin \
                  move-group`\n{CONFIGURATION_NOTE}"
             );
@@ -83,9 +75,12 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            add_learner(&metadata, &status, new_replica, address).await?;
+            add_learner(session, &metadata, &status, new_replica, address).await?;
             change_voters(&metadata, Some(new_replica), None).await?;
-            println!("replica {new_replica} is now a voter\n{CONFIGURATION_NOTE}");
+            outln!(
+                session,
+                "replica {new_replica} is now a voter\n{CONFIGURATION_NOTE}"
+            );
         }
         ReplicaCommand::Replace {
             old: old_replica,
@@ -114,12 +109,13 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 );
             }
             check_no_other_learner(&metadata, &status, new_replica)?;
-            println!("replica {new_replica} is catching up");
+            outln!(session, "replica {new_replica} is catching up");
             metadata
                 .replace_replica(old_replica, new_replica, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
-            println!(
+            outln!(
+                session,
                 "replica {new_replica} has replaced {old_replica} as a voter; the old replica can be stopped in a \
                  minute\n{CONFIGURATION_NOTE}"
             );
@@ -132,7 +128,7 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
             let status = match metadata.locations().await? {
                 None => status,
                 Some(_) => {
-                    move_group::evacuate(&metadata, replica).await?;
+                    move_group::evacuate(session, &metadata, replica).await?;
                     metadata.status().await?
                 }
             };
@@ -155,7 +151,8 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 );
             }
             change_voters(&metadata, None, Some(replica)).await?;
-            println!(
+            outln!(
+                session,
                 "replica {replica} was removed, and can be stopped in a \
                  minute\n{CONFIGURATION_NOTE}"
             );
@@ -169,13 +166,14 @@ const CONFIGURATION_NOTE: &str = "all processes learn of the change within a min
 
 /// Adds a replica as a learner, and waits for it to catch up.
 async fn add_learner(
+    session: &Session,
     metadata: &Metadata,
     status: &MetadataStatus,
     replica: u64,
     address: HostPort,
 ) -> Result<()> {
     check_no_other_learner(metadata, status, replica)?;
-    println!("replica {replica} is catching up");
+    outln!(session, "replica {replica} is catching up");
     metadata
         .add_replica(replica, address)
         .await

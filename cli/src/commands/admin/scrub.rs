@@ -3,17 +3,18 @@
 //! The request is stored in the cluster configuration group (group 0), so it survives a leader
 //! change, and a node that is down scrubs when it returns.
 
+use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
-use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
 use std::time::Duration;
-use tenfour_daemon::config::ClusterSection;
-use tenfour_daemon::connect::connect;
+
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ClusterSuccess, ScrubProgress};
 use tenfour_placement::NodeState;
 use tenfour_report::cluster_status;
 use tenfour_report::scrub::{bad_shards, sum};
+use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -23,8 +24,8 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a scrub on all nodes. With `wait`, waits for the scrub and the resulting repairs to
 /// finish.
-pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
-    let metadata = connect(section).await?;
+pub async fn run(session: &Session, wait: bool) -> Result<()> {
+    let metadata = session.metadata().await?;
     let totals_before = sum(&cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
         Ok(ClusterSuccess::Scrub(scrub_id)) => scrub_id,
@@ -34,22 +35,30 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
         Err(error) => bail!("rejected: {error}"),
     };
     if !wait {
-        println!("scrub started on all nodes; `tenfour status` shows the progress");
+        outln!(
+            session,
+            "scrub started on all nodes; `tenfour status` shows the progress"
+        );
         return Ok(());
     }
-    let totals_after_scrub = wait_for_scrub(&metadata, scrub_id).await?;
+    let totals_after_scrub = wait_for_scrub(session, &metadata, scrub_id).await?;
     let totals_after = wait_for_repair(&metadata, totals_after_scrub).await?;
     let (bad_count, intact_count) = (
         bad_shards(&totals_after).saturating_sub(bad_shards(&totals_before)),
         totals_after.intact.saturating_sub(totals_before.intact),
     );
-    println!(
+    outln!(
+        session,
         "{intact_count} shards are intact, {bad_count} were bad: {}",
         describe_damage(&totals_before, &totals_after)
     );
     let down_nodes = unavailable_nodes(&cluster_status(&metadata).await?);
+    session.set_result(json!({
+        "intact_shards": intact_count, "bad_shards": bad_count, "unrepaired_shards": totals_after.pending_rebuilds, "nodes_down": down_nodes,
+    }));
     if !down_nodes.is_empty() {
-        println!(
+        outln!(
+            session,
             "these nodes are down, and will scrub when they return: {}",
             down_nodes.join(", ")
         );
@@ -66,9 +75,11 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
 }
 
 /// Waits until every node that is up has completed scrub `scrub_id`.
-async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgress> {
-    let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes} read, {msg}")?;
-    let bar = ProgressBar::new(0).with_style(style);
+async fn wait_for_scrub(
+    session: &Session,
+    metadata: &Metadata,
+    scrub_id: u64,
+) -> Result<ScrubProgress> {
     loop {
         let status = cluster_status(metadata).await?;
         let is_done = |node: &NodeId| {
@@ -87,17 +98,18 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
             up_nodes.copied().partition(is_done);
         let totals = sum(&status);
         if pending_nodes.is_empty() {
-            bar.finish_and_clear();
             return Ok(totals);
         }
-        bar.set_length(totals.bytes_to_read);
-        bar.set_position(totals.bytes_read);
-        bar.set_message(format!(
-            "{} nodes done, {} remaining, {} bad shards",
-            finished_nodes.len(),
-            pending_nodes.len(),
-            totals.pending_rebuilds
-        ));
+        session.progress(|| {
+            format!(
+                "{} of {} read, {} nodes done, {} remaining, {} bad shards",
+                ByteSize(totals.bytes_read),
+                ByteSize(totals.bytes_to_read),
+                finished_nodes.len(),
+                pending_nodes.len(),
+                totals.pending_rebuilds
+            )
+        });
         sleep(POLL_INTERVAL).await;
     }
 }

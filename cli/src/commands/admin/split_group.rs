@@ -1,11 +1,11 @@
 //! `tenfour admin split-group`: splits a metadata group in two, online.
 
 use super::commit_cluster_command;
+use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Result, bail};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterSuccess, Splits};
@@ -32,15 +32,13 @@ pub struct SplitGroupArguments {
     /// 20 million].
     #[arg(long, value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
     above: Option<u64>,
-    #[command(flatten)]
-    which: ClusterArguments,
 }
 
-pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
-    let metadata = connect(&arguments.which.load_cluster_section()?).await?;
+pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
     if arguments.cancel {
         commit_cluster_command(&metadata, ClusterCommand::CancelSplit).await?;
-        println!("the split is cancelled");
+        outln!(session, "the split is cancelled");
         return Ok(());
     }
     if let Some(max_objects) = arguments.above {
@@ -57,7 +55,7 @@ pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
         object_counts(&metadata).await?,
     );
     let Some(group) = arguments.group.map(MetaGroupId) else {
-        print_groups(&metadata, &splits, &object_counts);
+        print_groups(session, &metadata, &splits, &object_counts);
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
@@ -72,7 +70,8 @@ pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
             .map_or(String::new(), |object_count| {
                 format!(", which has {object_count} objects,")
             });
-        println!(
+        outln!(
+            session,
             "half of the keys of metadata group {}{size_note} would move to a new group on the \
              same replicas. Each replica first copies the group, which needs as much disk space \
              again; clients are not affected. The split cannot be undone once the keys are \
@@ -85,48 +84,68 @@ pub(super) async fn run(arguments: SplitGroupArguments) -> Result<()> {
         .cluster_command(ClusterCommand::SplitGroup { group })
         .await?
     {
-        Ok(ClusterSuccess::Group(new_group)) => println!(
+        Ok(ClusterSuccess::Group(new_group)) => outln!(
+            session,
             "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
-            group.0, new_group.0
+            group.0,
+            new_group.0
         ),
         Ok(_) => bail!("unexpected response type from the metadata service"),
         Err(error) => bail!("rejected: {error}"),
     }
     if arguments.wait {
-        wait_for_split(&metadata).await
+        wait_for_split(session, &metadata).await
     } else {
         Ok(())
     }
 }
 
-fn print_groups(metadata: &Metadata, splits: &Splits, object_counts: &BTreeMap<MetaGroupId, u64>) {
+fn print_groups(
+    session: &Session,
+    metadata: &Metadata,
+    splits: &Splits,
+    object_counts: &BTreeMap<MetaGroupId, u64>,
+) {
     let config = metadata.config();
+    let count_slots =
+        |group: &MetaGroupId| config.slots.iter().filter(|slot| *slot == group).count();
+    let group_json = |group: &MetaGroupId| json!({ "group": group.0, "objects": object_counts.get(group), "key_slots": count_slots(group) });
+    let groups: Vec<_> = metadata.index_groups().iter().map(group_json).collect();
+    session.set_result(json!({ "groups": groups, "split_above": splits.objects_max, "split": splitting::as_json(splits) }));
     let format_row = |group: &MetaGroupId| {
-        let slot_count = config.slots.iter().filter(|slot| *slot == group).count();
+        let slot_count = count_slots(group);
         let object_count = object_counts
             .get(group)
             .map_or("being counted".to_owned(), u64::to_string);
         vec![group.0.to_string(), object_count, slot_count.to_string()]
     };
     let rows: Vec<_> = metadata.index_groups().iter().map(format_row).collect();
-    table::print(&["group", "objects", "key slots"], &rows);
+    session.table(&["group", "objects", "key slots"], &rows);
     match splits.objects_max {
-        Some(limit) => println!("groups with more than {limit} objects are split automatically"),
-        None => println!("groups are not split automatically; enable this with --above OBJECTS"),
+        Some(limit) => outln!(
+            session,
+            "groups with more than {limit} objects are split automatically"
+        ),
+        None => outln!(
+            session,
+            "groups are not split automatically; enable this with --above OBJECTS"
+        ),
     }
-    to_text(splits).iter().for_each(|split| println!("{split}"));
+    to_text(splits)
+        .iter()
+        .for_each(|split| outln!(session, "{split}"));
 }
 
 /// Waits until no split is in progress.
-async fn wait_for_split(metadata: &Metadata) -> Result<()> {
+async fn wait_for_split(session: &Session, metadata: &Metadata) -> Result<()> {
     let mut last_reported = String::new();
     while let Some(progress) = to_text(&splitting::fetch(metadata).await?) {
         if progress != last_reported {
-            eprintln!("{progress}");
+            noteln!(session, "{progress}");
             last_reported = progress;
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
-    println!("the split is complete");
+    outln!(session, "the split is complete");
     Ok(())
 }

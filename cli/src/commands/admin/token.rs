@@ -1,13 +1,14 @@
 //! `tenfour admin token`: manages join tokens. A token lets its holder add machines with
 //! `tenfour join` until it expires or is revoked.
 
+use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, bail};
+use serde_json::json;
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::joining::tokens::{self, ROLES, Token};
 use tenfour_daemon::joining::{DocumentUpdates, update_documents};
-use tenfour_daemon::table;
 use tenfour_metadata_client::JoinToken;
+use tenfour_ops::dates::iso_date;
 use tenfour_report::units::{Period, format_age_since, format_elapsed, now_ms};
 
 const DEFAULT_LIFETIME: Period = Period(Duration::from_hours(1));
@@ -22,42 +23,26 @@ pub enum TokenCommand {
     Create {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]
-        lasts: Period,
+        lifetime: Period,
         /// Roles that machines joining with the token may run. Only those that run gateways receive
         /// the master key.
         #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
         roles: Vec<String>,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// List the tokens that have not been revoked.
-    List {
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
-    },
+    List,
     /// Revoke a token. Machines that have already joined are not affected.
     Revoke {
         /// The token's id as shown by `list`, or the full token.
         token: String,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
 }
 
-pub(super) async fn run(command: TokenCommand) -> Result<()> {
-    let (TokenCommand::Create { which: cluster, .. }
-    | TokenCommand::List { which: cluster }
-    | TokenCommand::Revoke { which: cluster, .. }) = &command;
-    let section = cluster.load_cluster_section()?;
-    let metadata = connect(&section).await?;
+pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> {
+    let (section, metadata) = (session.cluster_section()?, session.metadata().await?);
     match command {
         TokenCommand::Create {
-            lasts: lifetime,
-            roles,
-            ..
+            lifetime, roles, ..
         } => {
             let (token, now) = (
                 JoinToken::new(&section.cluster_key()?, rand::random()),
@@ -79,13 +64,17 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                     .collect::<Result<DocumentUpdates>>()
             })
             .await?;
-            println!("{}", token.reveal());
+            session.print(token.reveal());
             let address = section
                 .metadata
                 .first()
                 .map(ToString::to_string)
                 .unwrap_or_default();
-            eprintln!(
+            session.set_result(json!({
+                "token": token.reveal(), "id": format!("{:016x}", token.id()), "expires": iso_date(expires_at_ms), "address": address,
+            }));
+            noteln!(
+                session,
                 "the token is valid for {lifetime}; on the new machine, run: tenfour join \
                  {address} --token …"
             );
@@ -107,7 +96,9 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 ]
             };
             let all_tokens = tokens::list(&*metadata.refresh_config().await?);
-            table::print(
+            let token_json = |(id, token): (&u64, &Token)| json!({ "id": format!("{id:016x}"), "created": iso_date(token.created_ms), "expires": iso_date(token.until_ms), "roles": token.roles });
+            session.set_result(all_tokens.iter().map(token_json).collect());
+            session.table(
                 &["token", "made", "expires", "for"],
                 &all_tokens.into_iter().map(format_row).collect::<Vec<_>>(),
             );
@@ -126,7 +117,7 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 Ok(vec![tokens::document_update(id, None)?])
             })
             .await?;
-            println!("revoked the token {id:016x}");
+            outln!(session, "revoked the token {id:016x}");
         }
     }
     Ok(())

@@ -1,16 +1,18 @@
 //! `tenfour admin user`: manages users and their access keys.
 
 use super::commit_cluster_command;
+use super::user_names::{any_access_key, single_access_key};
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
 use futures::StreamExt as _;
 use futures::future::join_all;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use tenfour_access::directory::{Changes, escape_unprintable};
 use tenfour_daemon::config::{self, Credentials};
-use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::local::keys::{self, check_secret_key, validate_root_credentials};
-use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
@@ -54,88 +56,69 @@ pub enum UserCommand {
         /// The user's secret key.
         #[command(flatten)]
         secret: SecretArguments,
-        /// The cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// List the users.
-    List {
-        /// The cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
-    },
+    List,
     /// Replace the secret key of a user or of root. The old key is rejected from now on; the user
     /// keeps its buckets.
     RotateSecret {
-        /// The user's access key, which does not change.
-        access_key: String,
+        /// The user's name or access key. The access key does not change.
+        user: String,
         /// The new secret key.
         #[command(flatten)]
         secret: SecretArguments,
-        /// The cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
     /// Disable a user: requests with any of its access keys are rejected.
     Disable {
-        /// Any of the user's access keys.
-        access_key: String,
-        /// The cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
+        /// The user's name, or any of its access keys.
+        user: String,
     },
     /// Enable an access key of a disabled user.
     Enable {
-        /// The access key to enable. The user's other keys stay disabled.
-        access_key: String,
-        /// The cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
+        /// The access key to enable, or the name of a user with only one. The user's other keys stay
+        /// disabled.
+        user: String,
     },
     /// Remove a user. Its buckets are transferred to the root user.
     Remove {
-        /// The user's access key.
-        access_key: String,
-        /// The cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
+        /// The user's name, or any of its access keys.
+        user: String,
     },
 }
 
-pub(super) async fn run(command: UserCommand) -> Result<()> {
+pub(super) async fn run(session: &Session, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Add {
             name,
             access_key,
             secret,
-            which: cluster,
-        } => add(name, access_key, secret, &cluster).await,
-        UserCommand::List { which: cluster } => list(&cluster).await,
-        UserCommand::RotateSecret {
-            access_key,
-            secret,
-            which: cluster,
-        } => rotate_secret(&access_key, secret, &cluster).await,
-        UserCommand::Disable {
-            access_key,
-            which: cluster,
-        } => set_enabled(&cluster, &access_key, false).await,
-        UserCommand::Enable {
-            access_key,
-            which: cluster,
-        } => set_enabled(&cluster, &access_key, true).await,
-        UserCommand::Remove {
-            access_key,
-            which: cluster,
-        } => remove(&access_key, &cluster).await,
+        } => add(name, access_key, secret, session).await,
+        UserCommand::List => list(session).await,
+        UserCommand::RotateSecret { user, secret } => {
+            let access_key = single_access_key(&*fetch_config(session).await?, &user)?;
+            rotate_secret(&access_key, secret, session).await
+        }
+        UserCommand::Disable { user } => {
+            let access_key = any_access_key(&*fetch_config(session).await?, &user)?;
+            set_enabled(session, &access_key, false).await
+        }
+        UserCommand::Enable { user } => {
+            let access_key = single_access_key(&*fetch_config(session).await?, &user)?;
+            set_enabled(session, &access_key, true).await
+        }
+        UserCommand::Remove { user } => remove(&user, session).await,
     }
+}
+
+async fn fetch_config(session: &Session) -> Result<Arc<Config>> {
+    Ok(session.metadata().await?.refresh_config().await?)
 }
 
 async fn add(
     name: String,
     access_key: Option<String>,
     secret: SecretArguments,
-    cluster: &ClusterArguments,
+    session: &Session,
 ) -> Result<()> {
     if name.trim().is_empty() || escape_unprintable(&name) != name {
         bail!(
@@ -154,7 +137,7 @@ async fn add(
         enabled: true,
         root: false,
     };
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+    let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
         // If a user with this name exists, persist its identity first, so that policies that name
@@ -170,7 +153,7 @@ async fn add(
         })
     })
     .await?;
-    print_keys(&user);
+    print_keys(session, &user);
     Ok(())
 }
 
@@ -239,14 +222,19 @@ async fn commit_identity_change(
         match metadata.cluster_command(batch_command).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
+            // The metadata service has one rejection for its limit on all kinds of entries.
+            Err(ClusterRejection::TooManyBuckets) => bail!(
+                "LimitExceeded: the cluster has reached its limit on users, access keys and \
+                 buckets; remove some that are no longer needed"
+            ),
             Err(error) => bail!("rejected: {error}"),
         }
     }
     bail!("too many concurrent changes to users, groups, roles or policies: try again")
 }
 
-async fn list(cluster: &ClusterArguments) -> Result<()> {
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+async fn list(session: &Session) -> Result<()> {
+    let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
     let last_uses = fetch_last_uses(&metadata, &config).await;
     let bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
@@ -289,7 +277,15 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
         .map(format_row)
         .chain(keyless_rows)
         .collect();
-    table::print(
+    let row_json = |row: &Vec<String>| {
+        let cell = |column: usize| row.get(column).filter(|text| *text != "-");
+        json!({
+            "name": row.first(), "access_key": cell(1), "state": cell(2), "kind": cell(4), "last_used": cell(5),
+            "buckets": cell(3).and_then(|count| count.parse::<u64>().ok()),
+        })
+    };
+    session.set_result(rows.iter().map(row_json).collect());
+    session.table(
         &[
             "user",
             "access key",
@@ -351,13 +347,30 @@ async fn fetch_last_uses_in_group(
 }
 
 /// Removes a user with all its access keys and IAM state.
-async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
+    let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
+        let directory = directory(config);
+        let deletion = |user_name: &str| {
+            let Changes { documents, keys } = directory.force_delete_user(user_name)?;
+            let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
+            Ok(IdentityChange {
+                documents,
+                removed_users,
+                ..IdentityChange::default()
+            })
+        };
+        let has_no_keys = directory
+            .user(name_or_key)
+            .is_ok_and(|user| user.all_access_keys().next().is_none());
+        if has_no_keys && !config.users.contains_key(name_or_key) {
+            return deletion(name_or_key);
+        }
+        let access_key = any_access_key(config, name_or_key)?;
+        let access_key = access_key.as_str();
         if find_user(config, access_key)?.root {
             bail!("the root user cannot be removed");
         }
-        let directory = directory(config);
         let key_owner = directory
             .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
@@ -374,27 +387,20 @@ async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
                 ..IdentityChange::default()
             });
         };
-        let Changes { documents, keys } = directory.force_delete_user(user_name)?;
-        let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
-        Ok(IdentityChange {
-            documents,
-            removed_users,
-            ..IdentityChange::default()
-        })
+        deletion(user_name)
     })
     .await
 }
 
-async fn rotate_secret(
-    access_key: &str,
-    secret: SecretArguments,
-    cluster: &ClusterArguments,
-) -> Result<()> {
+async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Session) -> Result<()> {
     let secret_key = secret.or_generated();
     check_secret_key(&secret_key)?;
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+    let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         let existing_user = find_user(config, access_key)?;
+        if existing_user.root && !session.caller().is_root {
+            bail!("only root, with its own keys, may change root's secret key");
+        }
         reject_deleted_key(config, access_key)?;
         if existing_user.secret_key == secret_key {
             bail!(
@@ -417,17 +423,18 @@ async fn rotate_secret(
         ..find_user(&*metadata.refresh_config().await?, access_key)?.clone()
     };
     // Save before printing, since printing fails if the reader of stdout closes the pipe early.
-    let save_result = save_root_credentials(cluster, &user);
-    print_keys(&user);
+    let save_result = save_root_credentials(session, &user);
+    print_keys(session, &user);
     save_result
         .context("the secret key was changed, but saving it in the cluster's directory failed")
 }
 
 /// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
-fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> {
-    let file = cluster.data.join("credentials");
-    if cluster.config.is_some() || config::read::<Credentials>(&file)?.access_key != user.access_key
-    {
+fn save_root_credentials(session: &Session, user: &User) -> Result<()> {
+    let Some(file) = session.local_dir().map(|dir| dir.join("credentials")) else {
+        return Ok(());
+    };
+    if config::read::<Credentials>(&file)?.access_key != user.access_key {
         return Ok(());
     }
     let credentials = Credentials {
@@ -437,8 +444,10 @@ fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> 
     config::write_private(&file, &credentials)
 }
 
-fn print_keys(user: &User) {
-    println!(
+fn print_keys(session: &Session, user: &User) {
+    session.set_result(json!({ "name": user.display_name, "access_key": user.access_key, "secret_key": user.secret_key }));
+    outln!(
+        session,
         "user {}\n  access key  {}\n  secret key  {}",
         escape_unprintable(&user.display_name),
         user.access_key,
@@ -448,8 +457,8 @@ fn print_keys(user: &User) {
 
 /// Enables or disables a user. Disabling affects all of the user's access keys. Enabling affects
 /// only the given key, since the others may have been deactivated deliberately.
-async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
-    let metadata = connect(&cluster.load_cluster_section()?).await?;
+async fn set_enabled(session: &Session, access_key: &str, enabled: bool) -> Result<()> {
+    let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         if find_user(config, access_key)?.root && !enabled {
             bail!(

@@ -310,7 +310,9 @@ fn build_host_section(
         let disks_option = (!disk_list.is_empty()).then(|| format!("disks = [{disk_list}]"));
         let capacity_option = options
             .capacity
-            .map(|capacity| format!("capacity = \"{capacity}\""));
+            // Unlike `Display`, the serialized form is exact.
+            .and_then(|capacity| Value::try_from(capacity).ok())
+            .map(|capacity| format!("capacity = {capacity}"));
         let node_options = disks_option
             .into_iter()
             .chain(capacity_option)

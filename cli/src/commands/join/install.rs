@@ -85,7 +85,9 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
     for disk in &node_config.targets {
         let (dir, parent) = (&disk.folder, parent_dir(&disk.folder));
         require_mounted(dir)?;
-        check_capacity(dir, disk.capacity)?;
+        if let Some(capacity) = disk.capacity {
+            check_capacity(dir, capacity)?;
+        }
         if dir.try_exists().with_path(dir)? {
             continue;
         }

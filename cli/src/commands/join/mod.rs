@@ -54,7 +54,7 @@ pub struct JoinArguments {
     #[arg(long, value_name = "FOLDERS", value_delimiter = ',')]
     disks: Vec<String>,
     /// Capacity to use on each disk, such as 18TiB [default: the same as on all nodes].
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_capacity)]
     capacity: Option<ByteSize>,
     /// The rack (failure domain) of this machine.
     #[arg(long, value_name = "NAME")]
@@ -371,7 +371,7 @@ fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
     if !process_config.contains_key("target") {
         bail!(
             "the cluster's configuration lists no disks: pass --disks \
-             '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
+             '/mnt/disk-{{1...12}}/tenfour'"
         );
     }
     let node_config: NodeFile = process_config

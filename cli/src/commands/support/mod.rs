@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tenfour_daemon::config;
-use tenfour_daemon::connect::ClusterArguments;
+use tenfour_daemon::connect::{ClusterArguments, ClusterOptions};
 use tenfour_daemon::exporter::scrape_once;
 use tenfour_daemon::files::PathContext;
 use tenfour_daemon::log::notice;
@@ -40,7 +40,7 @@ const CONTENTS_FILE: &str = "CONTENTS.txt";
 #[derive(clap::Args, Clone, Debug)]
 pub struct SupportArguments {
     #[command(flatten)]
-    which: ClusterArguments,
+    cluster: ClusterOptions,
     /// Output file. Defaults to `tenfour-support-TIME.tar.gz` in the current directory.
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -108,14 +108,10 @@ impl Bundle {
 }
 
 /// Writes the bundle and prints its contents.
-pub async fn run(
-    SupportArguments {
-        which: cluster,
-        output,
-    }: SupportArguments,
-) -> Result<()> {
+pub async fn run(SupportArguments { cluster, output }: SupportArguments) -> Result<()> {
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
+    let cluster = cluster.resolve()?;
     // The cluster's location must be valid. Any other failure only leaves a part of the bundle
     // missing.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
@@ -159,7 +155,7 @@ async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
         concat!(env!("CARGO_PKG_VERSION"), "\n"),
     );
     for (name, description, arguments) in [
-        ("status.txt", "cluster status", &["status"][..]),
+        ("status.txt", "cluster status", &["status", "--verbose"][..]),
         (
             "status.json",
             "cluster status, as JSON",

@@ -1,7 +1,7 @@
 //! Terminal output of `tenfour top`. Control characters in client-supplied text are replaced.
 
 use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
-use tenfour_daemon::table;
+use crate::commands::session::{Session, outln};
 use tenfour_ops::counters::SlowRequest;
 use tenfour_report::units::ByteSize;
 
@@ -10,20 +10,22 @@ const DISKS_MAX: usize = 10;
 /// Maximum number of characters shown of a path.
 const PATH_CHARS_MAX: usize = 60;
 
-pub(super) fn print(rates: &Rates) {
+pub(super) fn print(session: &Session, rates: &Rates) {
     match rates.gateways.as_slice() {
-        [] => println!(
+        [] => outln!(
+            session,
             "requests: no gateway on this machine exposes its counters (set the `counters` option \
              to a socket path)"
         ),
-        gateways => println!(
+        gateways => outln!(
+            session,
             "requests to {} in the last {:.0} s",
             gateways.join(", "),
             rates.seconds
         ),
     }
     if !rates.operations.is_empty() {
-        table::print(
+        session.table(
             &[
                 "operation",
                 "req/s",
@@ -42,8 +44,8 @@ pub(super) fn print(rates: &Rates) {
         );
     }
     if !rates.slowest_requests.is_empty() {
-        println!("\nslowest requests of the last two minutes");
-        table::print(
+        outln!(session, "\nslowest requests of the last two minutes");
+        session.table(
             &[
                 "ms",
                 "first byte ms",
@@ -59,8 +61,8 @@ pub(super) fn print(rates: &Rates) {
                 .collect::<Vec<_>>(),
         );
     }
-    println!("\n{}", slow_disk_summary(&rates.disks));
-    table::print(
+    outln!(session, "\n{}", slow_disk_summary(&rates.disks));
+    session.table(
         &[
             "disk", "node", "writes/s", "write ms", "flush ms", "reads/s", "read ms", "busy ms",
             "waiting", "errors",
@@ -72,8 +74,8 @@ pub(super) fn print(rates: &Rates) {
             .map(disk_row)
             .collect::<Vec<_>>(),
     );
-    println!("\nmetadata replicas");
-    table::print(
+    outln!(session, "\nmetadata replicas");
+    session.table(
         &["replica", "flushes/s", "flush ms", "commit ms", ""],
         &rates.replicas.iter().map(replica_row).collect::<Vec<_>>(),
     );

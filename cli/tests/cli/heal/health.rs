@@ -104,7 +104,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             });
             eventually_contains(
                 &[
-                    &format!("\nhealth: {state}: "),
+                    &format!("health: {state}: "),
                     &format!("\ndisks out: {offline_disks}; "),
                 ],
                 || run_tenfour(&["status"]),

@@ -11,8 +11,8 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 
 /// Appends a node's `disks` to its `target` list.
 ///
-/// A disk's id must not change when other disks are added or removed, so it comes from `disk_ids`
-/// or from the number in the directory's name.
+/// An id in `disk_ids` is fixed. The node chooses all others, preferring the one that follows from
+/// the number in the directory's name, which earlier releases require.
 pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (
         config.remove("disks"),
@@ -28,8 +28,6 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         .map(|dir| expand_ranges(dir))
         .collect::<Result<Vec<_>>>()?
         .concat();
-    let capacity =
-        capacity.context("`disks` requires `capacity`, the space to use on each disk")?;
     let ids = ids
         .map(|ids| {
             ids.try_into()
@@ -37,21 +35,24 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         })
         .transpose()?;
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
-    let (mut disk_sections, mut used_ids) = (Vec::new(), BTreeSet::new());
+    let (mut disk_sections, mut used_ids) =
+        (Vec::new(), BTreeSet::from_iter(ids.values().copied()));
     for dir in &dirs {
         let id_from_name = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
-        let id = ids.remove(dir).or_else(id_from_name);
-        let Some(id) = id.filter(|id| used_ids.insert(*id)) else {
-            bail!(
-                "cannot derive a unique id from the name of disk {dir:?}: assign an id that the \
-                 cluster has never used, such as disk_ids = {{ {dir:?} = {} }}",
-                node * DISKS_PER_NODE + 1
-            );
-        };
+        let fixed_id = ids.remove(dir);
+        let id = fixed_id.or_else(|| id_from_name().filter(|id| used_ids.insert(*id)));
         let mut disk_section = Table::new();
-        disk_section.insert("id".to_owned(), Value::Integer(id.into()));
+        disk_section.extend(id.map(|id| ("id".to_owned(), Value::Integer(id.into()))));
+        disk_section.insert(
+            "automatic_id".to_owned(),
+            Value::Boolean(fixed_id.is_none()),
+        );
         disk_section.insert("folder".to_owned(), Value::String(dir.clone()));
-        disk_section.insert("capacity".to_owned(), capacity.clone());
+        disk_section.extend(
+            capacity
+                .clone()
+                .map(|capacity| ("capacity".to_owned(), capacity)),
+        );
         disk_sections.push(Value::Table(disk_section));
     }
     if let Some(dir) = ids.keys().next() {
@@ -101,13 +102,11 @@ mod tests {
         let replaced_disk_text =
             "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
         assert_eq!(disk_ids(replaced_disk_text).unwrap(), [7101, 7002]);
-        for invalid_text in [
-            "disks = ['/ssd']",
-            "disks = ['/a/disk-1', '/b/disk-1']",
-            "disks = ['/mnt/5000']",
+        for (text, preferred_ids) in [
+            ("disks = ['/ssd', '/mnt/5000']", &[][..]),
+            ("disks = ['/mnt/nvme{0...2}n1']", &[7001]),
         ] {
-            let error = disk_ids(invalid_text).unwrap_err().to_string();
-            assert!(error.contains("disk_ids = {"), "{error}");
+            assert_eq!(disk_ids(text).unwrap(), preferred_ids);
         }
     }
 }

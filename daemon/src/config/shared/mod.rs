@@ -8,7 +8,7 @@ mod disks;
 mod environment;
 mod ranges;
 
-use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, strip_bom};
+use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, strip_bom, with_hints};
 use anyhow::{Context, Result, bail};
 use disks::{DISKS_PER_NODE, expand_disks};
 pub use ranges::expand_ranges;
@@ -16,6 +16,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
@@ -291,6 +292,21 @@ impl SharedConfig {
         cluster
     }
 
+    /// Finds this machine: by its host name or, in a file that names hosts by their IP addresses,
+    /// by an address that it has.
+    pub fn this_host(&self) -> Result<&Host> {
+        self.find_host(&hostname()).or_else(|error| {
+            let mut local_hosts = self.hosts.iter().filter(|host| {
+                let address = strip_brackets(&host.name).parse::<IpAddr>();
+                address.is_ok_and(|address| UdpSocket::bind((address, 0)).is_ok())
+            });
+            match (local_hosts.next(), local_hosts.next()) {
+                (Some(host), None) => Ok(host),
+                _ => Err(error),
+            }
+        })
+    }
+
     /// Finds a host by its full name or, if unambiguous, by its name without the domain.
     pub fn find_host(&self, name: &str) -> Result<&Host> {
         let short_name = |name: &str| {
@@ -394,6 +410,14 @@ impl SharedConfig {
     }
 }
 
+/// Removes the brackets around an IPv6 address.
+fn strip_brackets(address: &str) -> &str {
+    let inner = address
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    inner.unwrap_or(address)
+}
+
 impl HostSection {
     fn expand_hosts(self) -> Result<Vec<Host>> {
         let names = expand_ranges(&self.name)?;
@@ -434,7 +458,7 @@ impl HostSection {
         let build_host = |((name, address), id): ((String, String), u32)| Host {
             name,
             id,
-            address,
+            address: strip_brackets(&address).to_owned(),
             rack: self.rack.clone(),
             replaces: self.replaces,
             role_options: role_options.clone(),
@@ -508,8 +532,12 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
     let display_path = path.display();
     let mut config = if SharedConfig::is_shared(&table) {
         let shared_config = SharedConfig::from_table(table)
+            .map_err(|error| with_hints(error, path))
             .with_context(|| format!("{display_path} is not a valid configuration"))?;
-        let host_result = shared_config.find_host(&host.map_or_else(hostname, str::to_owned));
+        let host_result = host.map_or_else(
+            || shared_config.this_host(),
+            |name| shared_config.find_host(name),
+        );
         host_result
             .and_then(|host| shared_config.process_config(host, T::ROLE))
             .with_context(|| display_path.to_string())?
@@ -517,12 +545,15 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
         table
     };
     environment::apply_overrides(&mut config, T::ROLE, std::env::vars())?;
-    config.try_into().with_context(|| {
-        format!(
-            "{display_path} is not a valid configuration for `tenfour {}`",
-            T::ROLE
-        )
-    })
+    config
+        .try_into()
+        .map_err(|error| with_hints(error.into(), path))
+        .with_context(|| {
+            format!(
+                "{display_path} is not a valid configuration for `tenfour {}`",
+                T::ROLE
+            )
+        })
 }
 
 /// Reads the `[cluster]` section from any kind of configuration file.
@@ -532,6 +563,7 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let context = || format!("{display_path} is not a valid configuration");
     if SharedConfig::is_shared(&table) {
         let cluster = SharedConfig::from_table(table)
+            .map_err(|error| with_hints(error, path))
             .with_context(context)?
             .cluster_table();
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
@@ -541,7 +573,10 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
         .remove("cluster")
         .context("missing [cluster] section")
         .with_context(context)?;
-    section.try_into().with_context(context)
+    section
+        .try_into()
+        .map_err(|error| with_hints(error.into(), path))
+        .with_context(context)
 }
 
 /// Returns this machine's host name.
@@ -645,6 +680,16 @@ gateway = { region = "us-1" }
             (gateway.region.as_str(), gateway.listen.to_string()),
             ("us-1", "edge.lan:9000".into())
         );
+    }
+
+    #[test]
+    fn ipv6_address_may_have_brackets() {
+        for address in ["2001:db8::{1...3}", "[2001:db8::{1...3}]"] {
+            let text = FILE.replace("10.0.0.{1...3}", address);
+            let shared_config = SharedConfig::from_table(text.parse().unwrap()).unwrap();
+            let replicas = shared_config.cluster_section().unwrap().metadata;
+            assert_eq!(replicas[0].to_string(), "[2001:db8::1]:9101");
+        }
     }
 
     #[test]

@@ -366,8 +366,9 @@ impl Layout {
             listen,
             targets: vec![DiskSection {
                 id: node_id,
+                automatic_id: false,
                 folder: disk_dir(&self.root, node_id),
-                capacity: self.plan.node_capacity,
+                capacity: Some(self.plan.node_capacity),
                 replace_lost: true,
             }],
             // All nodes share the memory of this machine.

@@ -2,8 +2,8 @@
 //! run.
 
 use super::{POLL_INTERVAL, wait_until_empty};
+use crate::commands::session::{Session, noteln, outln};
 use anyhow::Result;
-use tenfour_daemon::connect::ClusterArguments;
 use tenfour_daemon::local::layout::{node_dir, remove_node};
 use tenfour_metadata_client::Metadata;
 use tenfour_report::node_actions::{self, NodeActionError, is_leaving, node_disks};
@@ -14,30 +14,34 @@ use tokio::time::sleep;
 /// progress to finish.
 pub(super) async fn remove(
     metadata: &Metadata,
-    cluster: &ClusterArguments,
+    session: &Session,
     node: NodeId,
     wait: bool,
 ) -> Result<()> {
     let node_id = node.0;
     let map = metadata.refresh_map().await?;
     if !map.nodes.contains_key(&node)
-        && cluster.config.is_none()
-        && remove_node(&cluster.data, node_id)?
+        && let Some(dir) = session.local_dir()
+        && remove_node(dir, node_id)?
     {
-        println!("node {node_id} had already left the cluster; its process has been stopped");
+        outln!(
+            session,
+            "node {node_id} had already left the cluster; its process has been stopped"
+        );
         return Ok(());
     }
     if wait && is_leaving(&map, node) && map.slots_referencing(&node_disks(&map, node)) > 0 {
-        wait_until_empty(metadata, node).await?;
+        wait_until_empty(session, metadata, node).await?;
     }
     let disks = node_actions::close(metadata, node).await?;
-    wait_for_no_misplaced_shards(metadata, node, &disks, wait).await?;
-    println!("{}", node_actions::remove_closed(metadata, node).await?);
-    if cluster.config.is_none() {
-        remove_node(&cluster.data, node_id)?;
-        println!(
+    wait_for_no_misplaced_shards(session, metadata, node, &disks, wait).await?;
+    session.print(node_actions::remove_closed(metadata, node).await?);
+    if let Some(dir) = session.local_dir() {
+        remove_node(dir, node_id)?;
+        outln!(
+            session,
             "its process has been stopped; {} can be deleted",
-            node_dir(&cluster.data, node_id).display()
+            node_dir(dir, node_id).display()
         );
     }
     Ok(())
@@ -46,6 +50,7 @@ pub(super) async fn remove(
 /// Fails if any of the node's disks holds a misplaced shard, meaning a shard that belongs on
 /// another disk. With `wait`, waits until no such shard is left.
 async fn wait_for_no_misplaced_shards(
+    session: &Session,
     metadata: &Metadata,
     node: NodeId,
     disks: &[DiskId],
@@ -56,7 +61,7 @@ async fn wait_for_no_misplaced_shards(
         match node_actions::ensure_no_misplaced_shards(metadata, node, disks).await {
             Err(NodeActionError::NotYet { reason, .. }) if wait => {
                 if reason != last_reported {
-                    eprintln!("{reason}");
+                    noteln!(session, "{reason}");
                     last_reported = reason;
                 }
             }

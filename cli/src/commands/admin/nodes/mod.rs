@@ -6,9 +6,10 @@
 
 mod leave;
 
-use anyhow::{Result, bail};
+use crate::commands::session::{Session, noteln, outln};
+use anyhow::{Context, Result, bail};
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, READY_TIMEOUT, connect};
+use tenfour_daemon::connect::READY_TIMEOUT;
 use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
@@ -24,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `tenfour admin node`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum NodeCommand {
+    /// List the nodes, with their hosts, state and usage.
+    List,
     /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by
     /// `tenfour up`, starts them first.
     Add {
@@ -36,9 +39,6 @@ pub enum NodeCommand {
         /// Start the nodes without admitting them; they wait for a later `add` or `replace`.
         #[arg(long)]
         hold: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Wait until rebalancing has finished.
         #[arg(long)]
         wait: bool,
@@ -51,9 +51,6 @@ pub enum NodeCommand {
         /// Drain even if objects will survive fewer node losses, or free space will run low.
         #[arg(long)]
         force: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Wait until the node is empty.
         #[arg(long)]
         wait: bool,
@@ -65,9 +62,6 @@ pub enum NodeCommand {
         /// Id of a registered node that is waiting. If omitted in a cluster run by `tenfour up`, a
         /// new node is started.
         new: Option<u32>,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Wait until the old node is empty.
         #[arg(long)]
         wait: bool,
@@ -82,9 +76,6 @@ pub enum NodeCommand {
         /// With --force: proceed even if objects will be lost.
         #[arg(long, requires = "force")]
         accept_loss: bool,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
         /// Wait until nothing depends on the node, then remove it.
         #[arg(long)]
         wait: bool,
@@ -94,56 +85,41 @@ pub enum NodeCommand {
     Return {
         /// Node id.
         node: u32,
-        /// Cluster to connect to.
-        #[command(flatten)]
-        which: ClusterArguments,
     },
 }
 
-pub(super) async fn run(command: NodeCommand) -> Result<()> {
+pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
     match command {
+        NodeCommand::List => super::inventory::list_nodes(session).await,
         NodeCommand::Add {
             nodes,
             count,
             hold,
-            which: cluster,
+
             wait,
         } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
-            add(&metadata, &cluster, nodes, count, hold).await?;
+            let metadata = session.metadata().await?;
+            add(&metadata, session, nodes, count, hold).await?;
             if wait && !hold {
-                wait_until_balanced(&metadata).await
+                wait_until_balanced(session, &metadata).await
             } else {
                 Ok(())
             }
         }
-        NodeCommand::Drain {
-            node,
-            force,
-            which: cluster,
-            wait,
-        } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
-            println!(
-                "{}",
-                node_actions::drain(&metadata, NodeId(node), force).await?
-            );
+        NodeCommand::Drain { node, force, wait } => {
+            let metadata = session.metadata().await?;
+            session.print(node_actions::drain(&metadata, NodeId(node), force).await?);
             if wait {
-                wait_until_empty(&metadata, NodeId(node)).await
+                wait_until_empty(session, &metadata, NodeId(node)).await
             } else {
                 Ok(())
             }
         }
-        NodeCommand::Replace {
-            old,
-            new,
-            which: cluster,
-            wait,
-        } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
-            replace(&metadata, &cluster, NodeId(old), new).await?;
+        NodeCommand::Replace { old, new, wait } => {
+            let metadata = session.metadata().await?;
+            replace(&metadata, session, NodeId(old), new).await?;
             if wait {
-                wait_until_empty(&metadata, NodeId(old)).await
+                wait_until_empty(session, &metadata, NodeId(old)).await
             } else {
                 Ok(())
             }
@@ -152,33 +128,26 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
             node,
             force,
             accept_loss,
-            which: cluster,
+
             wait,
         } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
+            let metadata = session.metadata().await?;
             if force {
-                println!(
-                    "{}",
-                    node_actions::declare_lost(&metadata, NodeId(node), accept_loss).await?
-                );
+                session
+                    .print(node_actions::declare_lost(&metadata, NodeId(node), accept_loss).await?);
             }
             if force && !wait {
-                println!(
+                outln!(
+                    session,
                     "once nothing depends on it, remove it with `tenfour admin node remove {node}`"
                 );
                 return Ok(());
             }
-            leave::remove(&metadata, &cluster, NodeId(node), wait).await
+            leave::remove(&metadata, session, NodeId(node), wait).await
         }
-        NodeCommand::Return {
-            node,
-            which: cluster,
-        } => {
-            let metadata = connect(&cluster.load_cluster_section()?).await?;
-            println!(
-                "{}",
-                node_actions::return_to_service(&metadata, NodeId(node)).await?
-            );
+        NodeCommand::Return { node } => {
+            let metadata = session.metadata().await?;
+            session.print(node_actions::return_to_service(&metadata, NodeId(node)).await?);
             Ok(())
         }
     }
@@ -186,12 +155,12 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
 
 async fn add(
     metadata: &Metadata,
-    cluster: &ClusterArguments,
+    session: &Session,
     nodes: Vec<u32>,
     count: Option<u32>,
     hold: bool,
 ) -> Result<()> {
-    let is_local = cluster.config.is_none();
+    let is_local = session.local_dir().is_some();
     if !is_local && (count.is_some() || hold) {
         bail!(
             "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start \
@@ -206,7 +175,7 @@ async fn add(
             {
                 waiting_nodes
             }
-            _ => start_nodes(metadata, cluster, count.unwrap_or(1)).await?,
+            _ => start_nodes(metadata, session, count.unwrap_or(1)).await?,
         },
     };
     if nodes.is_empty() {
@@ -216,27 +185,24 @@ async fn add(
         );
     }
     if hold {
-        println!(
+        outln!(
+            session,
             "{} started and waiting: admit them with `tenfour admin node add`, or use one with \
              `tenfour admin node replace`",
             describe_nodes(&nodes)
         );
         return Ok(());
     }
-    println!("{}", node_actions::add(metadata, nodes).await?);
+    session.print(node_actions::add(metadata, nodes).await?);
     Ok(())
 }
 
 /// Asks `tenfour up` to start more nodes, and waits until they have registered.
-async fn start_nodes(
-    metadata: &Metadata,
-    cluster: &ClusterArguments,
-    count: u32,
-) -> Result<Vec<NodeId>> {
-    let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?
-        .into_iter()
-        .map(NodeId)
-        .collect();
+async fn start_nodes(metadata: &Metadata, session: &Session, count: u32) -> Result<Vec<NodeId>> {
+    let dir = session
+        .local_dir()
+        .context("only `tenfour up` can start nodes")?;
+    let nodes: Vec<NodeId> = add_nodes(dir, count)?.into_iter().map(NodeId).collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
@@ -250,7 +216,7 @@ async fn start_nodes(
                  registered, admit it with `tenfour admin node add {0}`",
                 unregistered_node.0,
                 READY_TIMEOUT.scaled().as_secs(),
-                cluster.data.join("logs").display()
+                dir.join("logs").display()
             );
         }
         sleep(POLL_INTERVAL / 5).await;
@@ -259,17 +225,17 @@ async fn start_nodes(
 
 async fn replace(
     metadata: &Metadata,
-    cluster: &ClusterArguments,
+    session: &Session,
     old_node: NodeId,
     new_node_id: Option<u32>,
 ) -> Result<()> {
     node_state(&*metadata.refresh_map().await?, old_node)?;
     let new_node = match new_node_id {
         Some(new) => NodeId(new),
-        None if cluster.config.is_none() => {
+        None if session.local_dir().is_some() => {
             match pending_nodes(&*metadata.refresh_map().await?).first() {
                 Some(waiting_node) => *waiting_node,
-                None => start_nodes(metadata, cluster, 1)
+                None => start_nodes(metadata, session, 1)
                     .await?
                     .first()
                     .copied()
@@ -281,17 +247,14 @@ async fn replace(
             old_node.0
         ),
     };
-    println!(
-        "{}",
-        node_actions::replace(metadata, old_node, new_node).await?
-    );
+    session.print(node_actions::replace(metadata, old_node, new_node).await?);
     Ok(())
 }
 
 /// Waits until no placement group slot references a disk of the node. Fails if the node is not
 /// draining, or its drain is cancelled.
-async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
-    wait_for_slots(metadata, |map| {
+async fn wait_until_empty(session: &Session, metadata: &Metadata, node: NodeId) -> Result<()> {
+    wait_for_slots(session, metadata, |map| {
         let slot_count = map.slots_referencing(&node_disks(map, node));
         if slot_count > 0 && !is_leaving(map, node) {
             bail!(
@@ -303,18 +266,22 @@ async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
         Ok(slot_count)
     })
     .await?;
-    println!("node {} is empty", node.0);
+    outln!(session, "node {} is empty", node.0);
     Ok(())
 }
 
 /// Waits until no slots are moving or due to move.
-async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
-    wait_for_slots(metadata, |map| Ok(map.slots_moving() + pending_slots(map))).await?;
-    println!("rebalancing is complete");
+async fn wait_until_balanced(session: &Session, metadata: &Metadata) -> Result<()> {
+    wait_for_slots(session, metadata, |map| {
+        Ok(map.slots_moving() + pending_slots(map))
+    })
+    .await?;
+    outln!(session, "rebalancing is complete");
     Ok(())
 }
 
 async fn wait_for_slots(
+    session: &Session,
     metadata: &Metadata,
     count_remaining: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {
@@ -327,7 +294,7 @@ async fn wait_for_slots(
                 return Ok(());
             }
             if remaining < last_reported / 10 * 9 {
-                eprintln!("{remaining} slots remaining");
+                noteln!(session, "{remaining} slots remaining");
                 last_reported = remaining;
             }
             if map.slots_moving() == 0

@@ -1,9 +1,10 @@
 //! Lists the metadata backups and selects the one to restore: the newest restorable one, unless the
 //! cluster was bootstrapped twice.
 
+use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
+use serde_json::json;
 use std::time::SystemTime;
-use tenfour_daemon::table;
 use tenfour_metadata_client::backup::{Backup, Chain, Chains};
 use tenfour_node::offline_recovery::FoundBackup;
 use tenfour_ops::dates::{iso_date, parse_iso_date};
@@ -41,7 +42,7 @@ fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
 }
 
 /// Prints the backups as a table.
-pub(super) fn print_backups(backups: &[FoundBackup]) {
+pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     let chains = Chains::new(complete_backups(backups));
     let format_row = |entry: &FoundBackup| match &entry.backup {
         Ok(backup) => vec![
@@ -73,17 +74,30 @@ pub(super) fn print_backups(backups: &[FoundBackup]) {
             ]
         }
     };
+    let backup_json = |entry: &FoundBackup| {
+        let backup = entry.backup.as_ref().ok();
+        json!({
+            "number": entry.number, "taken": backup.map(|backup| iso_date(backup.catalogue.created_ms)),
+            "bytes": backup.map(|backup| backup.catalogue.bytes()), "full": backup.map(Backup::is_full),
+            "restorable": backup.is_some() && chains.chain_to(entry.number).is_ok(),
+        })
+    };
+    session.set_result(backups.iter().map(backup_json).collect());
     let rows: Vec<Vec<String>> = backups.iter().map(format_row).collect();
-    table::print(&["backup", "taken", "", "size", "holds", "state"], &rows);
+    session.table(&["backup", "taken", "", "size", "holds", "state"], &rows);
 }
 
-/// Returns the chain of the newest restorable backup that matches the filter, and prints why any
+/// Returns the chain of the newest restorable backup that matches the filter, and reports why any
 /// newer backups cannot be used.
 ///
 /// A cluster that was bootstrapped again over disks with old backups restarts backup numbers at 1.
 /// If numbers and timestamps disagree on which backup is the newest, this fails, and the operator
 /// must choose.
-pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
+pub(super) fn choose_backup(
+    backups: &[FoundBackup],
+    filter: BackupFilter,
+    notify: impl Fn(String),
+) -> Result<Chain> {
     let matches_filter = |backup: &Backup| {
         filter
             .number
@@ -130,14 +144,14 @@ pub(super) fn choose_backup(backups: &[FoundBackup], filter: BackupFilter) -> Re
                     .number
                     .is_none_or(|requested_number| requested_number == *number) =>
             {
-                eprintln!("  backup {number} cannot be used: {reason}");
+                notify(format!("  backup {number} cannot be used: {reason}"));
             }
             Ok(backup) if matches_filter(backup) => {
                 if let Err(missing_number) = chains.chain_to(*number) {
-                    eprintln!(
+                    notify(format!(
                         "  backup {number} cannot be used without backup {missing_number}, which is \
                          missing or damaged"
-                    );
+                    ));
                 }
             }
             _ => {}
@@ -229,7 +243,7 @@ mod tests {
             number: requested_number,
             before_ms: None,
         };
-        choose_backup(&entries, filter).map(|chain| chain.newest().catalogue.number)
+        choose_backup(&entries, filter, drop).map(|chain| chain.newest().catalogue.number)
     }
 
     #[test]
@@ -303,6 +317,7 @@ mod tests {
                     number: None,
                     before_ms,
                 },
+                drop,
             )?;
             Ok::<_, anyhow::Error>(
                 chain

@@ -11,6 +11,7 @@ mod live_replicas;
 mod plan;
 mod report;
 
+use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, anyhow, bail};
 use choice::{BackupFilter, choose_backup, parse_time, print_backups};
 use live_replicas::SourceKind;
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
-use tenfour_daemon::config::ClusterSection;
+use tenfour_daemon::config::{ClusterSection, default_config_path};
 use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
@@ -35,11 +36,12 @@ use tokio::runtime::Handle;
 /// Options of `tenfour admin restore-metadata`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RestoreArguments {
-    /// Directory of a stopped cluster created by `tenfour up`.
-    #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
-    data: PathBuf,
+    /// Directory of a stopped cluster created by `tenfour up` [default: ./tenfour-data].
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
     /// For a multi-machine cluster: the configuration file for all hosts, or that of this host's
-    /// metadata replica. The replica is restored while the nodes are running.
+    /// metadata replica. The replica is restored while the nodes are running [default: the one in
+    /// /etc/tenfour].
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     config: Option<PathBuf>,
     /// This machine's host in a configuration file for all hosts [default: the one that matches its
@@ -105,6 +107,7 @@ enum DiskSource {
 
 /// The inputs and destinations of a restore.
 struct RestoreJob {
+    session: Session,
     section: ClusterSection,
     /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
@@ -121,10 +124,16 @@ struct RestoreJob {
 }
 
 /// Runs `tenfour admin restore-metadata`.
-pub async fn run(arguments: RestoreArguments) -> Result<()> {
-    let job = match &arguments.config {
-        Some(config) => plan::for_multi_host_cluster(&arguments, config).await?,
-        None => plan::for_local_cluster(&arguments)?,
+pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
+    let job = match session.local_dir() {
+        Some(dir) => plan::for_local_cluster(session, &arguments, dir)?,
+        None => {
+            let path = arguments
+                .config
+                .clone()
+                .map_or_else(|| default_config_path("meta"), Ok)?;
+            plan::for_multi_host_cluster(session, &arguments, &path).await?
+        }
     };
     tokio::task::spawn_blocking(move || job.run(&arguments)).await?
 }
@@ -141,7 +150,8 @@ impl RestoreJob {
             && let Some(restored) = find_interrupted(&self.replicas)?.filter(may_resume)
             && !self.is_superseded(&restored)?
         {
-            println!(
+            outln!(
+                self.session,
                 "an earlier restore was interrupted after all replicas were built; finishing it \
                  instead of starting over"
             );
@@ -149,7 +159,7 @@ impl RestoreJob {
                 restored,
                 arguments.replace || arguments.from_replica.is_some(),
             )?;
-            println!("{}", self.next_steps);
+            self.session.print(&self.next_steps);
             return Ok(());
         }
         if let Some(dir) = &arguments.from_replica {
@@ -160,7 +170,7 @@ impl RestoreJob {
             .context("restoring a backup requires access to the disks")?;
         let backups = disks.list_backups();
         if arguments.list {
-            print_backups(&backups);
+            print_backups(&self.session, &backups);
             return Ok(());
         }
         let chain = choose_backup(
@@ -169,6 +179,7 @@ impl RestoreJob {
                 number: arguments.backup,
                 before_ms: arguments.before,
             },
+            |text| self.session.notice(text),
         )?;
         if !arguments.replace {
             self.check_destinations_empty()?;
@@ -191,15 +202,16 @@ impl RestoreJob {
             });
         let (restored, comparison, mismatch_log) = build_result?;
         self.publish(restored, arguments.replace)?;
-        println!(
+        outln!(
+            self.session,
             "restored the metadata from backup {}, taken {} ago ({})",
             catalogue.number,
             format_age_since(catalogue.created_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
         );
-        print_comparison(&comparison, "the backup", &mismatch_log);
-        print_key_status(&comparison, self.master_keys.as_ref());
-        println!("{}", self.next_steps);
+        print_comparison(&self.session, &comparison, "the backup", &mismatch_log);
+        print_key_status(&self.session, &comparison, self.master_keys.as_ref());
+        self.session.print(&self.next_steps);
         Ok(())
     }
 
@@ -257,21 +269,23 @@ impl RestoreJob {
             self.build_replicas(restore_from, &joining_replicas, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
-        println!(
+        outln!(
+            self.session,
             "restored the metadata from the replica in {}",
             dir.display()
         );
         if let Some(backup) = known_backups.newest() {
-            println!(
+            outln!(
+                self.session,
                 "the newest backup known to the replica was taken {} ago",
                 format_age_since(backup.taken_ms)
             );
         }
         if disks.is_some() {
-            print_comparison(&comparison, "this state", &mismatch_log);
+            print_comparison(&self.session, &comparison, "this state", &mismatch_log);
         }
-        print_key_status(&comparison, self.master_keys.as_ref());
-        println!("{}", self.next_steps);
+        print_key_status(&self.session, &comparison, self.master_keys.as_ref());
+        self.session.print(&self.next_steps);
         Ok(())
     }
 
@@ -346,7 +360,7 @@ impl RestoreJob {
                 .context("failed to connect to the nodes")?,
         };
         for (location, reason) in &failures {
-            eprintln!("  skipped: {location}: {reason}");
+            noteln!(self.session, "  skipped: {location}: {reason}");
         }
         if disks.disk_count() == 0 {
             match &self.disk_source {
@@ -398,7 +412,8 @@ impl RestoreJob {
                 .duration_since(SystemTime::UNIX_EPOCH)?
                 .as_secs();
             let new_path = restored.move_aside(dir, unix_seconds)?;
-            println!(
+            outln!(
+                self.session,
                 "  moved the contents of {} to {}",
                 dir.display(),
                 new_path.display()

@@ -3,6 +3,7 @@
 
 use super::live_replicas::{self, SourceKind};
 use super::{DiskSource, RestoreArguments, RestoreJob};
+use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, bail};
 use rustix::process::geteuid;
 use std::collections::BTreeMap;
@@ -22,8 +23,11 @@ use tenfour_types::HostPort;
 use tenfour_types::shard_service::Topology;
 
 /// Plans the restore of a cluster created by `tenfour up`.
-pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJob> {
-    let data_dir = &arguments.data;
+pub(super) fn for_local_cluster(
+    session: &Session,
+    arguments: &RestoreArguments,
+    data_dir: &Path,
+) -> Result<RestoreJob> {
     let section = cluster_section_of(data_dir)?;
     check_file_owner(&data_dir.join("cluster.toml"))?;
     let stopped_cluster = StoppedCluster::lock(data_dir)?;
@@ -44,6 +48,7 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
         ensure_no_intact_majority(replicas.values().map(|location| &*location.dir))?;
     }
     Ok(RestoreJob {
+        session: session.clone(),
         section,
         replicas,
         joining_replicas: BTreeMap::new(),
@@ -69,6 +74,7 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
 /// Plans the restore of a multi-host cluster: either this host's replica in place, or, with
 /// `--into`, all replicas in one directory, to be copied to their hosts.
 pub(super) async fn for_multi_host_cluster(
+    session: &Session,
     arguments: &RestoreArguments,
     path: &Path,
 ) -> Result<RestoreJob> {
@@ -97,7 +103,8 @@ pub(super) async fn for_multi_host_cluster(
         .metadata
         .extend(configured_peers.values().cloned());
     if topology.is_none() && !arguments.skip_disks {
-        eprintln!(
+        noteln!(
+            session,
             "  no node knows the cluster's addresses: relying on {}, which may be out of date",
             path.display()
         );
@@ -109,6 +116,7 @@ pub(super) async fn for_multi_host_cluster(
         .filter(|replicas| !replicas.is_empty())
         .unwrap_or(configured_peers);
     let mut job = RestoreJob {
+        session: session.clone(),
         section: meta_config.cluster,
         replicas: BTreeMap::new(),
         joining_replicas: BTreeMap::new(),
@@ -165,7 +173,8 @@ pub(super) async fn for_multi_host_cluster(
         .filter(|(id, address)| *id != meta_config.id && *address != own_address)
         .collect();
     if arguments.from_replica.is_none() && !job.joining_replicas.is_empty() {
-        println!(
+        outln!(
+            session,
             "the other metadata replicas: {}",
             format_replicas(&job.joining_replicas)
         );

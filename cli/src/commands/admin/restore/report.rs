@@ -1,6 +1,7 @@
 //! Reports the result of a restore: a summary, and a file with one line for each stripe on which
 //! the restored state and the disks disagree.
 
+use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result};
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -59,6 +60,7 @@ impl MismatchLog {
 /// Prints how the disks differ from the restored state. `state_name` describes that state, such as
 /// `the backup`.
 pub(super) fn print_comparison(
+    session: &Session,
     comparison: &ComparisonTotals,
     state_name: &str,
     mismatch_log: &Path,
@@ -71,15 +73,20 @@ pub(super) fn print_comparison(
         newer_bytes,
         ..
     } = comparison;
-    println!(
+    outln!(
+        session,
         "the metadata references {stripes} stripes; {unreadable} of them cannot be read from \
          these disks"
     );
     if *moved_shards > 0 {
-        println!("{moved_shards} shards had moved since {state_name}, and were found");
+        outln!(
+            session,
+            "{moved_shards} shards had moved since {state_name}, and were found"
+        );
     }
     if *newer > 0 {
-        println!(
+        outln!(
+            session,
             "{newer} stripes (at most {}) were written after {state_name}, and belong to no known \
              object. They stay on the disks, and garbage collection is suspended, until you run \
              `tenfour admin collect resume`",
@@ -87,13 +94,17 @@ pub(super) fn print_comparison(
         );
     }
     if unreadable + newer > 0 {
-        println!("their ids are in {}", mismatch_log.display());
+        outln!(session, "their ids are in {}", mismatch_log.display());
     }
 }
 
 /// Prints whether the encryption keys were restored and can be unwrapped.
-pub(super) fn print_key_status(comparison: &ComparisonTotals, master_keys: Option<&MasterKeys>) {
+pub(super) fn print_key_status(
+    session: &Session,
+    comparison: &ComparisonTotals,
+    master_keys: Option<&MasterKeys>,
+) {
     if let Some(key_status) = keys::describe_restored(&comparison.config, master_keys) {
-        println!("{key_status}");
+        outln!(session, "{key_status}");
     }
 }

@@ -1,0 +1,153 @@
+//! Runs an operator's command in this gateway, and sends its events or its result to the client.
+
+use super::{GET_CLUSTER, invalid_request, response};
+use crate::commands::{Caller, EVENT_STREAM, Event, InvalidCommand, Outcome, PreparedCommand};
+use crate::response::ApiError;
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::body::Frame;
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
+use s3s::{Body, HttpResponse};
+use serde_json::{Value, json};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tenfour_ops::requester::RequestContext;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{block_in_place, spawn_blocking};
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+/// Maximum number of running commands that only read, and again of all others, so that watchers
+/// cannot lock out an operator.
+const RUNNING_MAX: usize = 16;
+/// Number of events that wait for a slow client before the command is blocked.
+const EVENTS_BUFFERED: usize = 64;
+/// Interval between empty lines, which keep load balancers from closing a quiet stream.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const FAILED_CODE: &str = "CommandFailed";
+
+/// Limits the number of running commands.
+pub struct CommandSlots {
+    reading: Arc<Semaphore>,
+    changing: Arc<Semaphore>,
+}
+
+impl Default for CommandSlots {
+    fn default() -> Self {
+        let [reading, changing] = [RUNNING_MAX; 2].map(|count| Arc::new(Semaphore::new(count)));
+        Self { reading, changing }
+    }
+}
+
+impl From<InvalidCommand> for ApiError {
+    fn from(error: InvalidCommand) -> Self {
+        match error {
+            InvalidCommand::Unknown => {
+                Self::new("NotFound", 404, "This gateway has no such command.")
+            }
+            InvalidCommand::Arguments(message) => invalid_request(message),
+        }
+    }
+}
+
+impl CommandSlots {
+    /// Starts an authorized command. It ends when the returned receiver is dropped.
+    pub fn start(
+        &self,
+        command: PreparedCommand,
+        caller: Caller,
+        request: &RequestContext,
+    ) -> Result<mpsc::Receiver<Event>, ApiError> {
+        let slots = if command.action == GET_CLUSTER {
+            &self.reading
+        } else {
+            &self.changing
+        };
+        let slot = slots.clone().try_acquire_owned().map_err(|_| {
+            let message = format!(
+                "This gateway is already running {RUNNING_MAX} such commands. Try again later."
+            );
+            ApiError::new("SlowDown", 503, message)
+        })?;
+        let (sender, receiver) = mpsc::channel(EVENTS_BUFFERED);
+        let (sink, request) = (sender.clone(), request.clone());
+        // Commands compute for long in large clusters, so keep them off the async workers.
+        spawn_blocking(move || {
+            let _slot = slot;
+            let send = move |event| drop(block_in_place(|| sink.blocking_send(event)));
+            Handle::current().block_on(async {
+                let outcome = tokio::select! {
+                    outcome = (command.start)(caller, Box::new(send)) => outcome,
+                    () = sender.closed() => return,
+                };
+                if matches!(outcome, Outcome::Failed { .. }) {
+                    request.trail().record_error(FAILED_CODE);
+                }
+                drop(sender.send(Event::End(outcome)).await);
+            });
+        });
+        Ok(receiver)
+    }
+}
+
+/// Waits for the command to end, and responds with its result.
+pub async fn result_response(mut events: mpsc::Receiver<Event>) -> Result<HttpResponse, ApiError> {
+    let mut result = Value::Null;
+    while let Some(event) = events.recv().await {
+        match event {
+            Event::Result(value) => result = value,
+            Event::End(Outcome::Failed { message }) => {
+                let error = json!({ "code": FAILED_CODE, "message": message, "result": result });
+                return Ok(response(StatusCode::CONFLICT, &error));
+            }
+            Event::End(_) => return Ok(response(StatusCode::OK, &result)),
+            Event::Output(_) | Event::Notice(_) | Event::Progress(_) => {}
+        }
+    }
+    Err(ApiError::new(
+        "InternalError",
+        500,
+        "The command ended unexpectedly; see the gateway's log.",
+    ))
+}
+
+/// Responds with the command's events as they happen.
+pub fn stream_response(events: mpsc::Receiver<Event>) -> HttpResponse {
+    let mut keepalive = interval(KEEPALIVE_INTERVAL);
+    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut response = HttpResponse::new(Body::http_body_unsync(EventBody { events, keepalive }));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // nginx would otherwise hold back the events.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}
+
+struct EventBody {
+    events: mpsc::Receiver<Event>,
+    keepalive: Interval,
+}
+
+impl hyper::body::Body for EventBody {
+    type Data = Bytes;
+    type Error = serde_json::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let as_line = |text: String| Frame::data(Bytes::from(text + "\n"));
+        match self.events.poll_recv(context) {
+            Poll::Ready(event) => {
+                Poll::Ready(event.map(|event| serde_json::to_string(&event).map(as_line)))
+            }
+            Poll::Pending => self
+                .keepalive
+                .poll_tick(context)
+                .map(|_| Some(Ok(as_line(String::new())))),
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! `tenfour admin node list`, `disk list` and `replica list`.
+
+use crate::commands::hosts::HostNames;
+use crate::commands::session::{Session, noteln};
+use anyhow::Result;
+use serde_json::{Value, json};
+use tenfour_report::overview::{Overview, ScanDepth};
+use tenfour_report::units::ByteSize;
+use tenfour_types::MetaGroupId;
+
+/// Subcommands of `tenfour admin disk`.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum DiskCommand {
+    /// List the disks of all nodes, with their state and usage.
+    List,
+}
+
+/// Returns the nodes and the disks, each as the objects of `--json`.
+async fn fetch(session: &Session) -> Result<(Vec<Value>, Vec<Value>)> {
+    let metadata = session.metadata().await?;
+    let overview = Overview::collect(&metadata, ScanDepth::Quick).await?;
+    let host_names = HostNames::load(session, &*metadata.refresh_config().await?);
+    let (mut nodes, mut disks) = (Vec::new(), Vec::new());
+    for (id, node) in &overview.health.status.map.nodes {
+        let (host, status) = (host_names.host_of(*id, node), overview.node_json(*id, node));
+        let node_disks = status["targets"]
+            .as_array()
+            .map(Vec::as_slice)
+            .unwrap_or_default();
+        let is_suspect = status["suspected"] == true;
+        let state = if is_suspect {
+            json!("suspect")
+        } else {
+            status["state"].clone()
+        };
+        let is_serving = !is_suspect && state != "DOWN" && state != "out";
+        let disk_json = |disk: &Value| {
+            let state = match () {
+                () if disk["state"] == "lost" => json!("lost"),
+                () if disk["late"] == true => json!("late"),
+                () if disk["healthy"] == false => json!("failed"),
+                () if !is_serving => json!("unreachable"),
+                () => disk["state"].clone(),
+            };
+            json!({
+                "id": disk["id"], "node": id.0, "host": host, "state": state, "used_bytes": disk["used_bytes"],
+                "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
+            })
+        };
+        // Nodes no longer report a lost disk once it was replaced.
+        let is_current = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
+        let node_disks: Vec<Value> = node_disks
+            .iter()
+            .filter(is_current)
+            .map(disk_json)
+            .collect();
+        let sum = |field: &str| {
+            node_disks
+                .iter()
+                .filter_map(|disk| disk[field].as_u64())
+                .sum::<u64>()
+        };
+        nodes.push(json!({
+            "id": id.0, "host": host, "rack": node.rack, "state": state, "disks": node_disks.len(),
+            "used_bytes": sum("used_bytes"), "capacity_bytes": sum("capacity_bytes"),
+            "shards_to_rebuild": status["shards_left"], "endpoints": node.endpoints,
+        }));
+        disks.extend(node_disks);
+    }
+    Ok((nodes, disks))
+}
+
+/// Shows objects as a table, given each column's title and field.
+fn show(session: &Session, objects: Vec<Value>, columns: &[(&str, &str)]) {
+    let format_cell = |object: &Value, field: &str| match &object[field] {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        bytes if field.ends_with("_bytes") => ByteSize(bytes.as_u64().unwrap_or(0)).to_string(),
+        value => value.to_string(),
+    };
+    let format_row = |object| {
+        columns
+            .iter()
+            .map(|(_, field)| format_cell(object, field))
+            .collect()
+    };
+    let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
+    session.table(&titles, &objects.iter().map(format_row).collect::<Vec<_>>());
+    session.set_result(Value::Array(objects));
+}
+
+pub(super) async fn list_nodes(session: &Session) -> Result<()> {
+    let columns = [
+        ("node", "id"),
+        ("host", "host"),
+        ("rack", "rack"),
+        ("state", "state"),
+        ("disks", "disks"),
+        ("used", "used_bytes"),
+        ("capacity", "capacity_bytes"),
+        ("shards to rebuild", "shards_to_rebuild"),
+    ];
+    show(session, fetch(session).await?.0, &columns);
+    Ok(())
+}
+
+pub(super) async fn list_disks(session: &Session) -> Result<()> {
+    let columns = [
+        ("disk", "id"),
+        ("node", "node"),
+        ("host", "host"),
+        ("state", "state"),
+        ("used", "used_bytes"),
+        ("capacity", "capacity_bytes"),
+        ("shards", "shards"),
+        ("directory", "directory"),
+        ("problem", "problem"),
+    ];
+    let disks = fetch(session).await?.1;
+    // Nodes report the directory only of a disk that is out of service.
+    let has_problems = disks.iter().any(|disk| !disk["problem"].is_null());
+    let column_count = if has_problems {
+        columns.len()
+    } else {
+        columns.len() - 2
+    };
+    show(session, disks, &columns[..column_count]);
+    Ok(())
+}
+
+pub(super) async fn list_replicas(session: &Session) -> Result<()> {
+    let status = session.metadata().await?.status().await?;
+    let group_zero = status.group(MetaGroupId(0));
+    let mut members: Vec<(u64, &str)> = Vec::new();
+    members.extend(
+        group_zero
+            .iter()
+            .flat_map(|group| &group.voters)
+            .map(|id| (*id, "voter")),
+    );
+    members.extend(
+        group_zero
+            .iter()
+            .flat_map(|group| &group.learners)
+            .map(|id| (*id, "learner")),
+    );
+    members.sort_unstable();
+    let silent_count = members
+        .iter()
+        .filter(|(id, _)| {
+            status
+                .replicas
+                .iter()
+                .all(|(_, replica)| replica.replica != *id)
+        })
+        .count();
+    let replica_json = |(id, role): (u64, &str)| {
+        let response = status
+            .replicas
+            .iter()
+            .find(|(_, replica)| replica.replica == id);
+        // A silent replica's address is certain only if there is one of each.
+        let silent_address = status
+            .unreachable
+            .first()
+            .filter(|_| (silent_count, status.unreachable.len()) == (1, 1));
+        let address = response.map(|(address, _)| address).or(silent_address);
+        json!({
+            "id": id, "address": address.map(ToString::to_string), "role": role,
+            "state": if response.is_some() { "up" } else { "DOWN" },
+            "groups": status.groups().filter(|group| group.voters.contains(&id)).count(),
+            "leads": status.groups().filter(|group| status.leader(group.group) == Some(id)).count(),
+        })
+    };
+    let columns = [
+        ("replica", "id"),
+        ("address", "address"),
+        ("role", "role"),
+        ("state", "state"),
+        ("groups", "groups"),
+        ("leads", "leads"),
+    ];
+    show(
+        session,
+        members.into_iter().map(replica_json).collect(),
+        &columns,
+    );
+    for address in &status.unreachable {
+        noteln!(
+            session,
+            "no response from the metadata replica at {address}"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Resolves a user that the operator gives by name or by access key.
+
+use anyhow::{Result, bail};
+use std::collections::BTreeSet;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::requester::directory;
+
+/// Returns the access keys that `name_or_key` stands for: itself, or all of the named user's. Deleted
+/// keys are included only if the user has no others.
+fn access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
+    if config.users.contains_key(name_or_key) {
+        return Ok(vec![name_or_key.to_owned()]);
+    }
+    let directory = directory(config);
+    let user_name = |key: &str| {
+        directory
+            .user_for_key(key)
+            .map(|user| user.entity.name.as_str())
+    };
+    let named_keys = config.users.values().filter(|key| {
+        key.display_name == name_or_key || user_name(&key.access_key) == Some(name_or_key)
+    });
+    let keys: Vec<String> = named_keys.map(|key| key.access_key.clone()).collect();
+    match keys
+        .iter()
+        .map(|key| user_name(key))
+        .collect::<BTreeSet<_>>()
+        .len()
+    {
+        0 if directory
+            .user(name_or_key)
+            .is_ok_and(|user| directory.user_keys(user).next().is_none()) =>
+        {
+            bail!("the user {name_or_key} has no access key")
+        }
+        0 => {
+            bail!("no user has the access key or name {name_or_key}: see `tenfour admin user list`")
+        }
+        1 => {}
+        _ => bail!(
+            "several users are named {name_or_key}: give one of their access keys, {}",
+            keys.join(", ")
+        ),
+    }
+    let is_deleted = |key: &String| {
+        directory
+            .user_for_key(key)
+            .is_some_and(|user| user.is_retired_key(key))
+    };
+    let (deleted_keys, current_keys): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_deleted);
+    Ok(if current_keys.is_empty() {
+        deleted_keys
+    } else {
+        current_keys
+    })
+}
+
+/// Returns one of a user's access keys, for a command that affects the whole user.
+pub(super) fn any_access_key(config: &Config, name_or_key: &str) -> Result<String> {
+    Ok(access_keys(config, name_or_key)?.swap_remove(0))
+}
+
+/// Returns a user's only access key, for a command that affects a single key.
+pub(super) fn single_access_key(config: &Config, name_or_key: &str) -> Result<String> {
+    match &access_keys(config, name_or_key)?[..] {
+        [key] => Ok(key.clone()),
+        keys => bail!(
+            "{name_or_key} has several access keys: give one of {}",
+            keys.join(", ")
+        ),
+    }
+}

@@ -1,0 +1,43 @@
+//! `tenfour completion`, `man` and `openapi`: descriptions that follow from the command line's
+//! definition.
+
+use super::operation::openapi_paths;
+use anyhow::Result;
+use std::path::PathBuf;
+use tenfour_daemon::files::PathContext;
+
+/// The commands that describe the program.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum GenerateCommand {
+    /// Print a shell's completion script, as in: source <(tenfour completion bash)
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages of all commands.
+    Man {
+        /// Directory for the pages, such as /usr/local/share/man/man1.
+        dir: PathBuf,
+    },
+    /// Print the OpenAPI description of the gateways' admin API.
+    Openapi,
+}
+
+/// Describes `program`.
+pub fn run(command: GenerateCommand, mut program: clap::Command) -> Result<()> {
+    match command {
+        GenerateCommand::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut program, "tenfour", &mut script);
+            print!("{}", String::from_utf8_lossy(&script));
+        }
+        GenerateCommand::Man { dir } => {
+            std::fs::create_dir_all(&dir).with_path(&dir)?;
+            clap_mangen::generate_to(program, &dir).with_path(&dir)?;
+        }
+        GenerateCommand::Openapi => {
+            println!("{:#}", tenfour_admin::commands::openapi(openapi_paths()))
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Finds the names of the hosts that nodes run on.
+
+use super::session::Session;
+use std::collections::BTreeMap;
+use tenfour_daemon::config::{SharedConfig, read_table};
+use tenfour_daemon::joining::host_sections;
+use tenfour_metadata_client::api::Config;
+use tenfour_placement::Node;
+use tenfour_rdma::{AdvertisedEndpoint, Endpoint};
+use tenfour_types::NodeId;
+
+/// The names of the hosts in the configuration file for all hosts, and of those that joined.
+pub struct HostNames(BTreeMap<NodeId, String>);
+
+impl HostNames {
+    pub fn load(session: &Session, config: &Config) -> Self {
+        let joined_name = |(id, section): (u32, String)| {
+            let table: toml::Table = section.parse().ok()?;
+            Some((
+                NodeId(id),
+                table.get("host")?.get(0)?.get("name")?.as_str()?.to_owned(),
+            ))
+        };
+        let mut names: BTreeMap<_, _> = host_sections(config)
+            .into_iter()
+            .filter_map(joined_name)
+            .collect();
+        let table = session.config_path().and_then(|path| read_table(path).ok());
+        if let Some(Ok(shared_config)) = table.map(SharedConfig::from_table) {
+            names.extend(
+                shared_config
+                    .nodes()
+                    .map(|(id, name)| (NodeId(id), name.to_owned())),
+            );
+        }
+        Self(names)
+    }
+
+    /// Returns the name of a node's host, or else the name or address that the node registered.
+    pub fn host_of(&self, id: NodeId, node: &Node) -> Option<String> {
+        let registered_host =
+            |text: &String| match text.parse::<AdvertisedEndpoint>().ok()?.endpoint {
+                Endpoint::TcpHost(name) | Endpoint::VerbsHost(name) => Some(name.name().to_owned()),
+                endpoint => endpoint.ip().map(|ip| ip.to_string()),
+            };
+        self.0
+            .get(&id)
+            .cloned()
+            .or_else(|| node.endpoints.iter().find_map(registered_host))
+    }
+
+    /// Turns each `n3` in a sentence into `n3 on storage-3`.
+    pub fn annotate(&self, sentence: &str) -> String {
+        let is_separator = |character: char| " ,;:()".contains(character);
+        let annotate_word = |part: &str| {
+            let word = part.trim_end_matches(is_separator);
+            let id = word
+                .strip_prefix('n')
+                .and_then(|digits| digits.parse().ok());
+            match id.and_then(|id| self.0.get(&NodeId(id))) {
+                Some(name) => part.replacen(word, &format!("{word} on {name}"), 1),
+                None => part.to_owned(),
+            }
+        };
+        sentence
+            .split_inclusive(is_separator)
+            .map(annotate_word)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_in_a_sentence_get_their_host_names() {
+        let names = HostNames([(NodeId(1), "a".to_owned()), (NodeId(3), "c".to_owned())].into());
+        assert_eq!(
+            names.annotate("2 nodes (n1, n13): t3 of n3 in /mnt/n1"),
+            "2 nodes (n1 on a, n13): t3 of n3 on c in /mnt/n1"
+        );
+    }
+}

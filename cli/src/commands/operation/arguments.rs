@@ -1,0 +1,144 @@
+//! Converts between a command's arguments and the JSON object that the admin API takes.
+//!
+//! The gateway turns the object back into a command line, so the same definitions validate both.
+
+use super::definition::Operation;
+use anyhow::{Result, bail};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command, Subcommand as _};
+use serde_json::{Map, Value, json};
+use std::any::TypeId;
+use std::path::PathBuf;
+
+/// Arguments that the operator's process acts on itself.
+const CLIENT_ARGUMENTS: [&str; 2] = ["once", "watch"];
+
+/// Returns the definitions of all operations.
+pub(super) fn definitions() -> Command {
+    ignore_environment(Operation::augment_subcommands(Command::new("tenfour")))
+}
+
+/// A gateway's environment must not supply a caller's arguments.
+fn ignore_environment(command: Command) -> Command {
+    command
+        .mut_args(|argument| argument.env(None))
+        .mut_subcommands(ignore_environment)
+}
+
+/// Whether the argument concerns the machine on which the command runs. A caller must not make a
+/// gateway read its files.
+fn is_local(argument: &Arg) -> bool {
+    argument.get_id() == "fabric"
+        || argument.get_value_parser().type_id() == TypeId::of::<PathBuf>()
+}
+
+fn own_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+    command.get_arguments().filter(|argument| {
+        !argument.is_global_set() && !CLIENT_ARGUMENTS.contains(&argument.get_id().as_str())
+    })
+}
+
+/// Returns the arguments that the admin API accepts for a command.
+pub(super) fn api_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+    own_arguments(command).filter(|argument| !is_local(argument))
+}
+
+/// Returns the name of an argument's JSON field.
+pub(super) fn field_name(argument: &Arg) -> String {
+    argument
+        .get_long()
+        .unwrap_or(argument.get_id().as_str())
+        .replace('-', "_")
+}
+
+pub(super) fn is_flag(argument: &Arg) -> bool {
+    matches!(argument.get_action(), ArgAction::SetTrue)
+}
+
+pub(super) fn is_list(argument: &Arg) -> bool {
+    matches!(argument.get_action(), ArgAction::Append)
+}
+
+/// Returns the name of the command that `matches` selects, such as `admin/node/drain`, and the
+/// arguments that were given.
+pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
+    let definitions = definitions();
+    let (mut command, mut names) = (&definitions, Vec::new());
+    while let Some((name, inner_matches)) = matches.subcommand()
+        && let Some(inner_command) = command.find_subcommand(name)
+    {
+        (command, matches) = (inner_command, inner_matches);
+        names.push(name);
+    }
+    let mut fields = Map::new();
+    for argument in own_arguments(command) {
+        let id = argument.get_id().as_str();
+        if matches!(
+            matches.value_source(id),
+            None | Some(ValueSource::DefaultValue)
+        ) {
+            continue;
+        }
+        if is_local(argument) {
+            let option = argument.get_long().unwrap_or(id);
+            bail!(
+                "--{option} cannot be used with --endpoint: the gateway uses its own configuration"
+            );
+        }
+        let raw_values = matches.get_raw(id).into_iter().flatten();
+        let values: Vec<_> = raw_values.map(|value| value.to_string_lossy()).collect();
+        let value = match () {
+            () if is_flag(argument) => json!(true),
+            () if is_list(argument) => json!(values),
+            () => json!(values.first()),
+        };
+        fields.insert(field_name(argument), value);
+    }
+    Ok((names.join("/"), fields))
+}
+
+/// Returns the command-line words for a command's JSON arguments. No value can be taken for an
+/// option.
+pub(super) fn to_words(
+    command: &Command,
+    fields: &Map<String, Value>,
+) -> Result<Vec<String>, String> {
+    if let Some(name) = fields
+        .keys()
+        .find(|name| api_arguments(command).all(|argument| field_name(argument) != **name))
+    {
+        return Err(format!("This command has no argument {name:?}."));
+    }
+    let (mut options, mut positionals) = (Vec::new(), vec!["--".to_owned()]);
+    let mut omitted_positional = None;
+    for argument in api_arguments(command) {
+        let name = field_name(argument);
+        let values = match fields.get(&name) {
+            Some(Value::Array(values)) if is_list(argument) => values.as_slice(),
+            None | Some(Value::Null) => &[],
+            Some(value) => std::slice::from_ref(value),
+        };
+        for value in values {
+            let text = match (value, argument.get_long()) {
+                (Value::Bool(is_set), Some(long)) if is_flag(argument) => {
+                    options.extend(is_set.then(|| format!("--{long}")));
+                    continue;
+                }
+                (Value::String(text), _) if !is_flag(argument) => text.clone(),
+                (Value::Number(number), _) if !is_flag(argument) => number.to_string(),
+                _ => return Err(format!("The argument {name:?} has the wrong type.")),
+            };
+            match (argument.get_long(), &omitted_positional) {
+                (Some(long), _) => options.push(format!("--{long}={text}")),
+                (None, None) => positionals.push(text),
+                (None, Some(omitted)) => {
+                    return Err(format!("The argument {name:?} requires {omitted:?}."));
+                }
+            }
+        }
+        if values.is_empty() && argument.is_positional() {
+            omitted_positional = Some(name);
+        }
+    }
+    Ok([options, positionals].concat())
+}

@@ -1,0 +1,158 @@
+//! Finds credentials, an endpoint and trusted certificates where the AWS CLI does: in the
+//! environment, and in `~/.aws/credentials` and `~/.aws/config`.
+
+use anyhow::{Context, Result, bail};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+pub(super) struct AwsCredentials {
+    pub(super) access_key: String,
+    pub(super) secret_key: String,
+    pub(super) session_token: Option<String>,
+}
+
+pub(super) struct AwsSettings {
+    profile: String,
+    credentials: Option<AwsCredentials>,
+    pub(super) endpoint: Option<String>,
+    pub(super) ca_bundle: Option<PathBuf>,
+}
+
+impl AwsSettings {
+    /// Loads the settings. As in the AWS CLI, keys in the environment take precedence over a
+    /// profile, unless that is given as an option.
+    pub(super) fn load(
+        profile_option: Option<&str>,
+        environment: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self> {
+        let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
+        let profile = profile_option
+            .map(str::to_owned)
+            .or_else(|| variable("AWS_PROFILE"));
+        let profile = profile.unwrap_or_else(|| "default".to_owned());
+        let mut options = BTreeMap::new();
+        for (name, default_path) in [
+            ("AWS_CONFIG_FILE", ".aws/config"),
+            ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
+        ] {
+            let home_path = || Some(Path::new(&variable("HOME")?).join(default_path));
+            let Some(path) = variable(name).map(PathBuf::from).or_else(home_path) else {
+                continue;
+            };
+            match std::fs::read_to_string(&path) {
+                Ok(text) => options.extend(profile_options(&text, &profile)),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => {
+                    return Err(error)
+                        .with_context(|| format!("failed to read {}", path.display()));
+                }
+            }
+        }
+        let option = |name: &str| options.get(&name.to_lowercase()).cloned();
+        let credentials_in = |source: &dyn Fn(&str) -> Option<String>| {
+            Some(AwsCredentials {
+                access_key: source("AWS_ACCESS_KEY_ID")?,
+                secret_key: source("AWS_SECRET_ACCESS_KEY")?,
+                session_token: source("AWS_SESSION_TOKEN"),
+            })
+        };
+        // The keys of a profile with a role are only the means to assume that role.
+        let profile_credentials = credentials_in(&option).filter(|_| option("role_arn").is_none());
+        let endpoint_variable =
+            variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
+        Ok(Self {
+            credentials: credentials_in(&variable)
+                .filter(|_| profile_option.is_none())
+                .or(profile_credentials),
+            endpoint: endpoint_variable.or_else(|| option("endpoint_url")),
+            ca_bundle: variable("AWS_CA_BUNDLE")
+                .or_else(|| option("ca_bundle"))
+                .map(PathBuf::from),
+            profile,
+        })
+    }
+
+    pub(super) fn credentials(&self) -> Result<&AwsCredentials> {
+        let Some(credentials) = &self.credentials else {
+            bail!(
+                "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or put keys into \
+                 the AWS profile {:?}. For a profile with a role or single sign-on, run `eval \
+                 \"$(aws configure export-credentials --format env --profile NAME)\"` instead",
+                self.profile
+            );
+        };
+        Ok(credentials)
+    }
+}
+
+/// Returns a profile's options, without those that are nested below a service such as `s3 =`.
+fn profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
+    let (mut options, mut is_in_profile, mut is_nested) = (BTreeMap::new(), false, false);
+    for line in text.trim_start_matches('\u{feff}').lines() {
+        if let Some((header, _)) = line
+            .trim()
+            .strip_prefix('[')
+            .and_then(|rest| rest.split_once(']'))
+        {
+            is_in_profile = header.strip_prefix("profile ").unwrap_or(header).trim() == profile;
+            is_nested = false;
+        } else if let Some((name, value)) = line.split_once('=')
+            && is_in_profile
+            && !(is_nested && line.starts_with([' ', '\t']))
+        {
+            is_nested = value.trim().is_empty();
+            options.insert(name.trim().to_lowercase(), value.trim().to_owned());
+        }
+    }
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_have_the_precedence_of_the_aws_cli() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join(".aws");
+        std::fs::create_dir(&dir).unwrap();
+        let keys = |name: &str| {
+            format!("[{name}]\naws_access_key_id = {name}-key\naws_secret_access_key = s\n")
+        };
+        std::fs::write(
+            dir.join("credentials"),
+            ["default", "ops", "role"].map(keys).concat(),
+        )
+        .unwrap();
+        let config = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
+        std::fs::write(dir.join("config"), config).unwrap();
+        let load = |profile, variables: &[(&str, &str)]| {
+            let mut variables = BTreeMap::from_iter(variables.iter().copied());
+            variables.insert("HOME", home.path().to_str().unwrap());
+            let settings =
+                AwsSettings::load(profile, |name| variables.get(name).map(ToString::to_string))
+                    .unwrap();
+            (
+                settings
+                    .credentials
+                    .map(|keys| keys.access_key)
+                    .unwrap_or_default(),
+                settings.endpoint,
+            )
+        };
+        let environment_keys = [
+            ("AWS_ACCESS_KEY_ID", "env-key"),
+            ("AWS_SECRET_ACCESS_KEY", "s"),
+        ];
+        let ops = ("ops-key".to_owned(), Some("http://a".to_owned()));
+        assert_eq!(load(None, &[]), ("default-key".to_owned(), None));
+        assert_eq!(load(None, &[("AWS_PROFILE", "ops")]), ops);
+        assert_eq!(load(None, &environment_keys).0, "env-key");
+        assert_eq!(load(Some("ops"), &environment_keys), ops);
+        assert_eq!(
+            (load(Some("role"), &[]).0, load(Some("other"), &[]).0),
+            (String::new(), String::new())
+        );
+    }
+}

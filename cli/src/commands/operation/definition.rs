@@ -1,0 +1,122 @@
+//! The command line of `status`, `top` and `admin`, from which the admin API is derived too.
+
+use crate::commands::admin::{self, AdminCommand};
+use crate::commands::session::Session;
+use crate::commands::status::{self, StatusArguments};
+use crate::commands::top::{self, TopArguments};
+use anyhow::Result;
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_daemon::connect::ClusterOptions;
+
+/// Pause between the runs of `status --watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The options that all operations share.
+#[derive(clap::Args, Clone, Debug)]
+#[command(next_help_heading = "Cluster and output")]
+pub struct ConnectionArguments {
+    /// URL of a gateway, such as https://s3.example.com. Uses AWS credentials from the environment
+    /// or a profile instead of the cluster key [default: AWS_ENDPOINT_URL, if this machine has no
+    /// cluster].
+    #[arg(
+        long,
+        visible_alias = "endpoint-url",
+        value_name = "URL",
+        global = true
+    )]
+    #[allow(rustdoc::bare_urls)]
+    pub endpoint: Option<String>,
+    /// AWS profile with the credentials, and optionally `endpoint_url` [default: AWS_PROFILE].
+    #[arg(long, value_name = "NAME", global = true)]
+    pub profile: Option<String>,
+    /// PEM certificates to trust for the endpoint [default: AWS_CA_BUNDLE, or the system's].
+    #[arg(long, value_name = "FILE", global = true)]
+    pub ca_bundle: Option<PathBuf>,
+    #[command(flatten)]
+    pub cluster: ClusterOptions,
+    /// Print JSON.
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+/// The commands that operate a running cluster.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub enum Operation {
+    /// Show the cluster's health: nodes, disks, placement groups, epoch and metadata leaders.
+    Status {
+        #[command(flatten)]
+        arguments: StatusArguments,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// Show current activity and the slowest operations, requests, disks and metadata replicas.
+    Top {
+        #[command(flatten)]
+        arguments: TopArguments,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+    /// Administer a cluster.
+    Admin {
+        #[command(subcommand)]
+        command: Box<AdminCommand>,
+        #[command(flatten)]
+        connection: ConnectionArguments,
+    },
+}
+
+impl Operation {
+    pub(super) fn connection(&self) -> &ConnectionArguments {
+        let (Self::Status { connection, .. }
+        | Self::Top { connection, .. }
+        | Self::Admin { connection, .. }) = self;
+        connection
+    }
+
+    /// Whether this is `status --check`.
+    pub(super) fn is_check(&self) -> bool {
+        matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
+    }
+
+    /// Whether this is disaster recovery, when no gateway works.
+    pub(super) fn needs_cluster_key(&self) -> bool {
+        matches!(self, Self::Admin { command, .. } if matches!(**command, AdminCommand::RestoreMetadata(_)))
+    }
+
+    /// Returns `None` if the operation runs only once. Each run is authorized again.
+    pub(super) fn pause_between_runs(&self) -> Option<Duration> {
+        match self {
+            Self::Status { arguments, .. } => arguments.watch.then_some(WATCH_INTERVAL),
+            Self::Top { arguments, .. } => (!arguments.once).then_some(Duration::ZERO),
+            Self::Admin { .. } => None,
+        }
+    }
+
+    /// Whether JSON is printed as one line per run.
+    pub(super) fn is_stream(&self) -> bool {
+        matches!(self, Self::Top { .. }) || self.pause_between_runs().is_some()
+    }
+
+    /// Runs the operation once.
+    pub(super) async fn execute(self, session: &Session) -> Result<()> {
+        let result = match self {
+            Self::Status { arguments, .. } => status::run(session, arguments).await,
+            Self::Top { arguments, .. } => top::run(session, arguments).await,
+            Self::Admin { command, .. } => Box::pin(admin::run(session, *command)).await,
+        };
+        session.finish(result.is_ok());
+        result
+    }
+}
+
+/// Formats an error with its chain of causes, skipping any cause that the text already ends with.
+pub fn error_text(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}

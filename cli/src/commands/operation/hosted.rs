@@ -1,0 +1,275 @@
+//! Offers the operations to a gateway's admin API: their names, their IAM actions, and their OpenAPI
+//! description.
+
+use super::arguments::{api_arguments, definitions, field_name, is_flag, is_list, to_words};
+use super::definition::{Operation, error_text};
+use crate::commands::session::{Access, Session};
+use clap::{Arg, Command, FromArgMatches as _};
+use serde_json::{Map, Value, json};
+use std::any::TypeId;
+use std::sync::Arc;
+use tenfour_admin::commands::{Commands, InvalidCommand, Outcome, PATH_PREFIX, PreparedCommand};
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_daemon::process::gateway::CommandHost;
+
+const GET_CLUSTER: &str = "tenfour:GetCluster";
+const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
+/// Arguments whose values must not be logged.
+const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
+
+/// Returns the IAM action that a command requires, or `None` if the admin API does not offer it.
+/// Some commands only show a setting unless they have arguments.
+fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
+    let words: Vec<&str> = name.split('/').collect();
+    let ["admin", ref admin_words @ ..] = words[..] else {
+        return matches!(name, "status" | "top").then_some(GET_CLUSTER);
+    };
+    Some(match admin_words {
+        ["user", _] => "tenfour:ManageUsers",
+        ["token", _] => "tenfour:ManageJoinTokens",
+        ["usage" | "explain" | "check-policies"]
+        | [_, "list"]
+        | ["quota", "show"]
+        | ["kms", "usage" | "status"] => GET_CLUSTER,
+        ["defaults" | "level" | "rebalance" | "split-group" | "move-group"] if !has_arguments => {
+            GET_CLUSTER
+        }
+        ["bucket", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
+        ["quota", _] => "tenfour:ManageQuotas",
+        ["kms", _] => "tenfour:ManageKeys",
+        ["node" | "gateway" | "replica" | "collect", _]
+        | ["level" | "rebalance" | "split-group" | "move-group"]
+        | ["lay-groups" | "backup-metadata" | "scrub" | "verify"] => UPDATE_CLUSTER,
+        _ => return None,
+    })
+}
+
+/// Returns the commands that have no subcommands, with their names.
+fn leaves(command: &Command) -> Vec<(String, &Command)> {
+    let mut commands = Vec::new();
+    for child in command.get_subcommands() {
+        let name = child.get_name();
+        let descendants = leaves(child).into_iter();
+        commands.extend(descendants.map(|(rest, leaf)| (format!("{name}/{rest}"), leaf)));
+        commands.extend((!child.has_subcommands()).then(|| (name.to_owned(), child)));
+    }
+    commands
+}
+
+/// Returns a call's operation and its IAM action.
+fn parse(
+    name: &str,
+    fields: &Map<String, Value>,
+) -> Result<(Operation, &'static str), InvalidCommand> {
+    let action = required_action(name, !fields.is_empty()).ok_or(InvalidCommand::Unknown)?;
+    let definitions = definitions();
+    let command = name
+        .split('/')
+        .try_fold(&definitions, Command::find_subcommand);
+    let words = to_words(command.ok_or(InvalidCommand::Unknown)?, fields)
+        .map_err(InvalidCommand::Arguments)?;
+    let names = ["tenfour"]
+        .into_iter()
+        .chain(name.split('/'))
+        .map(str::to_owned);
+    let operation = definitions
+        .try_get_matches_from(names.chain(words))
+        .and_then(|matches| Operation::from_arg_matches(&matches))
+        .map_err(|error| {
+            let text = error.to_string();
+            let problem = text.split("\n\n").next().unwrap_or_default();
+            InvalidCommand::Arguments(problem.trim_start_matches("error: ").to_owned())
+        })?;
+    Ok((operation, action))
+}
+
+struct HostedCommands(Arc<CommandHost>);
+
+impl std::fmt::Debug for HostedCommands {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_tuple("HostedCommands")
+            .field(&self.0.name)
+            .finish()
+    }
+}
+
+/// Returns the commands that run inside the gateway `host`.
+pub fn hosted_commands(host: CommandHost) -> Arc<dyn Commands> {
+    Arc::new(HostedCommands(Arc::new(host)))
+}
+
+impl Commands for HostedCommands {
+    fn prepare(
+        &self,
+        name: &str,
+        fields: &Map<String, Value>,
+    ) -> Result<PreparedCommand, InvalidCommand> {
+        let ((operation, action), host) = (parse(name, fields)?, self.0.clone());
+        let mut audited_arguments = fields.clone();
+        audited_arguments.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
+        Ok(PreparedCommand {
+            action,
+            audited_arguments,
+            start: Box::new(move |caller, sink| {
+                Box::pin(async move {
+                    let session = Session::new(Access::Gateway(host, caller), sink);
+                    match operation.execute(&session).await {
+                        Ok(()) => Outcome::Succeeded,
+                        Err(error) if error.is::<CheckFailed>() => Outcome::CheckFailed,
+                        Err(error) => Outcome::Failed {
+                            message: error_text(&error),
+                        },
+                    }
+                })
+            }),
+        })
+    }
+
+    fn openapi_paths(&self) -> Map<String, Value> {
+        openapi_paths()
+    }
+}
+
+/// Returns the OpenAPI path items of the commands that the admin API offers.
+pub fn openapi_paths() -> Map<String, Value> {
+    let describe = |(name, command): (String, &Command)| {
+        let properties: Map<_, _> = api_arguments(command)
+            .map(|argument| (field_name(argument), schema(argument)))
+            .collect();
+        let required_arguments =
+            api_arguments(command).filter(|argument| argument.is_required_set());
+        let required: Vec<_> = required_arguments.map(field_name).collect();
+        let mut operation = json!({
+            "operationId": name.replace(['/', '-'], "_"),
+            "summary": command.get_about().map(ToString::to_string),
+            "x-iam-action": required_action(&name, true)?,
+            "requestBody": { "content": { "application/json": { "schema": {
+                "type": "object", "properties": properties, "required": required, "additionalProperties": false,
+            } } } },
+            "responses": {
+                "200": { "$ref": "#/components/responses/Command" },
+                "default": { "$ref": "#/components/responses/Error" },
+            },
+        });
+        if required_action(&name, false) != required_action(&name, true) {
+            operation["x-iam-action-without-arguments"] = json!(required_action(&name, false));
+        }
+        Some((format!("{PATH_PREFIX}{name}"), json!({ "post": operation })))
+    };
+    leaves(&definitions())
+        .into_iter()
+        .filter_map(describe)
+        .collect()
+}
+
+fn schema(argument: &Arg) -> Value {
+    let integer_types = [
+        TypeId::of::<u16>(),
+        TypeId::of::<u32>(),
+        TypeId::of::<u64>(),
+        TypeId::of::<usize>(),
+    ];
+    let value_type = argument.get_value_parser().type_id();
+    let choices = argument.get_possible_values();
+    let choices: Vec<&str> = choices
+        .iter()
+        .map(clap::builder::PossibleValue::get_name)
+        .collect();
+    let mut schema = match () {
+        () if is_flag(argument) => json!({ "type": "boolean" }),
+        () if integer_types
+            .iter()
+            .any(|integer_type| value_type == *integer_type) =>
+        {
+            json!({ "type": "integer" })
+        }
+        () if choices.is_empty() => json!({ "type": "string" }),
+        () => json!({ "type": "string", "enum": choices }),
+    };
+    if is_list(argument) {
+        schema = json!({ "type": "array", "items": schema });
+    }
+    if let Some(help) = argument.get_help() {
+        schema["description"] = json!(help.to_string());
+    }
+    schema
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::operation::arguments::to_json;
+
+    fn parse_json(name: &str, fields: &Value) -> Result<(Operation, &'static str), InvalidCommand> {
+        parse(name, fields.as_object().unwrap())
+    }
+
+    #[test]
+    fn every_command_but_the_restore_is_offered() {
+        let (definitions, paths) = (definitions(), openapi_paths());
+        let names = leaves(&definitions).into_iter().map(|(name, _)| name);
+        let missing_names: Vec<_> = names
+            .filter(|name| !paths.contains_key(&format!("{PATH_PREFIX}{name}")))
+            .collect();
+        assert_eq!(missing_names, ["admin/restore-metadata"]);
+    }
+
+    #[test]
+    fn arguments_reach_the_gateway_unchanged() {
+        for line in [
+            "status --check 2",
+            "top --every 5s",
+            "admin node add 15 16 --wait",
+            "admin node replace 3 15",
+            "admin quota set --bucket photos --bytes 10TB --objects none",
+            "admin token create --for 2h --roles node,gateway",
+            "admin explain --user a --action s3:GetObject --resource * --context aws:SourceIp=10.0.0.1",
+            "admin kms create --description=--json -- --data",
+        ] {
+            let matches =
+                definitions().get_matches_from(["tenfour"].into_iter().chain(line.split(' ')));
+            let (name, fields) = to_json(&matches).unwrap();
+            let expected = Operation::from_arg_matches(&matches).unwrap();
+            assert_eq!(
+                format!("{:?}", parse(&name, &fields).unwrap().0),
+                format!("{expected:?}")
+            );
+        }
+    }
+
+    #[test]
+    fn local_and_invalid_arguments_are_rejected() {
+        for (name, fields) in [
+            ("admin/kms/status", json!({ "master_key_file": "key" })),
+            ("status", json!({ "config": "file" })),
+            ("admin/verify", json!({ "fabric": "tcp" })),
+            ("admin/node/drain", json!({})),
+            ("admin/node/drain", json!({ "node": 1, "force": "yes" })),
+            ("admin/node/replace", json!({ "new": 1 })),
+        ] {
+            assert!(
+                matches!(parse_json(name, &fields), Err(InvalidCommand::Arguments(_))),
+                "{name} {fields}"
+            );
+        }
+        for name in [
+            "admin/restore-metadata",
+            "admin/node",
+            "admin/node/help",
+            "up",
+            "",
+        ] {
+            assert!(
+                matches!(parse_json(name, &json!({})), Err(InvalidCommand::Unknown)),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn showing_a_setting_needs_less_than_changing_it() {
+        let action_for = |fields| parse_json("admin/rebalance", &fields).unwrap().1;
+        assert_eq!(action_for(json!({})), GET_CLUSTER);
+        assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER);
+    }
+}

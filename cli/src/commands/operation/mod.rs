@@ -1,0 +1,130 @@
+//! Runs `status`, `top` or an `admin` command: in this process with the cluster key, or in a
+//! gateway through the admin API. Either way the same code runs, against a
+//! [`Session`](super::session::Session).
+
+mod arguments;
+mod aws_profile;
+mod definition;
+mod hosted;
+mod remote;
+mod terminal;
+
+pub use definition::{Operation, error_text};
+pub use hosted::{hosted_commands, openapi_paths};
+
+use super::check;
+use super::session::{Access, Session};
+use anyhow::{Context, Result, bail};
+use aws_profile::AwsSettings;
+use clap::ArgMatches;
+use definition::ConnectionArguments;
+use remote::RemoteCommand;
+use std::sync::Arc;
+use tenfour_admin::commands::Event;
+use tenfour_daemon::connect::ClusterArguments;
+use tenfour_daemon::exit::CheckFailed;
+use tenfour_types::Scaled;
+use terminal::Terminal;
+
+enum Runner {
+    Local(Session),
+    Remote(RemoteCommand),
+}
+
+/// Runs the operation, which was parsed from the program's `matches`.
+pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
+    let terminal = Arc::new(Terminal::new(
+        operation.connection().json,
+        operation.is_stream(),
+    ));
+    let result = run_repeatedly(&operation, matches, &terminal).await;
+    terminal.clear_progress();
+    match result {
+        // Monitoring systems read the reason from standard output, also if nothing was reached.
+        Err(error) if operation.is_check() && !error.is::<CheckFailed>() => {
+            let (line, result) = check::describe(&Err(error));
+            terminal.show(Event::Output(line));
+            terminal.show(Event::Result(result));
+            Err(CheckFailed.into())
+        }
+        result => result,
+    }
+}
+
+async fn run_repeatedly(
+    operation: &Operation,
+    matches: &ArgMatches,
+    terminal: &Arc<Terminal>,
+) -> Result<()> {
+    let runner = match select_cluster(operation)? {
+        Target::Endpoint(endpoint, settings) => {
+            Runner::Remote(RemoteCommand::new(&endpoint, &settings, matches)?)
+        }
+        Target::Cluster(cluster) => {
+            let terminal = terminal.clone();
+            let sink = Box::new(move |event| terminal.show(event));
+            Runner::Local(Session::new(Access::Direct(cluster), sink))
+        }
+    };
+    let pause = operation.pause_between_runs();
+    loop {
+        if pause.is_some() {
+            terminal.start_screen();
+        }
+        match &runner {
+            Runner::Local(session) => operation.clone().execute(session).await?,
+            Runner::Remote(command) if operation.is_check() => {
+                let max_wait = check::REMOTE_CHECK_TIMEOUT.scaled();
+                let result = tokio::time::timeout(max_wait, command.run(terminal)).await;
+                result.context("the gateway did not finish the check in time")??;
+            }
+            Runner::Remote(command) => command.run(terminal).await?,
+        }
+        let Some(pause) = pause else { return Ok(()) };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+enum Target {
+    Cluster(ClusterArguments),
+    Endpoint(String, AwsSettings),
+}
+
+/// Options take precedence over a cluster on this machine, and that over an endpoint in the AWS
+/// environment, which may have been set only for S3 clients.
+fn select_cluster(operation: &Operation) -> Result<Target> {
+    let ConnectionArguments {
+        cluster,
+        endpoint,
+        profile,
+        ca_bundle,
+        ..
+    } = operation.connection();
+    let has_remote_option = endpoint.is_some() || profile.is_some() || ca_bundle.is_some();
+    if has_remote_option && (cluster.data.is_some() || cluster.config.is_some()) {
+        bail!("--endpoint, --profile and --ca-bundle cannot be combined with --data or --config");
+    }
+    if operation.needs_cluster_key() {
+        if has_remote_option {
+            bail!(
+                "this command needs the cluster key, so it cannot run through --endpoint: run it on a host of the cluster"
+            );
+        }
+        return Ok(Target::Cluster(cluster.resolve()?));
+    }
+    if let Some(cluster) = cluster.find().filter(|_| !has_remote_option) {
+        return Ok(Target::Cluster(cluster));
+    }
+    let mut settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
+    settings.ca_bundle = ca_bundle.clone().or(settings.ca_bundle);
+    match endpoint.clone().or(settings.endpoint.take()) {
+        Some(endpoint) => Ok(Target::Endpoint(endpoint, settings)),
+        None if has_remote_option => {
+            bail!("no endpoint: pass --endpoint URL, or set `endpoint_url` in the profile")
+        }
+        None => match cluster.resolve() {
+            Ok(cluster) => Ok(Target::Cluster(cluster)),
+            Err(error) => bail!("{error}; from any other machine, pass --endpoint URL"),
+        },
+    }
+}

@@ -1,0 +1,91 @@
+//! Runs a command through a gateway's admin API.
+
+use super::arguments::to_json;
+use super::aws_profile::AwsSettings;
+use super::terminal::{Terminal, printable};
+use anyhow::{Context, Result, anyhow, bail};
+use clap::ArgMatches;
+use serde_json::Value;
+use tenfour_admin::commands::{EVENT_STREAM, Event, Outcome, PATH_PREFIX};
+use tenfour_client::ClientError;
+use tenfour_client::admin::AdminClient;
+use tenfour_daemon::exit::CheckFailed;
+
+const INTERRUPTED: &str =
+    "the connection to the gateway ended before the command did; it may have taken effect";
+
+pub(super) struct RemoteCommand {
+    client: AdminClient,
+    endpoint: String,
+    path: String,
+    body: String,
+}
+
+impl RemoteCommand {
+    pub(super) fn new(
+        endpoint: &str,
+        settings: &AwsSettings,
+        matches: &ArgMatches,
+    ) -> Result<Self> {
+        let (name, fields) = to_json(matches)?;
+        let credentials = settings.credentials()?;
+        let client = AdminClient::new(
+            endpoint,
+            (&credentials.access_key, &credentials.secret_key),
+            credentials.session_token.as_deref(),
+            settings.ca_bundle.as_deref(),
+        )?;
+        Ok(Self {
+            client,
+            endpoint: endpoint.to_owned(),
+            path: format!("{PATH_PREFIX}{name}"),
+            body: Value::Object(fields).to_string(),
+        })
+    }
+
+    pub(super) async fn run(&self, terminal: &Terminal) -> Result<()> {
+        let response = self
+            .client
+            .post(&self.path, self.body.clone(), EVENT_STREAM)
+            .await;
+        let mut lines = response.map_err(|error| self.describe(error))?;
+        while let Some(line) = lines.next_line().await.context(INTERRUPTED)? {
+            if line.is_empty() {
+                continue;
+            }
+            match serde_json::from_slice(&line)
+                .with_context(|| format!("{} is not a tenfour gateway", self.endpoint))?
+            {
+                Event::End(outcome) => {
+                    // Read to the end, so that the gateway logs a complete response.
+                    drop(lines.next_line().await);
+                    return match outcome {
+                        Outcome::Succeeded => Ok(()),
+                        Outcome::CheckFailed => Err(CheckFailed.into()),
+                        Outcome::Failed { message } => Err(anyhow!(printable(&message))),
+                    };
+                }
+                event => terminal.show(event),
+            }
+        }
+        bail!(INTERRUPTED)
+    }
+
+    fn describe(&self, error: ClientError) -> anyhow::Error {
+        let ClientError::Status { status, text } = error else {
+            return error.into();
+        };
+        let (endpoint, body) = (
+            &self.endpoint,
+            serde_json::from_str::<Value>(&text).unwrap_or_default(),
+        );
+        let message = match (body["code"].as_str(), body["message"].as_str()) {
+            (Some("NotFound"), _) => {
+                format!("the gateway at {endpoint} does not have this command: upgrade it")
+            }
+            (Some(code), Some(message)) => format!("{code}: {message}"),
+            _ => format!("{endpoint} responded with {status}: {text}"),
+        };
+        anyhow!(printable(&message))
+    }
+}

@@ -1,0 +1,80 @@
+//! Shows a command's events on standard output and standard error.
+
+use indicatif::ProgressBar;
+use std::io::{IsTerminal, stdout};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use tenfour_admin::commands::Event;
+use tenfour_daemon::log::notice;
+
+/// Clears the screen and scrollback, and moves the cursor to the top left.
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";
+
+pub(super) struct Terminal {
+    prints_json: bool,
+    /// Whether each JSON value is printed as one line.
+    is_stream: bool,
+    /// The screen is cleared only when the next output arrives, so that it is never blank.
+    is_screen_stale: AtomicBool,
+    spinner: Mutex<Option<ProgressBar>>,
+}
+
+impl Terminal {
+    pub(super) fn new(prints_json: bool, is_stream: bool) -> Self {
+        Self {
+            prints_json,
+            is_stream,
+            is_screen_stale: AtomicBool::new(false),
+            spinner: Mutex::new(None),
+        }
+    }
+
+    /// Makes the next output replace what is on the screen.
+    pub(super) fn start_screen(&self) {
+        self.is_screen_stale
+            .store(stdout().is_terminal(), Ordering::Relaxed);
+    }
+
+    pub(super) fn clear_progress(&self) {
+        if let Some(spinner) = self
+            .spinner
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+        {
+            spinner.finish_and_clear();
+        }
+    }
+
+    pub(super) fn show(&self, event: Event) {
+        if !matches!(event, Event::Progress(_)) {
+            self.clear_progress();
+        }
+        match event {
+            Event::Progress(text) => {
+                let mut spinner = self.spinner.lock().unwrap_or_else(PoisonError::into_inner);
+                spinner
+                    .get_or_insert_with(ProgressBar::new_spinner)
+                    .set_message(printable(&text));
+            }
+            Event::Output(text) if !self.prints_json => {
+                if self.is_screen_stale.swap(false, Ordering::Relaxed) {
+                    print!("{CLEAR_SCREEN}");
+                }
+                println!("{}", printable(&text));
+            }
+            Event::Result(result) if self.prints_json && self.is_stream => println!("{result}"),
+            Event::Result(result) if self.prints_json => println!("{result:#}"),
+            Event::Notice(text) => notice(&printable(&text)),
+            Event::Output(_) | Event::Result(_) | Event::End(_) => {}
+        }
+    }
+}
+
+/// Replaces the control characters other than newlines, so that text cannot control the terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(
+        |character: char| character.is_control() && character != '\n',
+        "\u{fffd}",
+    )
+}

@@ -1,0 +1,271 @@
+//! What `status`, `top` and the `admin` commands run against: a way to reach the cluster, and a
+//! destination for their output.
+//!
+//! A command runs either in the operator's process, with the cluster key, or inside a gateway for a
+//! caller of the admin API. It must not print, or touch this machine, except through its session.
+
+use anyhow::{Result, bail};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tenfour_admin::commands::{Caller, Event, EventSink};
+use tenfour_daemon::config::{ClusterSection, read_gateway_keys};
+use tenfour_daemon::connect::{ClusterArguments, connect, connect_within};
+use tenfour_daemon::exporter::gateway_sockets;
+use tenfour_daemon::internal_gateway::with_gateway;
+use tenfour_daemon::local::layout::counter_sockets;
+use tenfour_daemon::process::gateway::CommandHost;
+use tenfour_daemon::report::counters::{self, Counters};
+use tenfour_daemon::table;
+use tenfour_gateway::{Gateway, GatewayConfig};
+use tenfour_kms::KeysConfig;
+use tenfour_metadata_client::Metadata;
+use tenfour_ops::counters::RequestMetrics;
+use tenfour_rdma::Fabric;
+use tokio::sync::OnceCell;
+
+/// Minimum interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Memory of a gateway that is started for one command: enough to copy several stripes at once.
+const POOL_BYTES: usize = 128 << 20;
+
+/// Like `println!`, to a session's output.
+macro_rules! outln {
+    ($session:expr, $($arguments:tt)*) => { $session.print(format!($($arguments)*)) };
+}
+/// Like `eprintln!`, to a session's notices.
+macro_rules! noteln {
+    ($session:expr, $($arguments:tt)*) => { $session.notice(format!($($arguments)*)) };
+}
+pub(crate) use {noteln, outln};
+
+/// How a command reaches the cluster.
+pub enum Access {
+    /// With the cluster key.
+    Direct(ClusterArguments),
+    /// From inside a gateway.
+    Gateway(Arc<CommandHost>, Caller),
+}
+
+/// The environment of a command. Clones share it.
+#[derive(Clone)]
+pub struct Session(Arc<Shared>);
+
+struct Shared {
+    access: Access,
+    metadata: OnceCell<Metadata>,
+    sink: EventSink,
+    output: Mutex<OutputState>,
+}
+
+#[derive(Default)]
+struct OutputState {
+    lines: Vec<String>,
+    has_result: bool,
+    last_progress: Option<Instant>,
+}
+
+impl Session {
+    pub fn new(access: Access, sink: EventSink) -> Self {
+        Self(Arc::new(Shared {
+            access,
+            metadata: OnceCell::new(),
+            sink,
+            output: Mutex::default(),
+        }))
+    }
+
+    fn output(&self) -> MutexGuard<'_, OutputState> {
+        self.0.output.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds lines to the text output.
+    pub fn print(&self, text: impl Into<String>) {
+        let text = text.into();
+        self.output().lines.extend(text.lines().map(str::to_owned));
+        (self.0.sink)(Event::Output(text));
+    }
+
+    pub fn table(&self, header: &[&str], rows: &[Vec<String>]) {
+        self.print(table::render(header, rows));
+    }
+
+    /// Reports something that is not part of the output.
+    pub fn notice(&self, text: impl Into<String>) {
+        (self.0.sink)(Event::Notice(text.into()));
+    }
+
+    /// Replaces the progress line, unless it was replaced a moment ago.
+    pub fn progress(&self, text: impl FnOnce() -> String) {
+        let mut output = self.output();
+        if output
+            .last_progress
+            .is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL)
+        {
+            output.last_progress = Some(Instant::now());
+            drop(output);
+            (self.0.sink)(Event::Progress(text()));
+        }
+    }
+
+    /// Sets the output of `--json`. A command that does not call this gets its text, as `messages`.
+    pub fn set_result(&self, result: Value) {
+        self.output().has_result = true;
+        (self.0.sink)(Event::Result(result));
+    }
+
+    /// Ends a command's output, so that the session can run another.
+    pub fn finish(&self, has_succeeded: bool) {
+        let OutputState {
+            lines, has_result, ..
+        } = std::mem::take(&mut *self.output());
+        if has_succeeded && !has_result {
+            (self.0.sink)(Event::Result(json!({ "messages": lines })));
+        }
+    }
+
+    /// Returns the caller's rights. Whoever has the cluster key has all.
+    pub fn caller(&self) -> Caller {
+        match &self.0.access {
+            Access::Direct(_) => Caller {
+                is_root: true,
+                may_see_requests: true,
+            },
+            Access::Gateway(_, caller) => *caller,
+        }
+    }
+
+    pub fn is_remote(&self) -> bool {
+        matches!(self.0.access, Access::Gateway(..))
+    }
+
+    /// Returns the directory of the cluster, if `tenfour up` runs it on the operator's machine.
+    pub fn local_dir(&self) -> Option<&Path> {
+        match &self.0.access {
+            Access::Direct(ClusterArguments { data, config: None }) => Some(data),
+            _ => None,
+        }
+    }
+
+    /// Returns the configuration file through which the cluster is reached.
+    pub fn config_path(&self) -> Option<&Path> {
+        match &self.0.access {
+            Access::Direct(cluster) => cluster.config.as_deref(),
+            Access::Gateway(host, _) => Some(&host.config_path),
+        }
+    }
+
+    pub fn cluster_section(&self) -> Result<ClusterSection> {
+        match &self.0.access {
+            Access::Direct(cluster) => cluster.load_cluster_section(),
+            Access::Gateway(host, _) => Ok(host.cluster.clone()),
+        }
+    }
+
+    /// Returns a client of the metadata service.
+    pub async fn metadata(&self) -> Result<Metadata> {
+        self.metadata_within(None).await
+    }
+
+    /// Like `metadata`, but waits up to `max_wait` for the cluster to be bootstrapped.
+    pub async fn metadata_within(&self, max_wait: Option<Duration>) -> Result<Metadata> {
+        let open = async || match (&self.0.access, max_wait) {
+            (Access::Gateway(host, _), _) => Ok(host.gateway.metadata().clone()),
+            (Access::Direct(_), None) => connect(&self.cluster_section()?).await,
+            (Access::Direct(_), Some(max_wait)) => {
+                connect_within(&self.cluster_section()?, max_wait).await
+            }
+        };
+        self.0.metadata.get_or_try_init(open).await.cloned()
+    }
+
+    /// Returns the master keys and key services of the gateway that runs the command, or else of
+    /// this host's gateway, whose master keys `master_key_file` replaces.
+    pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
+        let cluster = match &self.0.access {
+            Access::Direct(cluster) => cluster,
+            Access::Gateway(host, _) => return Ok(host.keys.clone()),
+        };
+        let local_path = || cluster.data.join("gateway-1").join("config.toml");
+        let mut keys = read_gateway_keys(&cluster.config.clone().unwrap_or_else(local_path))?;
+        keys.master_key_file = master_key_file.map(Path::to_owned).or(keys.master_key_file);
+        keys.config()
+    }
+
+    /// Runs `work` with the gateway that runs the command, or else with one that is started for it
+    /// with this fabric and these keys.
+    pub async fn with_gateway<T>(
+        &self,
+        fabric: Fabric,
+        keys: KeysConfig,
+        work: impl AsyncFnOnce(&Gateway) -> Result<T>,
+    ) -> Result<T> {
+        if let Access::Gateway(host, _) = &self.0.access {
+            return work(&host.gateway).await;
+        }
+        let section = self.cluster_section()?;
+        let defaults = GatewayConfig::new(
+            section.cluster_id()?,
+            section.cluster_key()?,
+            section.metadata.clone(),
+        );
+        with_gateway(
+            GatewayConfig {
+                fabric,
+                keys,
+                pool_bytes: POOL_BYTES,
+                ..defaults
+            },
+            work,
+        )
+        .await
+    }
+
+    /// Returns the counters of the gateway that runs the command, or the sums of the gateways of
+    /// `tenfour up`.
+    pub async fn counters(&self) -> Result<Option<Counters>> {
+        Ok(match (&self.0.access, self.local_dir()) {
+            (Access::Gateway(host, _), _) => {
+                let counters = host.gateway.counters().snapshot().into_iter();
+                Some(
+                    counters
+                        .chain(host.gateway.keys().master_key_metrics())
+                        .collect(),
+                )
+            }
+            (_, Some(dir)) => counters::read_totals(&counter_sockets(dir)?).await,
+            (_, None) => None,
+        })
+    }
+
+    /// Returns the request metrics of the gateway that runs the command, or of this host's gateways.
+    pub async fn request_metrics(&self) -> BTreeMap<String, RequestMetrics> {
+        match &self.0.access {
+            Access::Gateway(host, _) => [(
+                host.name.clone(),
+                host.gateway.counters().requests.metrics(),
+            )]
+            .into(),
+            Access::Direct(cluster) => {
+                let sockets = gateway_sockets(cluster).unwrap_or_default();
+                counters::request_metrics(&sockets)
+                    .await
+                    .into_iter()
+                    .collect()
+            }
+        }
+    }
+
+    /// Reads a line from the operator. Through the admin API, fails and names `option` instead.
+    pub fn prompt(&self, question: &str, option: &str) -> Result<String> {
+        if self.is_remote() {
+            bail!("nothing was changed; to confirm, run the command again with {option}");
+        }
+        eprint!("{question}");
+        let mut line = String::new();
+        std::io::stdin().read_line(&mut line)?;
+        Ok(line.trim().to_owned())
+    }
+}

@@ -1,0 +1,30 @@
+//! Runs `remote.py`, whose hosts are namespaces. This requires root.
+
+use crate::common::{TestDirectory, python_tool, tenfour_binary};
+use std::process::Command;
+
+fn run_scenario(name: &str) {
+    let Some(python) = python_tool("python") else {
+        return;
+    };
+    let temp_dir = TestDirectory::new();
+    let output = Command::new(python)
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/remote.py"))
+        .arg(tenfour_binary())
+        .arg(temp_dir.path())
+        .arg(name)
+        .output()
+        .expect("failed to run Python");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+}
+
+#[test]
+fn one_host_starts_and_replaces_a_disk_without_edits() {
+    run_scenario("one-host");
+}
+
+#[test]
+fn four_hosts_start_without_edits_and_are_operated_through_a_gateway() {
+    run_scenario("four-hosts");
+}

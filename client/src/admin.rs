@@ -1,0 +1,85 @@
+//! A client for a gateway's admin API, for responses that arrive line by line.
+
+use crate::signed::{SignedHttpClient, SignedHttpConfig, UnsignedRequest};
+use crate::{Body, CONNECT_TIMEOUT, ClientError, FRAME_TIMEOUT, next_frame};
+use aws_lc_rs::digest::{SHA256, digest};
+use http::Method;
+use hyper::body::Incoming;
+use std::path::Path;
+
+/// Maximum length of a line of a response.
+const LINE_BYTES_MAX: usize = 256 << 20;
+
+/// A client for the admin API. It never retries, since commands need not be idempotent.
+pub struct AdminClient(SignedHttpClient);
+
+impl AdminClient {
+    /// Creates a client for an `http://` or `https://` endpoint. Certificates are verified against
+    /// `ca_bundle`, or else the system's trust store.
+    pub fn new(
+        endpoint: &str,
+        (access_key, secret_key): (&str, &str),
+        session_token: Option<&str>,
+        ca_bundle: Option<&Path>,
+    ) -> Result<Self, ClientError> {
+        // The admin API accepts any region.
+        let config = SignedHttpConfig {
+            endpoint,
+            region: "us-east-1",
+            access_key,
+            secret_key,
+            session_token,
+        };
+        let client =
+            SignedHttpClient::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, FRAME_TIMEOUT)?;
+        Ok(Self(client.for_service("tenfour")))
+    }
+
+    /// Posts JSON to `path`, which must need no percent-encoding, and asks for a response of the
+    /// media type `accept`.
+    pub async fn post(&self, path: &str, json: String, accept: &str) -> Result<Lines, ClientError> {
+        let headers = [("accept", accept), ("content-type", "application/json")];
+        let request = UnsignedRequest {
+            headers: headers
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+            sha256: digest(&SHA256, json.as_bytes()).as_ref().try_into().ok(),
+            body: Body::from(json),
+            ..UnsignedRequest::new(Method::POST, path.to_owned())
+        };
+        let body = self.0.send(request).await?.into_body();
+        Ok(Lines {
+            body,
+            buffer: Vec::new(),
+        })
+    }
+}
+
+/// The lines of a response.
+pub struct Lines {
+    body: Incoming,
+    buffer: Vec<u8>,
+}
+
+impl Lines {
+    /// Returns the next complete line without its newline, or `None` at the end of the response.
+    pub async fn next_line(&mut self) -> Result<Option<Vec<u8>>, ClientError> {
+        let mut searched_bytes = 0;
+        loop {
+            let mut new_bytes = self.buffer.iter().skip(searched_bytes);
+            if let Some(position) = new_bytes.position(|byte| *byte == b'\n') {
+                let mut line: Vec<u8> = self.buffer.drain(..=searched_bytes + position).collect();
+                line.pop();
+                return Ok(Some(line));
+            }
+            searched_bytes = self.buffer.len();
+            if searched_bytes > LINE_BYTES_MAX {
+                return Err(ClientError::Malformed("a line is too long".to_owned()));
+            }
+            let Some(frame) = next_frame(&mut self.body).await? else {
+                return Ok(None);
+            };
+            self.buffer.extend(frame.into_data().unwrap_or_default());
+        }
+    }
+}

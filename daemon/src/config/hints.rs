@@ -1,0 +1,120 @@
+//! Adds the line, and the nearest valid name, to errors about a configuration file's options.
+//!
+//! Options are validated after a shared file was expanded and the environment applied, when their
+//! positions are no longer known. The line is therefore found by the option's name.
+
+use anyhow::anyhow;
+use std::path::Path;
+
+/// Options of nodes that a shared file expands before the others are validated.
+const DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
+/// Jaro-Winkler similarity from which a name is suggested.
+const SIMILARITY_MIN: f64 = 0.8;
+
+/// Rewrites an error about an option of the file at `path`. Returns other errors unchanged.
+pub fn with_hints(error: anyhow::Error, path: &Path) -> anyhow::Error {
+    let Some(toml_error) = error.downcast_ref::<toml::de::Error>() else {
+        return error;
+    };
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    anyhow!(describe(&toml_error.to_string(), &text))
+}
+
+fn describe(message: &str, text: &str) -> String {
+    let message = message.trim_end();
+    let (problem, option_path) = message.rsplit_once("\nin ").unwrap_or((message, ""));
+    let mut quoted_names = problem.split('`').skip(1).step_by(2);
+    if problem.starts_with("unknown field")
+        && let Some(name) = quoted_names.next()
+    {
+        let mut known_names: Vec<&str> = quoted_names.collect();
+        if known_names.contains(&"target") && text.contains("[[host]]") {
+            known_names.extend(DISK_OPTIONS);
+        }
+        let similarity = |known: &str| strsim::jaro_winkler(name, known);
+        let nearest = known_names
+            .iter()
+            .max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+        let hint = match nearest.filter(|known| similarity(known) >= SIMILARITY_MIN) {
+            Some(known) => format!("did you mean `{known}`?"),
+            None => format!("the options here are {}", known_names.join(", ")),
+        };
+        return format!("{}unknown option `{name}`; {hint}", locate(name, text));
+    }
+    match option_path.trim_matches('`').rsplit('.').next() {
+        Some(name) if !name.is_empty() && !problem.starts_with("missing field") => {
+            format!("{}`{name}`: {problem}", locate(name, text))
+        }
+        _ => message.replace('\n', " "),
+    }
+}
+
+/// Returns a prefix such as `line 7: ` for the lines that set `name`; empty if there are none, or
+/// too many to be of help.
+fn locate(name: &str, text: &str) -> String {
+    let sets_option = |line: &str| {
+        let code = line.split('#').next().unwrap_or_default().trim();
+        let keys = match code.strip_prefix('[') {
+            Some(header) => vec![header],
+            None => code.rsplit('=').skip(1).collect(),
+        };
+        keys.iter()
+            .filter_map(|key| key.rsplit(['{', ',']).next())
+            .flat_map(|key| key.split('.'))
+            .any(|key| key.trim_matches([' ', '\t', '"', '[', ']']) == name)
+    };
+    let lines = (1..)
+        .zip(super::strip_bom(text).lines())
+        .filter(|(_, line)| sets_option(line));
+    let numbers: Vec<String> = lines
+        .map(|(number, _): (u32, _)| number.to_string())
+        .collect();
+    match numbers.len() {
+        1..=3 => format!("line {}: ", numbers.join(" or ")),
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{NodeFile, read_process_config};
+
+    fn error_for(node_options: &str) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.toml");
+        let text = format!(
+            "[cluster]\nid = ''\nkey_file = ''\n[node]\n{node_options}\n\
+             [[host]]\nname = 'a'\nid = 1\nmeta = true\nnode = true\n"
+        );
+        std::fs::write(&path, text).unwrap();
+        format!(
+            "{:#}",
+            read_process_config::<NodeFile>(&path, Some("a")).unwrap_err()
+        )
+    }
+
+    #[test]
+    fn errors_name_the_line_and_the_nearest_option() {
+        for (options, expected) in [
+            (
+                "disks = ['/a']\nstagging = '1G'",
+                "line 6: unknown option `stagging`; did you mean `staging`?",
+            ),
+            (
+                "disk = ['/a']",
+                "line 5: unknown option `disk`; did you mean `disks`?",
+            ),
+            (
+                "disks = ['/a']\ncapacity = 18",
+                "line 6: `capacity`: a capacity of 18 bytes",
+            ),
+            (
+                "disks = ['/a']\n[gatewy]",
+                "line 6: unknown option `gatewy`; did you mean `gateway`?",
+            ),
+        ] {
+            let error = error_for(options);
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

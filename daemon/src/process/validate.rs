@@ -1,0 +1,254 @@
+//! Finds what would keep a process from starting, without starting it: `tenfour config check`.
+//!
+//! Options can be validated on any machine. Keys, certificates, disks and addresses can be checked
+//! only on the process's own host.
+
+use super::{codec, disks, gateway, meta, node};
+use crate::config::{
+    AuditSection, ClusterSection, EventsSection, GatewayFile, LogOptions, MetaFile, NodeFile,
+    SignInSection,
+};
+use crate::hosts::listen_address;
+use anyhow::{Context, Result, ensure};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use tenfour_api_rdma::CLIENT_MEMORY_BYTES_MIN;
+use tenfour_gateway::POOL_BYTES_MIN;
+use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_node::STAGING_BYTES_MIN;
+use tenfour_node::config::REPAIR_BYTES_MIN;
+use tenfour_node::disk::BLOCK_BYTES;
+use tenfour_rdma::{Endpoint, Fabric};
+use tenfour_report::units::ByteSize;
+use tenfour_types::HostPort;
+use tenfour_types::record::RECORD_BYTES_MAX;
+
+/// A process's configuration that can be checked before the process starts.
+pub trait Validate {
+    /// Checks the options themselves.
+    fn validate_options(&self) -> Result<()>;
+    /// Checks what the options name on this machine.
+    fn validate_host(&self, path: &Path) -> Result<()>;
+    /// Returns the TCP addresses that the process listens on.
+    fn tcp_listeners(&self) -> Vec<HostPort>;
+}
+
+fn validate_common(cluster: &ClusterSection, file: &impl LogOptions) -> Result<()> {
+    cluster.cluster_id()?;
+    file.log_level().map_or(Ok(()), crate::log::validate_level)
+}
+
+fn require_at_least(option: &str, size: ByteSize, min_bytes: usize) -> Result<()> {
+    let minimum = ByteSize((min_bytes as u64).next_multiple_of(1 << 20));
+    ensure!(
+        size.as_usize() >= min_bytes,
+        "{option} = {size} is too small: it must be at least {minimum}"
+    );
+    Ok(())
+}
+
+/// Checks the syntax of fabric addresses, and returns those with a host and port.
+fn fabric_addresses(option: &str, addresses: &[String]) -> Result<Vec<HostPort>> {
+    let mut host_ports = Vec::new();
+    for address in addresses {
+        let is_automatic = address
+            .strip_prefix("auto:")
+            .is_some_and(|port| port.parse::<u16>().is_ok());
+        if let Ok(host_port) = address.strip_prefix("tcp:").unwrap_or(address).parse()
+            && !is_automatic
+        {
+            host_ports.push(host_port);
+            continue;
+        }
+        ensure!(
+            is_automatic || address.starts_with('/') || address.parse::<Endpoint>().is_ok(),
+            "{option}: {address:?} is neither ADDRESS:PORT nor the absolute path of a socket"
+        );
+    }
+    Ok(host_ports)
+}
+
+/// Fails if an address is not one of this machine's. The port may be in use by the running process.
+fn require_local(addresses: &[HostPort]) -> Result<()> {
+    for address in addresses {
+        let ip = crate::hosts::cluster_listen_address(address)?.ip();
+        std::net::UdpSocket::bind(SocketAddr::new(ip, 0))
+            .with_context(|| format!("{address} is not an address of this machine"))?;
+    }
+    Ok(())
+}
+
+impl Validate for MetaFile {
+    fn validate_options(&self) -> Result<()> {
+        validate_common(&self.cluster, self)?;
+        let peers = meta::parse_peers(self)?;
+        meta::validate_timeouts(self)?;
+        ensure!(self.id > 0, "`id` must be at least 1");
+        ensure!(
+            peers.contains_key(&self.id),
+            "`peers` must include this replica, {}",
+            self.id
+        );
+        ensure!(
+            (1..=INDEX_GROUPS_MAX).contains(&self.index_groups),
+            "`index_groups` must be between 1 and {INDEX_GROUPS_MAX}"
+        );
+        Ok(())
+    }
+
+    fn validate_host(&self, path: &Path) -> Result<()> {
+        meta::server_config(self, meta::may_bootstrap(path, self))?;
+        if tenfour_metadata::restore::is_vacant(&self.folder).unwrap_or(false) {
+            crate::mounts::require_mounted(&self.folder)?;
+        }
+        require_local(&self.tcp_listeners())
+    }
+
+    fn tcp_listeners(&self) -> Vec<HostPort> {
+        self.ready_listen
+            .iter()
+            .chain([&self.listen])
+            .cloned()
+            .collect()
+    }
+}
+
+impl Validate for NodeFile {
+    fn validate_options(&self) -> Result<()> {
+        validate_common(&self.cluster, self)?;
+        self.fabric.parse::<Fabric>()?;
+        ensure!(!self.listen.is_empty(), "`listen` has no address");
+        for address in fabric_addresses("listen", &self.listen)? {
+            ensure!(
+                !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
+                "listen: {address} is a wildcard address; specify the address that gateways should connect to"
+            );
+        }
+        require_at_least("staging", self.staging, STAGING_BYTES_MIN)?;
+        require_at_least("segment", self.segment, 4 * RECORD_BYTES_MAX)?;
+        ensure!(
+            self.segment <= ByteSize::mib(1024)
+                && self.segment.as_usize().is_multiple_of(BLOCK_BYTES),
+            "`segment` must be a multiple of 4KiB, and at most 1GiB"
+        );
+        if self.repair_memory.0 > 0 {
+            require_at_least("repair_memory", self.repair_memory, REPAIR_BYTES_MIN)?;
+        }
+        ensure!(!self.targets.is_empty(), "the node has no disks");
+        let (mut dirs, mut ids) = (BTreeSet::new(), BTreeSet::new());
+        for disk in &self.targets {
+            ensure!(
+                dirs.insert(&disk.folder),
+                "the disk {} is listed twice",
+                disk.folder.display()
+            );
+            ensure!(
+                disk.has_automatic_id() || ids.insert(disk.id),
+                "two disks have the id {}",
+                disk.id
+            );
+            if let Some(capacity) = disk.capacity {
+                require_at_least("capacity", capacity, 2 * self.segment.as_usize())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_host(&self, _: &Path) -> Result<()> {
+        self.cluster.cluster_key()?;
+        node::listen_endpoints(self)?;
+        self.targets.iter().try_for_each(disks::check_new_disk)?;
+        require_local(&self.tcp_listeners())
+    }
+
+    fn tcp_listeners(&self) -> Vec<HostPort> {
+        let addresses = fabric_addresses("listen", &self.listen).unwrap_or_default();
+        addresses
+            .into_iter()
+            .chain(self.ready_listen.clone())
+            .collect()
+    }
+}
+
+impl Validate for GatewayFile {
+    fn validate_options(&self) -> Result<()> {
+        validate_common(&self.cluster, self)?;
+        self.fabric.parse::<Fabric>()?;
+        gateway::parse_etag_kind(&self.etag)?;
+        gateway::parse_sigv2(&self.sigv2)?;
+        gateway::validate_lifecycle_day(self.lifecycle_day)?;
+        gateway::validate_bucket_log_interval(self.bucket_logs_every)?;
+        if !["auto", "cpu", "gpu"].contains(&self.codec.as_str()) {
+            codec::open(&self.codec)?;
+        }
+        require_at_least("pool", self.pool, POOL_BYTES_MIN)?;
+        fabric_addresses("rdma_listen", &self.rdma_listen)?;
+        if !self.rdma_listen.is_empty() {
+            require_at_least("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
+        }
+        if let Some(proxies) = &self.proxies {
+            proxies.to_proxies()?;
+        }
+        for section in self.events.iter().cloned() {
+            EventsSection {
+                token_file: None,
+                ..section
+            }
+            .to_named_target()?;
+        }
+        for section in self.sign_in.iter().cloned() {
+            SignInSection {
+                client_secret_file: None,
+                ..section
+            }
+            .config()?;
+        }
+        if let Some(section) = self.audit.clone() {
+            AuditSection {
+                token_file: None,
+                ..section
+            }
+            .config()?;
+        }
+        self.kms
+            .iter()
+            .try_for_each(|section| section.to_service_config().map(drop))
+    }
+
+    fn validate_host(&self, _: &Path) -> Result<()> {
+        let config = gateway::gateway_config(self, &codec::open(&self.codec)?)?;
+        tenfour_outbound::events::EventTargets::new(&config.events)?;
+        gateway::http_config(self)?;
+        gateway::admin_config(self)?;
+        gateway::rdma_config(self)?;
+        if let Some(tls) = &self.tls {
+            tls.check()?;
+        }
+        if let Some(section) = &self.audit {
+            section.config()?;
+            let dir = section.file.as_deref().map(crate::files::parent_dir);
+            ensure!(
+                dir.is_none_or(Path::is_dir),
+                "audit: the directory of `file` does not exist"
+            );
+        }
+        for section in &self.sign_in {
+            section.config()?;
+        }
+        for address in self.console.iter().chain(&self.metrics) {
+            listen_address(address)?;
+        }
+        require_local(&self.tcp_listeners())
+    }
+
+    fn tcp_listeners(&self) -> Vec<HostPort> {
+        let rdma_addresses = fabric_addresses("rdma_listen", &self.rdma_listen).unwrap_or_default();
+        let http_addresses = self
+            .console
+            .iter()
+            .chain(&self.metrics)
+            .chain([&self.listen]);
+        http_addresses.cloned().chain(rdma_addresses).collect()
+    }
+}
