@@ -23,6 +23,15 @@ fn gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayCon
     })
 }
 
+/// Like `with_gateway`, with the default configuration.
+pub async fn with_internal_gateway<T>(
+    section: &ClusterSection,
+    fabric: Fabric,
+    work: impl AsyncFnOnce(&Gateway) -> Result<T>,
+) -> Result<T> {
+    with_gateway(gateway_config(section, fabric)?, work).await
+}
+
 /// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is
 /// interrupted, because a leftover lease would delay garbage collection.
 pub async fn with_gateway<T>(

@@ -36,7 +36,7 @@ pub fn run(command: GenerateCommand, mut program: clap::Command) -> Result<()> {
             clap_mangen::generate_to(program, &dir).with_path(&dir)?;
         }
         GenerateCommand::Openapi => {
-            println!("{:#}", tenfour_admin::commands::openapi(openapi_paths()))
+            println!("{:#}", tenfour_admin::commands::openapi(openapi_paths()));
         }
     }
     Ok(())

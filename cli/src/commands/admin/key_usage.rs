@@ -150,7 +150,7 @@ fn print_usage(session: &Session, usages: &[Usage], key_id: Option<&str>) {
     };
     match key_id {
         Some(id) if usages.is_empty() => {
-            outln!(session, "no object is encrypted with the key {id}")
+            outln!(session, "no object is encrypted with the key {id}");
         }
         None if usages.is_empty() => outln!(session, "there are no objects"),
         _ => {

@@ -299,7 +299,7 @@ async fn check_keys(session: &Session, keys: KeysConfig) -> Result<()> {
         }
     }
     for (service, response) in Services::new(&keys.services)?.self_test().await {
-        service_reports.push(json!({ "service": service.to_string(), "error": response.as_ref().err().map(ToString::to_string) }));
+        service_reports.push(json!({ "service": service, "error": response.as_ref().err().map(ToString::to_string) }));
         match response {
             Ok(elapsed) => outln!(
                 session,

@@ -79,7 +79,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                  {address} --token …"
             );
         }
-        TokenCommand::List { .. } => {
+        TokenCommand::List => {
             let format_row = |(id, token): (u64, Token)| {
                 let expiry = match token.until_ms.checked_sub(now_ms()) {
                     Some(remaining_ms) if remaining_ms > 0 => {

@@ -27,10 +27,9 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
     Some(match admin_words {
         ["user", _] => "tenfour:ManageUsers",
         ["token", _] => "tenfour:ManageJoinTokens",
-        ["usage" | "explain" | "check-policies"]
-        | [_, "list"]
-        | ["quota", "show"]
-        | ["kms", "usage" | "status"] => GET_CLUSTER,
+        ["usage" | "explain" | "check-policies"] | [_, "list" | "show" | "usage" | "status"] => {
+            GET_CLUSTER
+        }
         ["defaults" | "level" | "rebalance" | "split-group" | "move-group"] if !has_arguments => {
             GET_CLUSTER
         }

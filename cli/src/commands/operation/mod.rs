@@ -28,7 +28,7 @@ use terminal::Terminal;
 
 enum Runner {
     Local(Session),
-    Remote(RemoteCommand),
+    Remote(Box<RemoteCommand>),
 }
 
 /// Runs the operation, which was parsed from the program's `matches`.
@@ -58,7 +58,7 @@ async fn run_repeatedly(
 ) -> Result<()> {
     let runner = match select_cluster(operation)? {
         Target::Endpoint(endpoint, settings) => {
-            Runner::Remote(RemoteCommand::new(&endpoint, &settings, matches)?)
+            Runner::Remote(Box::new(RemoteCommand::new(&endpoint, &settings, matches)?))
         }
         Target::Cluster(cluster) => {
             let terminal = terminal.clone();
