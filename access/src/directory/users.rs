@@ -4,7 +4,7 @@ use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User, document_key};
 use super::error::IamError;
 use super::names::{self, NAME_CHARS_MAX};
-use super::{Directory, names::check_tags};
+use super::{Credential, Directory, names::check_tags};
 use std::collections::BTreeMap;
 
 /// Maximum number of groups per user.
@@ -81,6 +81,28 @@ impl Directory {
     /// same display name is added.
     pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
+    }
+
+    /// Returns the document that records when a new implicit user was created. A user whose name is
+    /// taken or invalid gets none, since it is known by its access key, which need not be a valid
+    /// document name.
+    pub fn record_creation(&self, key: Credential<'_>, now_s: u64) -> Result<Changes, IamError> {
+        let (name, access_key) = (key.display_name, key.access_key);
+        let directory =
+            self.with_updates([(access_key, Some(key))].into_iter(), std::iter::empty());
+        let new_user = directory
+            .user(name)
+            .ok()
+            .filter(|user| user.entity.id == access_key);
+        let Some(mut user) = new_user
+            .filter(|_| names::check_name("userName", name, NAME_CHARS_MAX).is_ok())
+            .cloned()
+        else {
+            return Ok(Changes::default());
+        };
+        user.entity.created_s = now_s;
+        user.keys.insert(access_key.to_owned(), now_s);
+        Changes::put(&user)
     }
 
     /// Changes a user's name or path.

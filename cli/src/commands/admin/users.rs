@@ -10,6 +10,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use tenfour_access::Credential;
 use tenfour_access::directory::{Changes, escape_unprintable};
 use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::local::keys::{self, check_secret_key, validate_root_credentials};
@@ -141,8 +142,17 @@ async fn add(
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
         // If a user with this name exists, persist its identity first, so that policies that name
-        // it keep referring to that user.
-        let persist_changes = directory(config).persist_user(&user.display_name);
+        // it keep referring to that user. Otherwise record when the new one was created.
+        let directory = directory(config);
+        let persist_changes = directory.persist_user(&user.display_name).or_else(|_| {
+            let key = Credential {
+                access_key: &user.access_key,
+                display_name: &user.display_name,
+                is_enabled: true,
+                is_root: false,
+            };
+            directory.record_creation(key, tenfour_kms::now_s())
+        });
         let documents = persist_changes
             .map(|changes| changes.documents)
             .unwrap_or_default();
