@@ -119,7 +119,8 @@ impl Keyring {
             let delete_at_s = key
                 .delete_at_s
                 .filter(|delete_at_s| *delete_at_s != DELETION_TIME_UNSET);
-            json!({ "id": key.id, "state": key.state, "restricted": key.restricted, "created_s": key.created_s, "delete_at_s": delete_at_s, "versions": key.versions.len() })
+            json!({ "id": key.id, "state": key.state, "restricted": key.restricted, "created_s": key.created_s, "delete_at_s": delete_at_s, "versions": key.versions.len(),
+                "description": key.description, "rotated_s": key.versions.last().map(|version| version.created_s) })
         };
         self.keys().map(key_json).collect()
     }

@@ -132,6 +132,7 @@ impl Overview {
             "garbage": garbage::as_json(status),
             "scrub": scrub::as_json(&scrub::sum(status)),
             "rebalancing": self.remaining_moves.as_json(),
+            "node_out_after_ms": status.node_out_after_ms,
             "waiting": pending_nodes(map),
             "leases": gateways::as_json(status),
             "metadata_backup": backups::as_json(&self.backups),

@@ -172,6 +172,7 @@ impl ClusterGroup {
         let cluster = Cluster::new(
             group.machine.clone(),
             Duration::from_millis(NODE_SUSPECT_AFTER_MS),
+            None,
         );
         Ok(Self {
             group,

@@ -86,13 +86,19 @@ pub(super) struct Cluster {
     /// Cluster-wide repair throughput. Leader only.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
+    /// Only reported; the failure detector applies it.
+    out_after: Option<Duration>,
     pub(super) feature_levels: FeatureLevels,
     /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
     pub(super) time_requested: Notify,
 }
 
 impl Cluster {
-    pub(super) fn new(machine: StateMachine, suspect_after: Duration) -> Self {
+    pub(super) fn new(
+        machine: StateMachine,
+        suspect_after: Duration,
+        out_after: Option<Duration>,
+    ) -> Self {
         let (versions, heartbeats) = (watch::Sender::default(), Mutex::default());
         let (lease_heartbeats, repair_rate, feature_levels) =
             (Mutex::default(), Mutex::default(), FeatureLevels::default());
@@ -106,6 +112,7 @@ impl Cluster {
             lease_heartbeats,
             repair_rate,
             suspect_after,
+            out_after,
             feature_levels,
             time_requested: Notify::new(),
         }
@@ -261,6 +268,7 @@ impl Cluster {
                     disk_metrics: member_heartbeats()
                         .map(|(node, heartbeat)| (*node, heartbeat.metrics.clone()))
                         .collect(),
+                    node_out_after_ms: Some(self.out_after.unwrap_or_default().as_millis() as u64),
                 })
             }
         })

@@ -517,6 +517,9 @@ pub struct ClusterStatus {
     pub offline_disks: BTreeMap<NodeId, Vec<OfflineDisk>>,
     /// Each node's last reported disk latencies.
     pub disk_metrics: BTreeMap<NodeId, Vec<DiskMetrics>>,
+    /// The silence after which the leader takes a node out; 0 means never. `None` from leaders of
+    /// earlier releases.
+    pub node_out_after_ms: Option<u64>,
 }
 
 impl ClusterStatus {

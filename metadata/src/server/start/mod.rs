@@ -167,7 +167,11 @@ async fn start_once(
     let mut other_peers = config.peers.clone();
     other_peers.remove(&config.id);
     let links = Arc::new(PeerLinks::new(link_identity.clone(), other_peers));
-    let cluster = Arc::new(Cluster::new(machine, config.node_suspect_after.scaled()));
+    let cluster = Arc::new(Cluster::new(
+        machine,
+        config.node_suspect_after.scaled(),
+        config.node_out_after.map(Scaled::scaled),
+    ));
     let cluster_query_handler: ClusterQueryHandler = {
         let cluster = Arc::clone(&cluster);
         Arc::new(move |table: &dyn Table, applied, query: ClusterQuery| {
