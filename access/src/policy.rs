@@ -9,6 +9,7 @@ mod error;
 mod json;
 pub mod limits;
 mod pattern;
+mod prefixes;
 mod principals;
 mod public;
 mod statement;

@@ -78,6 +78,17 @@ impl Pattern {
         }
     }
 
+    /// Like [`Self::literal_prefix`], but continues through variables that have a value.
+    pub(super) fn resolved_prefix(&self, request: &Request<'_>) -> String {
+        match self {
+            Self::Tokens(tokens) => tokens
+                .iter()
+                .map_while(|token| resolve_token(token, request))
+                .collect(),
+            _ => self.literal_prefix().to_owned(),
+        }
+    }
+
     /// Returns the literals that every matching string contains.
     pub(super) fn literals(&self) -> impl Iterator<Item = &str> {
         let (single_literal, tokens) = match self {

@@ -18,6 +18,7 @@ mod service;
 mod signature;
 mod sts;
 
+pub use admin::{Deployment, History};
 pub use routes::AdminConfig;
 pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
@@ -64,7 +65,7 @@ impl Api {
         key_usage: KeyUsageRecorder,
         config: &HttpConfig,
         issuers: Issuers,
-        commands: Option<Arc<dyn commands::Commands>>,
+        admin: &AdminConfig,
     ) -> Self {
         let backend = key_usage.backend().clone();
         let secret_keys = SecretKeyProvider::new(backend.clone());
@@ -76,7 +77,7 @@ impl Api {
             memory_budget,
             issuers,
             change_lock: Mutex::new(()),
-            admin: Admin::new(&config.audit, commands),
+            admin: Admin::new(&config.audit, admin),
         }
     }
 

@@ -1,9 +1,9 @@
 //! Plugs the APIs and the console into an S3 listener.
 
-use crate::Api;
 use crate::commands::Commands;
 use crate::console::{self, Console, ConsoleConfig};
 use crate::sts::oidc::{IdentityProviderConfig, Issuers};
+use crate::{Api, Deployment, History};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -24,6 +24,9 @@ pub struct AdminConfig {
     /// Connection settings for identity providers that need a private CA or a bearer token. Empty
     /// by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
+    pub deployment: Deployment,
+    /// Empty unless [`History::record`] runs.
+    pub history: History,
     /// Set if this is the console's listener.
     pub console: Option<ConsoleConfig>,
     /// The operators' commands that the admin API runs; none by default.
@@ -38,12 +41,7 @@ impl AdminConfig {
 
 impl RouteProvider for AdminConfig {
     fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
-        Box::new(Api::new(
-            key_usage,
-            http,
-            self.issuers(),
-            self.commands.clone(),
-        ))
+        Box::new(Api::new(key_usage, http, self.issuers(), self))
     }
 
     fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {

@@ -8,12 +8,14 @@
 mod access_request;
 mod bucket_policies;
 mod log_delivery;
+mod probe;
 mod stored_policy;
 mod trail;
 
 pub use access_request::{AccessRequest, LookupAccess};
 pub use bucket_policies::{PUBLIC_ACCESS_DOCUMENT, PublicAccess};
 pub use log_delivery::LogDelivery;
+pub use probe::Probe;
 pub use stored_policy::{POLICY_DOCUMENT, StoredPolicy};
 pub use trail::{AuditTrail, Entry, Verdict};
 

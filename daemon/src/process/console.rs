@@ -52,7 +52,7 @@ pub fn config(
     )))
 }
 
-/// Serves the console until `shutdown` resolves. If its port is in use, it retries without
+/// Serves the console, and records the history for its charts, until `shutdown` resolves. If its port is in use, it retries without
 /// affecting S3.
 pub async fn serve(
     gateway: &Gateway,
@@ -62,11 +62,23 @@ pub async fn serve(
     let Some((config, admin)) = config else {
         return;
     };
+    tokio::select! {
+        () = listen(gateway, config, &admin, shutdown) => {}
+        () = admin.history.record(gateway.metadata(), &gateway.counters().requests) => {}
+    }
+}
+
+async fn listen(
+    gateway: &Gateway,
+    config: HttpConfig,
+    admin: &AdminConfig,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) {
     let config = config.with_counters(gateway.counters());
     let mut shutdown = Box::pin(shutdown);
     let mut has_logged = false;
     let listener = loop {
-        match Server::bind(Arc::new(gateway.clone()), config.clone(), &admin).await {
+        match Server::bind(Arc::new(gateway.clone()), config.clone(), admin).await {
             Ok(listener) => break listener,
             Err(error) if !has_logged => {
                 tracing::error!("failed to serve the console: {error}; retrying every few seconds");

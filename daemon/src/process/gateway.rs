@@ -79,6 +79,7 @@ pub async fn run(
     let mut encoder = codec::open(&file.codec)?;
     let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
     let (mut admin, keys) = (admin_config(&file)?, config.keys.clone());
+    admin.deployment = super::deployment::detect(&path, arguments.end_with_stdin);
     let audit = open_audit_log(&file)?;
     let tracer = open_tracer(&file)?;
     let http = HttpConfig {

@@ -5,6 +5,7 @@ mod caught_up;
 pub mod codec;
 pub mod console;
 mod counter_socket;
+mod deployment;
 mod disk_ids;
 mod disks;
 mod duplicate_id;

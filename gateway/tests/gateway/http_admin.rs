@@ -139,7 +139,15 @@ async fn permissions_control_cluster_view_and_node_drain() {
         ),
         (&json!("alice"), &json!(false), &json!([]))
     );
-    for path in ["cluster", "usage", "traffic", "audit"] {
+    for path in [
+        "cluster",
+        "usage",
+        "traffic",
+        "audit",
+        "history",
+        "services",
+        "deployment",
+    ] {
         let (status, json) = expect_error(address, ALICE, "GET", path, "").await;
         assert_eq!(
             (status, &json["code"]),

@@ -175,6 +175,14 @@ impl EventTargets {
         &self.region
     }
 
+    /// Returns the ARNs by which notification rules name the targets.
+    pub fn arns(&self) -> Vec<String> {
+        let targets = self.targets.iter();
+        targets
+            .map(|(name, (kind, _))| format!("arn:tenfour:sqs::{name}:{kind}"))
+            .collect()
+    }
+
     /// Whether there is a target of this name.
     pub fn contains(&self, name: &str) -> bool {
         self.targets.contains_key(name)

@@ -42,12 +42,15 @@ struct CachedOverview {
 }
 
 impl OverviewCache {
+    /// Returns the overview. The encryption keys are not cached, so that a change shows at once.
+    pub async fn to_json(&self, metadata: &Metadata, config: &Config) -> Result<Value, ApiError> {
+        let mut overview = Value::clone(&*self.get_or_collect(metadata).await?);
+        overview["encryption_keys"] = Keyring::from_config(config).as_json();
+        Ok(overview)
+    }
+
     /// Returns the cached overview, or collects a new one if it has expired.
-    pub async fn get_or_collect(
-        &self,
-        metadata: &Metadata,
-        config: &Arc<Config>,
-    ) -> OverviewResult {
+    async fn get_or_collect(&self, metadata: &Metadata) -> OverviewResult {
         let called_at = Instant::now();
         let mut cache = self.0.lock().await;
         // Requests that waited for a fetch share its result, even an error, because each attempt
@@ -58,15 +61,13 @@ impl OverviewCache {
         {
             return entry.result.clone();
         }
-        let (client, config, started) = (metadata.clone(), config.clone(), Instant::now());
+        let (client, started) = (metadata.clone(), Instant::now());
         // The overview computes pending data movement, which is slow in large clusters, so keep it
         // off the async workers.
         let task = spawn_blocking(move || {
             let overview =
                 Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
-            let mut overview_json = overview.as_json();
-            overview_json["encryption_keys"] = Keyring::from_config(&config).as_json();
-            Ok::<_, ReportError>(Arc::new(overview_json))
+            Ok::<_, ReportError>(Arc::new(overview.as_json()))
         });
         let overview_json = match task.await {
             Ok(overview_json) => overview_json.map_err(ApiError::from),

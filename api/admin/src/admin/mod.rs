@@ -5,14 +5,20 @@
 
 mod cluster;
 mod command;
+mod history;
 mod node_actions;
+mod permissions;
 mod process;
 mod route;
+mod services;
+
+pub use history::History;
+pub use services::Deployment;
 
 use crate::call::Call;
 use crate::commands::{self, Caller, Commands, InvalidCommand};
 use crate::response::ApiError;
-use crate::{Api, caller, form, signature};
+use crate::{AdminConfig, Api, caller, form, signature};
 use cluster::OverviewCache;
 use command::CommandSlots;
 use hyper::body::Incoming;
@@ -51,6 +57,8 @@ const GET_AUDIT_LOG: &str = "tenfour:GetAuditLog";
 pub struct Admin {
     overview_cache: OverviewCache,
     audit: AuditLog,
+    history: History,
+    deployment: Deployment,
     started_at: Instant,
     commands: Option<Arc<dyn Commands>>,
     command_slots: CommandSlots,
@@ -58,12 +66,14 @@ pub struct Admin {
 
 impl Admin {
     /// Creates the state at gateway startup; uptime counts from this call.
-    pub fn new(audit: &AuditLog, commands: Option<Arc<dyn Commands>>) -> Self {
+    pub fn new(audit: &AuditLog, config: &AdminConfig) -> Self {
         Self {
             overview_cache: OverviewCache::default(),
             audit: audit.clone(),
+            history: config.history.clone(),
+            deployment: config.deployment.clone(),
             started_at: Instant::now(),
-            commands,
+            commands: config.commands.clone(),
             command_slots: CommandSlots::default(),
         }
     }
@@ -206,13 +216,12 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
     let admin_handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
-        Route::Cluster => Value::clone(
-            &*api
-                .admin
+        Route::Cluster => {
+            api.admin
                 .overview_cache
-                .get_or_collect(admin_handles()?.metadata, &config)
-                .await?,
-        ),
+                .to_json(admin_handles()?.metadata, &config)
+                .await?
+        }
         Route::Usage => {
             cluster::usage(admin_handles()?.metadata, &config, &call.parameters).await?
         }
@@ -234,6 +243,11 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
         Route::Traffic => process::traffic_metrics(api, &admin_handles()?),
         Route::Audit => process::recent_requests(&api.admin.audit, &call.parameters)?,
         Route::Explain => explain_access(&config, parse_body(body)?)?,
+        Route::Permissions => permissions::allowed_actions(api, call, &identity, &config)?,
+        Route::UsableBuckets => permissions::usable_buckets(api, call, &identity, &config).await?,
+        Route::History => api.admin.history.to_json(&call.parameters)?,
+        Route::Services => services::replicas_and_backups(admin_handles()?.metadata).await?,
+        Route::Deployment => json!(api.admin.deployment),
     })
 }
 

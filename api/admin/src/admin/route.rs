@@ -22,6 +22,15 @@ pub enum Route {
     Audit,
     /// Explains whether a user may perform an action.
     Explain,
+    /// The actions that the caller may perform.
+    Permissions,
+    /// The buckets that the caller may use.
+    UsableBuckets,
+    /// Traffic and capacity over time.
+    History,
+    /// Metadata replicas and backups.
+    Services,
+    Deployment,
     NodeAction(NodeId, NodeAction),
 }
 
@@ -83,6 +92,11 @@ impl Route {
             ["usage"] => (Method::GET, Self::Usage),
             ["audit"] => (Method::GET, Self::Audit),
             ["explain"] => (Method::POST, Self::Explain),
+            ["permissions"] => (Method::GET, Self::Permissions),
+            ["usable-buckets"] => (Method::GET, Self::UsableBuckets),
+            ["history"] => (Method::GET, Self::History),
+            ["services"] => (Method::GET, Self::Services),
+            ["deployment"] => (Method::GET, Self::Deployment),
             ["nodes", node, action] => (
                 Method::POST,
                 Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(action)?),
@@ -91,11 +105,18 @@ impl Route {
         })
     }
 
-    /// Returns the IAM action that the route requires. `whoami` and `openapi.json` require none.
+    /// Returns the IAM action that the route requires. Those that describe the caller or the API
+    /// require none.
     pub fn required_action(self) -> Option<&'static str> {
         match self {
-            Self::WhoAmI | Self::OpenApi => None,
-            Self::Cluster | Self::Traffic | Self::Usage | Self::Explain => Some(GET_CLUSTER),
+            Self::WhoAmI | Self::OpenApi | Self::Permissions | Self::UsableBuckets => None,
+            Self::Cluster
+            | Self::Traffic
+            | Self::Usage
+            | Self::Explain
+            | Self::History
+            | Self::Services
+            | Self::Deployment => Some(GET_CLUSTER),
             Self::Audit => Some(GET_AUDIT_LOG),
             Self::NodeAction(..) => Some(UPDATE_CLUSTER),
         }
@@ -110,7 +131,7 @@ mod tests {
     fn openapi_description_matches_the_routes() {
         let document = crate::commands::openapi(serde_json::Map::new());
         let paths = document["paths"].as_object().unwrap();
-        assert_eq!(paths.len(), 12);
+        assert_eq!(paths.len(), 17);
         for (path, item) in paths {
             let (method, route) = Route::for_path(&path.replace("{node}", "3")).expect(path);
             let operation = &item[method.as_str().to_lowercase()];

@@ -5,6 +5,7 @@
 //! changes.
 
 mod accounts;
+mod allowed;
 mod change;
 mod details;
 mod groups;
@@ -19,6 +20,8 @@ mod simulation;
 mod table;
 mod users;
 mod view;
+
+pub use allowed::allowed_actions;
 
 use crate::call::Call;
 use crate::response::{ApiError, Xml};

@@ -1,0 +1,242 @@
+//! A gateway's recent traffic and the cluster's capacity over time, for the console's charts. The
+//! history is kept in memory, and starts again with the gateway.
+
+use super::invalid_request;
+use crate::call::Parameters;
+use crate::response::ApiError;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_metadata_client::Metadata;
+use tenfour_ops::counters::{Operation, RequestCounters, RequestMetrics};
+use tenfour_ops::now_ms;
+use tenfour_report::cluster_status;
+use tenfour_report::space::SpaceUsage;
+use tenfour_types::metrics::HistogramSnapshot;
+use tokio::time::{Instant, sleep, timeout};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The cluster's status is large, so capacity is queried only for one sample in this many.
+const SAMPLES_PER_CAPACITY_QUERY: u64 = 6;
+/// The periods that can be requested, in seconds: 15 minutes, an hour, a day and a week.
+const PERIODS_S: [u64; 4] = [900, 3600, 86_400, 604_800];
+/// Number of points in each period.
+const POINTS: u64 = 180;
+
+/// The counters of S3 requests since the gateway's start.
+#[derive(Clone, Debug, Default)]
+struct Sample {
+    time_ms: u64,
+    /// Monotonic, so that rates survive a change of the clock.
+    uptime: Duration,
+    latencies: HistogramSnapshot,
+    client_errors: u64,
+    server_errors: u64,
+    bytes_in: u64,
+    bytes_out: u64,
+    /// Used and total bytes of the cluster's disks, if known.
+    space: Option<(u64, u64)>,
+}
+
+impl Sample {
+    /// Leaves out the admin API, health checks, IAM and STS, and thereby the console's own polling.
+    fn from_metrics(metrics: &RequestMetrics) -> Self {
+        let excluded = [Operation::Other.name(), Operation::Iam.name()];
+        let mut sample = Self::default();
+        for requests in metrics
+            .requests
+            .iter()
+            .filter(|requests| !excluded.contains(&requests.operation))
+        {
+            sample.latencies.add(&requests.times);
+            match requests.status.as_str() {
+                "4xx" => sample.client_errors += requests.times.count(),
+                "5xx" => sample.server_errors += requests.times.count(),
+                _ => {}
+            }
+        }
+        for flow in metrics
+            .flows
+            .iter()
+            .filter(|flow| !excluded.contains(&flow.operation))
+        {
+            sample.bytes_in += flow.received;
+            sample.bytes_out += flow.sent;
+        }
+        sample
+    }
+
+    /// Returns the rates and latencies between `previous` and this sample.
+    fn point_since(&self, previous: &Self) -> Value {
+        let seconds = self.uptime.saturating_sub(previous.uptime).as_secs_f64();
+        let rate = |counter: fn(&Self) -> u64| {
+            counter(self).saturating_sub(counter(previous)) as f64 / seconds
+        };
+        let latencies = self.latencies.since(&previous.latencies);
+        json!({
+            "time_ms": self.time_ms,
+            "requests": rate(|sample| sample.latencies.count()),
+            "client_errors": rate(|sample| sample.client_errors),
+            "server_errors": rate(|sample| sample.server_errors),
+            "bytes_in": rate(|sample| sample.bytes_in),
+            "bytes_out": rate(|sample| sample.bytes_out),
+            "p50": latencies.quantile(0.5),
+            "p99": latencies.quantile(0.99),
+            "used_bytes": self.space.map(|(used, _)| used),
+            "capacity_bytes": self.space.map(|(_, capacity)| capacity),
+        })
+    }
+}
+
+/// Samples for each of `PERIODS_S`. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct History(Arc<Mutex<[VecDeque<Sample>; PERIODS_S.len()]>>);
+
+impl History {
+    /// Takes samples until the future is dropped.
+    pub async fn record(&self, metadata: &Metadata, requests: &RequestCounters) {
+        let (started_at, mut space) = (Instant::now(), None);
+        for number in 0.. {
+            // Early samples follow the nodes' first reports, which arrive one by one.
+            if number < SAMPLES_PER_CAPACITY_QUERY || number % SAMPLES_PER_CAPACITY_QUERY == 0 {
+                space = query_space(metadata).await;
+            }
+            let counters = Sample::from_metrics(&requests.metrics());
+            self.push(
+                number,
+                &Sample {
+                    time_ms: now_ms(),
+                    uptime: started_at.elapsed(),
+                    space,
+                    ..counters
+                },
+            );
+            sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Each period keeps every n-th sample, and the newest one.
+    fn push(&self, number: u64, sample: &Sample) {
+        for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
+            let stride = period_s / POINTS / SAMPLE_INTERVAL.as_secs();
+            if number > 0 && !(number - 1).is_multiple_of(stride) {
+                samples.pop_back();
+            } else if samples.len() as u64 > POINTS {
+                samples.pop_front();
+            }
+            samples.push_back(sample.clone());
+        }
+    }
+
+    /// Returns the points of the period in the parameter `seconds`, oldest first.
+    pub(super) fn to_json(&self, parameters: &Parameters) -> Result<Value, ApiError> {
+        let requested = parameters
+            .get("seconds")
+            .map_or(Some(PERIODS_S[0]), |text| text.parse().ok());
+        let periods = self.0.lock();
+        let period = periods
+            .iter()
+            .zip(PERIODS_S)
+            .find(|(_, period_s)| Some(*period_s) == requested);
+        let (samples, _) = period.ok_or_else(|| {
+            invalid_request(format!("Invalid seconds: must be one of {PERIODS_S:?}."))
+        })?;
+        if samples.is_empty() {
+            let message = "This gateway keeps no history. Enable its console to keep one.";
+            return Err(ApiError::new("NotRemembered", 404, message));
+        }
+        let pairs = samples.iter().zip(samples.iter().skip(1));
+        let points: Vec<Value> = pairs
+            .map(|(previous, sample)| sample.point_since(previous))
+            .collect();
+        Ok(json!({ "points": points }))
+    }
+}
+
+async fn query_space(metadata: &Metadata) -> Option<(u64, u64)> {
+    let status = timeout(SAMPLE_INTERVAL, cluster_status(metadata))
+        .await
+        .ok()?
+        .ok()?;
+    let usage = SpaceUsage::for_cluster(&status);
+    (usage.capacity_bytes > 0).then_some((usage.used_bytes, usage.capacity_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_ops::counters::{RequestLatency, RequestTraffic};
+
+    fn points(history: &History, seconds: &str) -> Vec<Value> {
+        let parameters = [("seconds".to_owned(), seconds.to_owned())]
+            .into_iter()
+            .collect();
+        history.to_json(&parameters).unwrap()["points"]
+            .as_array()
+            .unwrap()
+            .clone()
+    }
+
+    #[test]
+    fn each_period_is_bounded_and_ends_with_the_newest_sample() {
+        let history = History::default();
+        for number in 0..=1002 {
+            let sample = Sample {
+                time_ms: number * 5000,
+                uptime: Duration::from_secs(number * 5),
+                bytes_in: number * 500,
+                ..Sample::default()
+            };
+            history.push(number, &sample);
+        }
+        for (seconds, count, first_ms) in [
+            ("900", 180, 4_115_000),
+            ("3600", 180, 1_440_000),
+            ("86400", 11, 480_000),
+        ] {
+            let points = points(&history, seconds);
+            assert_eq!(
+                (points.len(), &points[0]["time_ms"]),
+                (count, &json!(first_ms))
+            );
+            assert_eq!(points[count - 1]["time_ms"], 5_010_000);
+            assert!(
+                points
+                    .iter()
+                    .all(|point| point["bytes_in"] == 100.0 && point["p99"].is_null())
+            );
+        }
+    }
+
+    #[test]
+    fn admin_and_iam_requests_are_not_counted() {
+        let mut metrics = RequestMetrics::default();
+        for operation in [Operation::GetObject, Operation::Other, Operation::Iam] {
+            let mut times = HistogramSnapshot::default();
+            times.counts[0] = 3;
+            let (operation, status) = (operation.name(), "4xx".to_owned());
+            metrics.flows.push(RequestTraffic {
+                operation: operation.clone(),
+                sent: 7,
+                ..RequestTraffic::default()
+            });
+            metrics.requests.push(RequestLatency {
+                operation,
+                status,
+                times,
+                ..RequestLatency::default()
+            });
+        }
+        let sample = Sample::from_metrics(&metrics);
+        assert_eq!(
+            (
+                sample.latencies.count(),
+                sample.client_errors,
+                sample.bytes_out
+            ),
+            (3, 3, 7)
+        );
+    }
+}

@@ -1,0 +1,60 @@
+//! The admin endpoint for metadata replicas and backups, and how the cluster is deployed.
+
+use crate::response::ApiError;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::{Metadata, MetadataStatus};
+use tenfour_report::ReportError;
+
+/// How a gateway was deployed, which decides the commands and files that the console's advice
+/// names. The console assumes that the other processes were deployed in the same way.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Deployment {
+    /// By `tenfour up`, in this directory.
+    Local { directory: String },
+    /// With one configuration file for all hosts.
+    SharedFile { file: String },
+    /// With a configuration file for each process; this is the gateway's.
+    SeparateFiles { file: String },
+    /// By the Helm chart, as this pod.
+    Kubernetes { pod: String },
+    /// Embedded in another program.
+    #[default]
+    Unknown,
+}
+
+/// Returns the metadata replicas, and the backups that can be restored, newest first.
+pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError> {
+    let (status, response) = tokio::try_join!(
+        metadata.status(),
+        metadata.cluster_query(ClusterQuery::Backups)
+    )
+    .map_err(ReportError::from)?;
+    let ClusterResponse::Backups(backups) = response else {
+        return Err(ReportError::UnexpectedResponse("the metadata service".to_owned()).into());
+    };
+    let backups = backups.retained.iter().rev().map(|backup| json!({ "number": backup.number, "taken_ms": backup.taken_ms, "bytes": backup.bytes }));
+    Ok(json!({ "replicas": replicas_json(&status), "backups": backups.collect::<Vec<_>>() }))
+}
+
+fn replicas_json(status: &MetadataStatus) -> Vec<Value> {
+    let responding = status.replicas.iter().map(|(address, replica)| {
+        let groups = replica.groups.iter().map(|group| {
+            let leader_view = status.group(group.group).unwrap_or(group);
+            json!({
+                "group": group.group.0,
+                "leader": status.leader(group.group) == Some(replica.replica),
+                "voter": leader_view.voters.contains(&replica.replica),
+                "entries_behind": leader_view.applied_index.saturating_sub(group.applied_index),
+            })
+        });
+        json!({ "id": replica.replica, "address": address.to_string(), "groups": groups.collect::<Vec<_>>() })
+    });
+    let unreachable = status
+        .unreachable
+        .iter()
+        .map(|address| json!({ "id": null, "address": address.to_string(), "groups": [] }));
+    responding.chain(unreachable).collect()
+}

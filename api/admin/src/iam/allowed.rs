@@ -1,0 +1,52 @@
+//! Lists the IAM actions that a caller may perform, without performing them.
+
+use super::table::OPERATIONS;
+use super::view::{CallContext, GeneratedValues, ResourceKind};
+use crate::call::Call;
+use crate::caller::evaluate_identity;
+use tenfour_access::Identity;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::requester::directory;
+
+/// Returns the actions that are allowed on the user, group and role that the call's parameters
+/// `user`, `group` and `role` name. They default to the caller, any group and any role.
+pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec<String> {
+    let names = [
+        ("user", "UserName"),
+        ("group", "GroupName"),
+        ("role", "RoleName"),
+    ];
+    let parameters = names.into_iter().filter_map(|(name, iam_name)| {
+        Some((iam_name.to_owned(), call.parameters.get(name)?.to_owned()))
+    });
+    let call = Call {
+        parameters: parameters.collect(),
+        ..call.clone()
+    };
+    let ctx = CallContext {
+        call: &call,
+        identity,
+        directory: &directory(config),
+        config,
+        generated: &GeneratedValues::new(),
+    };
+    let mut actions = Vec::new();
+    for kind in [
+        ResourceKind::All,
+        ResourceKind::User,
+        ResourceKind::Group,
+        ResourceKind::Role,
+    ] {
+        let (resource, context) = (ctx.resource_arn(kind), ctx.condition_context(kind));
+        let operations = OPERATIONS
+            .iter()
+            .filter(|(_, operation_kind, _)| *operation_kind == kind);
+        let candidates = operations.map(|(name, ..)| format!("iam:{name}"));
+        actions.extend(
+            candidates.filter(|action| {
+                evaluate_identity(identity, action, &resource, &context).is_allowed
+            }),
+        );
+    }
+    actions
+}

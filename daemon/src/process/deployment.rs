@@ -1,0 +1,27 @@
+//! Detects how a gateway was deployed, so that the console's advice fits the cluster.
+
+use crate::config::{SharedConfig, hostname, read_table};
+use std::env;
+use std::path::{Path, absolute};
+use tenfour_admin::Deployment;
+
+/// `is_supervised` says that the gateway exits with its parent, as those of `tenfour up` do.
+pub(super) fn detect(config_path: &Path, is_supervised: bool) -> Deployment {
+    let path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());
+    let cluster_dir = path.ancestors().nth(2);
+    if let Some(dir) = cluster_dir.filter(|dir| is_supervised && dir.join("cluster.toml").exists())
+    {
+        return Deployment::Local {
+            directory: dir.display().to_string(),
+        };
+    }
+    if env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+        return Deployment::Kubernetes { pod: hostname() };
+    }
+    let file = path.display().to_string();
+    if read_table(&path).is_ok_and(|table| SharedConfig::is_shared(&table)) {
+        Deployment::SharedFile { file }
+    } else {
+        Deployment::SeparateFiles { file }
+    }
+}
